@@ -13,7 +13,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 setup: $(READY)
 
-$(READY): pyproject.toml constraints.txt $(wildcard src/offbeat/*.c src/offbeat/*/*.c)
+$(READY): pyproject.toml constraints.txt $(shell find src -name '*.c')
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	# uv takes a sixth of pip's time, but reads none of its settings: these may name a smaller build
 	# of torch, or the only index that can be reached.

@@ -37,7 +37,7 @@ from mishaps.kills import endings, joins, recoveries, servers, storms, without, 
 from mishaps.outcomes import Outcome, Settings, experiment, table
 from mishaps.pauses import pauses
 
-from offbeat.runtime.processes import run_processes
+from offbeat.runtime.coordination.processes import run_processes
 from offbeat.testing.observed import DEADLINE
 from offbeat.testing.remains import adopt_orphans
 

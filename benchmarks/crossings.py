@@ -22,9 +22,9 @@ from torch import Tensor
 import offbeat
 from offbeat.cluster import ALL_REDUCES, AllReduce, Cluster
 from offbeat.collectives import ALGORITHMS, SHARED, Chunk, cost
-from offbeat.messages import codec_of
+from offbeat.core.messages import codec_of
 from offbeat.methods.sgp import Share
-from offbeat.runtime.simulated import Simulation
+from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.testing import small_experiment
 from offbeat.topology import OnePeerExponential, Ring
 

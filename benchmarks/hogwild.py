@@ -34,7 +34,7 @@ from scipy.sparse import csr_matrix
 from sklearn.linear_model import SGDClassifier
 
 from offbeat.hogwild import Instance, Scheme, Settings, SparseSVM, simulate, train
-from offbeat.hogwild.compiling import compiled
+from offbeat.hogwild.kernels.compiling import compiled
 from offbeat.hogwild.outcome import machine
 from offbeat.hogwild.schemes import orders
 from offbeat.hogwild.training import go_through

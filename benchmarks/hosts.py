@@ -39,14 +39,14 @@ from common.ours import NEVER
 
 import offbeat
 from offbeat.cluster import Lognormal
-from offbeat.method import Method
+from offbeat.core.method import Method
+from offbeat.experiments.runs import Run, load_run
+from offbeat.experiments.serialization import to_config
 from offbeat.methods import AllReduceSGD, LocalSGD, StochasticGradientPush
-from offbeat.runs import Run, load_run
-from offbeat.yaml_form import to_config
 
-sys.path.append(str(Path(__file__).parents[1] / "tests"))
-from machines import Machines
-from namespaces import Network, NetworkHost, skip_reason
+sys.path.append(str(Path(__file__).parents[1]))
+from tests.support.machines import Machines
+from tests.support.namespaces import Network, NetworkHost, skip_reason
 
 METHODS: dict[str, Method] = {
     "AllReduceSGD": AllReduceSGD(),

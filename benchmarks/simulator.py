@@ -25,14 +25,14 @@ from common import options
 from torch import nn
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiment import Budget, Experiment
-from offbeat.messages import message
-from offbeat.method import Method
+from offbeat.core.messages import message
+from offbeat.core.method import Method
+from offbeat.core.node import Node
+from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, StochasticGradientPush
 from offbeat.models import lenet5
-from offbeat.node import Node
 from offbeat.problems import Digits, Split, Supervised
-from offbeat.runtime.simulated import Simulation
+from offbeat.runtime.simulator.simulation import Simulation
 
 SGD = functools.partial(torch.optim.SGD, lr=0.01)
 

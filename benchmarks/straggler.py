@@ -22,9 +22,9 @@ from common.goals import REFERENCE, as_json, lasted, ratio, table, times
 import offbeat
 from offbeat.api import run_experiment
 from offbeat.cluster import Lognormal
-from offbeat.method import Method
+from offbeat.core.method import Method
+from offbeat.experiments.runs import Run
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD
-from offbeat.runs import Run
 
 METHODS: dict[str, Method] = {
     "AllReduceSGD": AllReduceSGD(),

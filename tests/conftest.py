@@ -20,11 +20,11 @@ from typing import Any
 import hypothesis
 import pytest
 
-from offbeat.experiment import Budget
-from offbeat.method import Method
-from offbeat.node import Node
-from offbeat.runtime.forks import server_of_forks
-from offbeat.runtime.simulated import Simulation
+from offbeat.core.method import Method
+from offbeat.core.node import Node
+from offbeat.experiments.experiment import Budget
+from offbeat.runtime.simulator.simulation import Simulation
+from offbeat.system.forks import server_of_forks
 from offbeat.testing import small_experiment
 
 # A shell that starts the tests in the background has them ignore interrupts, and all they start.
@@ -46,7 +46,7 @@ def pytest_collection_finish():
 IMPORTED = (
     "offbeat.runtime.loop",
     "offbeat.testing",
-    "offbeat.cli.commands",
+    "offbeat.cli.commands.single_run",
     "torch._dynamo",
     "hypothesis",
     "pytest",

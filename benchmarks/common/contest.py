@@ -22,9 +22,9 @@ from offbeat import Experiment
 from offbeat.api import simulate_experiment
 from offbeat.compare import HALF_DECADES
 from offbeat.compare.search import at_edge, tuning_seeds
-from offbeat.method import Method
-from offbeat.parallel import shared
-from offbeat.runs import Run
+from offbeat.core.method import Method
+from offbeat.experiments.runs import Run
+from offbeat.system.parallel import shared
 
 from .goals import REFERENCE, times
 

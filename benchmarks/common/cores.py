@@ -15,8 +15,8 @@ from typing import Any
 
 import numpy as np
 
-from offbeat.hogwild.atomics import atomic_load, atomic_store, nanoseconds
-from offbeat.hogwild.compiling import compiled
+from offbeat.hogwild.kernels.atomics import atomic_load, atomic_store, nanoseconds
+from offbeat.hogwild.kernels.compiling import compiled
 
 NEAR_NS = 100.0
 """A cache line takes less between cores that share a cache."""

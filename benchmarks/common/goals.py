@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from offbeat.runs import Run
+from offbeat.experiments.runs import Run
 
 REFERENCE = "AllReduceSGD"
 GOAL = 0.99

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 import offbeat
-from offbeat.method import Method
-from offbeat.runs import Run
+from offbeat.core.method import Method
+from offbeat.experiments.runs import Run
 
 from .groups import Place, Step
 from .workloads import Optimizer, RandomData, plain_step

@@ -17,8 +17,8 @@ from typing import Any
 
 from torch import Tensor
 
-from offbeat.method import Method
-from offbeat.runtime.forks import server_of_forks
+from offbeat.core.method import Method
+from offbeat.system.forks import server_of_forks
 
 from . import ours
 from .groups import START_TIMEOUT, Step, die_with_parent, send_signal, timed

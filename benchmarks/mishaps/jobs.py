@@ -12,7 +12,7 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from offbeat.runs import load_run
+from offbeat.experiments.runs import load_run
 from offbeat.testing.remains import Belongings, folders_of
 
 from .outcomes import WORKERS

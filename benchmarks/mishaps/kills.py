@@ -8,9 +8,9 @@ from pathlib import Path
 
 from torch import Tensor
 
-from offbeat.experiment import Budget
+from offbeat.experiments.experiment import Budget
 from offbeat.methods import METHODS
-from offbeat.runtime.processes import run_processes
+from offbeat.runtime.coordination.processes import run_processes
 from offbeat.testing.chaos import Saboteur
 from offbeat.testing.kills import KilledRun, draw_kills, run_killed
 from offbeat.testing.recoveries import run_recovering, run_rejoining

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiment import Budget, Experiment
+from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.methods import METHODS, SGD
 from offbeat.problems import Digits
 from offbeat.testing import small_experiment

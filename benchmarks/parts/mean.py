@@ -16,8 +16,8 @@ from common.groups import Group
 from common.workloads import RandomData
 from rivals import floor, gloo
 
-from offbeat.method import Method
-from offbeat.node import Node
+from offbeat.core.method import Method
+from offbeat.core.node import Node
 
 
 @dataclass(frozen=True, kw_only=True)

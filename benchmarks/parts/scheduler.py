@@ -22,12 +22,12 @@ from common.groups import Group, Place, Step
 from common.workloads import RandomData
 
 import offbeat
-from offbeat.method import Method, ServerMethod
+from offbeat.core.method import Method, ServerMethod
+from offbeat.core.node import Node
 from offbeat.methods import SGD
-from offbeat.node import Node
-from offbeat.parameters import Layout
-from offbeat.runtime.host import Host
+from offbeat.runtime.worker.host import Host
 from offbeat.schedule import Constant
+from offbeat.tensors.parameters import Layout
 
 STEPS = 5_000
 DIMENSION = 2_410

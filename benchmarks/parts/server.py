@@ -13,9 +13,9 @@ from common.groups import Group
 from common.workloads import RandomData
 from rivals import floor
 
+from offbeat.core.node import Node
 from offbeat.methods import AsyncSGD
 from offbeat.methods.async_sgd import Pull, Push
-from offbeat.node import Node
 
 WORKERS = 2
 SMALLEST = "MLP 64-32-10, batch 32"

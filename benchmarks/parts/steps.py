@@ -30,7 +30,7 @@ from common.running import Running
 from common.workloads import RandomData
 from rivals import by_hand, decent, floor, gloo
 
-from offbeat.method import Method
+from offbeat.core.method import Method
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
 
 METHODS: dict[str, Method] = {

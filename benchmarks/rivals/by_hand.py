@@ -19,8 +19,8 @@ from common.groups import Place, Step
 from common.workloads import Optimizer, RandomData, minibatches
 from torch import Tensor, nn
 
-from offbeat.parameters import Layout
-from offbeat.runtime.memory import keep_freed_memory
+from offbeat.system.allocator import keep_freed_memory
+from offbeat.tensors.parameters import Layout
 
 TURNS = 2
 """Vectors that take turns: while one is read, the next is written."""

@@ -9,7 +9,7 @@ import torch
 from common.groups import Place, Step
 from common.workloads import Optimizer, RandomData, plain_step
 
-from offbeat.runtime.memory import keep_freed_memory
+from offbeat.system.allocator import keep_freed_memory
 
 
 @contextmanager

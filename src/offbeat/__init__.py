@@ -5,36 +5,39 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from .util import moved as _moved
+from .util.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from . import cluster, compare, loggers, methods, problems, sweep, topology
     from . import topology as topologies
     from .api import replay, run, simulate
-    from .batch_norm import reestimate_statistics
     from .cluster import Cluster, Fault
-    from .experiment import Budget, Experiment
-    from .messages import message
-    from .method import Method, ServerMethod
-    from .node import Node
-    from .runs import load_run
+    from .core.messages import message
+    from .core.method import Method, ServerMethod
+    from .core.node import Node
+    from .core.suspensions import PeerLost
+    from .experiments.experiment import Budget, Experiment
+    from .experiments.runs import load_run
     from .runtime.loop import distribute
-    from .suspensions import PeerLost
+    from .tensors.batch_norm import reestimate_statistics
 
-__version__ = "0.1.0"
+_moved.install()
 
 # Imported when first used: torch takes seconds, and `offbeat --help` does without.
 _HOME = {
-    "Budget": "experiment",
+    "Budget": "experiments.experiment",
     "Cluster": "cluster",
-    "Experiment": "experiment",
+    "Experiment": "experiments.experiment",
     "Fault": "cluster",
-    "Method": "method",
-    "Node": "node",
-    "PeerLost": "suspensions",
-    "ServerMethod": "method",
+    "Method": "core.method",
+    "Node": "core.node",
+    "PeerLost": "core.suspensions",
+    "ServerMethod": "core.method",
     "distribute": "runtime.loop",
-    "load_run": "runs",
-    "message": "messages",
-    "reestimate_statistics": "batch_norm",
+    "load_run": "experiments.runs",
+    "message": "core.messages",
+    "reestimate_statistics": "tensors.batch_norm",
     "replay": "api",
     "run": "api",
     "simulate": "api",
@@ -83,7 +86,7 @@ def __getattr__(name: str) -> Any:
     elif name in _HOME:
         value = getattr(importlib.import_module(f".{_HOME[name]}", __name__), name)
     else:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        value = _moved.submodule(__name__, name)
     globals()[name] = value
     return value
 

@@ -9,14 +9,14 @@ from typing import Literal
 import torch
 
 from .cluster import Cluster
-from .experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
-from .method import Method
+from .core.method import Method
+from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
+from .experiments.runs import Run
 from .problems import IID, Digits, Partition, Problem
-from .runs import Run
-from .runtime.errors import RunError
-from .runtime.simulated import Simulation
-from .runtime.world import Progress
+from .runtime.simulator.simulation import Simulation
+from .runtime.training.world import Progress
 from .schedule import Constant, Schedule
+from .util.errors import RunError
 
 
 def simulate(
@@ -135,8 +135,8 @@ def replay(directory: Path | str) -> Run:
     Raises:
         ValueError: that is not the directory of a real run, or it cannot be read.
     """
-    from .config import load_experiment
-    from .runtime.replay import replay_run
+    from .experiments.config import load_experiment
+    from .runtime.recording.replay import replay_run
 
     where = Path(directory)
     return replay_run(load_experiment(where / "experiment.yaml"), where / "journals")
@@ -156,7 +156,7 @@ def run_experiment(
     experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
 ) -> Run:
     """`run`, of an experiment that is there already."""
-    from .runtime.processes import run_processes
+    from .runtime.coordination.processes import run_processes
 
     where = None if directory is None else Path(directory)
     result = run_processes(experiment, where, progress)

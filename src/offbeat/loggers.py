@@ -15,9 +15,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from .experiment import Experiment
-from .runs import Metrics
-from .yaml_form import to_config
+from .experiments.experiment import Experiment
+from .experiments.runs import Metrics
+from .experiments.serialization import to_config
 
 LOGGED = ("accuracy", "loss", "consensus", "bytes")
 """Columns of the metrics that are logged, against samples and seconds."""

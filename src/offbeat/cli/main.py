@@ -16,9 +16,9 @@ import tempfile
 from collections.abc import Generator, Sequence
 from types import FrameType
 
-from .. import __version__
-from ..cores import threads_here
-from ..notices import say
+from ..system.cores import threads_here
+from ..util.notices import say
+from ..util.version import __version__
 
 INTERRUPTED = 130
 _alone = False
@@ -27,15 +27,15 @@ _LINE = "offbeat: interrupted"
 # Each command is a function of that name in the module named first, imported when it is called:
 # torch takes seconds, which `offbeat --help` does without and an interrupt may fall into.
 COMMANDS = {
-    "simulate": ("commands", "Simulate an experiment under virtual time."),
-    "run": ("commands", "Run an experiment as processes, on this machine or several."),
+    "simulate": ("single_run", "Simulate an experiment under virtual time."),
+    "run": ("single_run", "Run an experiment as processes, on this machine or several."),
     "compare": ("compare", "Compare methods, each at its best learning rate; or saved runs."),
     "hogwild": (
         "hogwild",
         "Train sparse problems by threads that share one vector, and see where they collide.",
     ),
     "sweep": ("sweep", "Simulate an experiment at every combination of some of its settings."),
-    "replay": ("commands", "Replay a real run in the simulator, and compare the parameters."),
+    "replay": ("single_run", "Replay a real run in the simulator, and compare the parameters."),
     "report": (
         "report",
         "Write one HTML file that shows runs, comparisons, sweeps, or results of hogwild.",
@@ -138,13 +138,17 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
         return 0
     name, *options = arguments
     with _importing() if is_command else contextlib.nullcontext():
-        from ..runtime import torchrun
-        from ..runtime.forks import end_server
-        from ..runtime.interrupts import interrupted_by_sigterm
+        from ..runtime.launch import torchrun
+        from ..system.forks import end_server
+        from ..system.interrupts import interrupted_by_sigterm
         from .errors import UsageError, nearest, one_line
 
         known = name in COMMANDS
-        home = importlib.import_module(f".{COMMANDS[name][0]}", __package__) if known else None
+        home = (
+            importlib.import_module(f".commands.{COMMANDS[name][0]}", __package__)
+            if known
+            else None
+        )
     try:
         if home is None:
             listed = f"; there are {', '.join(COMMANDS)}"

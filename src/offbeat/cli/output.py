@@ -13,10 +13,10 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from ..experiment import Experiment
-from ..method import Method
-from ..runs import Metrics, Run
-from ..runtime.world import Progress as Report
+from ..core.method import Method
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Metrics, Run
+from ..runtime.training.world import Progress as Report
 from .main import drop_output
 
 MODES = {

@@ -11,7 +11,7 @@ from jsonargparse import ArgumentParser, DefaultHelpFormatter
 
 from ..optim import Delayed
 from ..problems import PROBLEMS, Problem
-from ..stepping import UNUSABLE
+from ..tensors.flat_optimizer import UNUSABLE
 from .errors import UsageError
 
 KNOWN = ", known subclasses: "

@@ -6,8 +6,8 @@ from typing import Any, TypeVar
 
 from jsonargparse import ArgumentParser
 
-from ..calls import config_of
-from .commands import parsed_options
+from ..util.call_syntax import config_of
+from .commands.single_run import parsed_options
 from .errors import UsageError
 
 T = TypeVar("T")

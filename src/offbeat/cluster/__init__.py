@@ -3,15 +3,7 @@
 from __future__ import annotations
 
 from .catalogue import preset
-from .compute import (
-    ComputeTime,
-    Constant,
-    Exponential,
-    Lognormal,
-    Normal,
-    Pareto,
-    Recorded,
-)
+from .compute import ComputeTime, Constant, Exponential, Lognormal, Normal, Pareto, Recorded
 from .description import ALL_REDUCES, AllReduce, Cluster
 from .faults import Fault
 from .links import Access, Backbone, Outage, Site

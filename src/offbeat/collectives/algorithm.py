@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ..messages import codec_of, message
-from ..node import Node
-from ..suspensions import Group
+from ..core.messages import codec_of, message
+from ..core.node import Node
+from ..core.suspensions import Group
 
 Tag = tuple[int, int]
 

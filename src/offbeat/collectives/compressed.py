@@ -5,10 +5,10 @@ from __future__ import annotations
 from torch import Tensor
 
 from ..compression import Compressed, Compressor
-from ..messages import message
-from ..node import Node
-from ..parameters import Layout
-from ..suspensions import Group
+from ..core.messages import message
+from ..core.node import Node
+from ..core.suspensions import Group
+from ..tensors.parameters import Layout
 from .algorithm import Tag, mean_in_order
 from .exchange import exchange
 

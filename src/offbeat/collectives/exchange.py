@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from ..node import Node
-from ..suspensions import Group
+from ..core.node import Node
+from ..core.suspensions import Group
 from .algorithm import Tag
 
 M = TypeVar("M")

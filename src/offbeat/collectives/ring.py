@@ -8,8 +8,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from ..node import Node
-from ..suspensions import Group
+from ..core.node import Node
+from ..core.suspensions import Group
 from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
 
 

@@ -7,9 +7,9 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from ..node import Node
-from ..suspensions import Gradient, Group
-from ..vectors import mean_of
+from ..core.node import Node
+from ..core.suspensions import Gradient, Group
+from ..tensors.vectors import mean_of
 from .algorithm import Chunk, Tag
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds

@@ -10,10 +10,10 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from ..node import Node
-from ..parameters import Dense, joined
-from ..suspensions import Group
-from ..vectors import join, mean_of
+from ..core.node import Node
+from ..core.suspensions import Group
+from ..tensors.parameters import Dense, joined
+from ..tensors.vectors import join, mean_of
 from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from ..node import Node
-from ..suspensions import Group
+from ..core.node import Node
+from ..core.suspensions import Group
 from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, message_size
 
 

@@ -7,8 +7,8 @@ import math
 from collections.abc import Iterable
 from pathlib import Path
 
-from ..labels import file_name
-from ..runs import run_directories
+from ..experiments.labels import file_name
+from ..experiments.runs import run_directories
 from .results import Entry, Trial
 
 

@@ -13,21 +13,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from ..experiment import Experiment, optimizer_class
-from ..method import Method
-from ..parallel import shared
-from ..runs import Run
-from ..runtime.simulated import Simulation
+from ..core.method import Method
+from ..experiments.experiment import Experiment, optimizer_class
+from ..experiments.runs import Run
+from ..runtime.simulator.simulation import Simulation
+from ..system.parallel import shared
 from .results import Comparison, Entry, Trial, Tune, common_seconds
-from .search import (
-    HALF_DECADES,
-    Search,
-    at_edge,
-    best_rate,
-    grid_search,
-    tpe_search,
-    tuning_seeds,
-)
+from .search import HALF_DECADES, Search, at_edge, best_rate, grid_search, tpe_search, tuning_seeds
 
 
 def compare(

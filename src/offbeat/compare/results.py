@@ -9,8 +9,8 @@ from typing import Literal
 
 import numpy as np
 
-from ..experiment import Experiment
-from ..runs import Metrics, Run
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Metrics, Run
 
 Tune = Literal["grid", "optuna", "none"]
 """How learning rates are chosen: of a grid, by Optuna, or not at all."""

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..labels import label
-from ..likeness import differing, settings, shown, within
-from ..runs import Run, load_run, run_directories
-from ..yaml_form import to_config
+from ..experiments.config_diff import differing, settings, shown, within
+from ..experiments.labels import label
+from ..experiments.runs import Run, load_run, run_directories
+from ..experiments.serialization import to_config
 from .kept import kept_of
 from .methods import check_goals, learning_rate
 from .results import Comparison, Entry, common_seconds, incomplete

@@ -9,8 +9,8 @@ from abc import ABC, abstractmethod
 import torch
 from torch import Tensor
 
-from ..messages import message
-from ..parameters import Layout
+from ..core.messages import message
+from ..tensors.parameters import Layout
 
 
 @message

@@ -9,7 +9,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from ..parameters import Layout
+from ..tensors.parameters import Layout
 from .compressor import Compressed, Compressor
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from ..parameters import Layout
+from ..tensors.parameters import Layout
 from .compressor import Compressed, Compressor
 
 

@@ -10,7 +10,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from ..parameters import Layout
+from ..tensors.parameters import Layout
 from .compressor import Compressed, Compressor, generator_of
 from .packing import WIDTHS, pack, unpack
 

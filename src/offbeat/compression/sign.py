@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from ..parameters import Layout
+from ..tensors.parameters import Layout
 from .compressor import Compressed, Compressor
 from .packing import pack, unpack
 

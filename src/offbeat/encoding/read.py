@@ -18,6 +18,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load
 from torch import Tensor
 
+from ..util.moved import MOVED
 from .form import (
     ARRAY_TYPE,
     AS_BYTES,
@@ -177,16 +178,24 @@ class _Decoder:
         found: Any = self._types.get(name)
         if found is None:
             module, _, qualname = _of(str, name).partition(":")
-            found = sys.modules.get(module)
+            found = sys.modules.get(MOVED.get(module, module))
             for part in qualname.split("."):
                 # Not getattr, which a module may answer by importing.
                 found = vars(found).get(part) if hasattr(found, "__dict__") else None
-        if not isinstance(found, type) or type_name(found) != name or not is_such(found):
+        if not isinstance(found, type) or not _has_name(found, name) or not is_such(found):
             raise EncodingError(
                 f"no class {name!r} of its kind is here: import its module first, "
                 "or give the class in types"
             )
         return found
+
+
+def _has_name(cls: type, name: str) -> bool:
+    """Whether `name` is the class's current name, or its name in an earlier release."""
+    module, _, qualname = name.partition(":")
+    if module in MOVED:
+        return cls.__module__.startswith("offbeat.") and cls.__qualname__ == qualname
+    return type_name(cls) == name
 
 
 def _of(kind: type, value: Any) -> Any:

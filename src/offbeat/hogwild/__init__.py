@@ -9,13 +9,7 @@ from .completion import MatrixCompletion
 from .cut import GraphCut, cut_instance
 from .graphs import Graph
 from .hypergraph import Hypergraph, Sparsity, circulant, pattern_for, random_edges
-from .linear import (
-    Samples,
-    SparseLeastSquares,
-    SparseLogistic,
-    SparseSVM,
-    linear_instance,
-)
+from .linear import Samples, SparseLeastSquares, SparseLogistic, SparseSVM, linear_instance
 from .outcome import Collisions, Epoch, Outcome, load, save
 from .perceptron import Perceptron, perceptron_instance
 from .problem import Instance, SparseProblem

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from .hypergraph import Hypergraph
-from .kinds import FactorCosts
+from .kernels.kinds import FactorCosts
 from .problem import Instance, SparseProblem, at_least
 from .ratings import Ratings, read_ratings
 

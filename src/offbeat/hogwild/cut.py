@@ -11,7 +11,7 @@ from numpy.typing import DTypeLike, NDArray
 
 from .graphs import Graph, grid, read_dimacs, read_image
 from .hypergraph import Hypergraph
-from .kinds import CutCosts
+from .kernels.kinds import CutCosts
 from .problem import Instance, SparseProblem, at_least
 
 SOLVED = 50_000

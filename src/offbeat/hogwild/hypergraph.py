@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .compiling import compiled
+from .kernels.compiling import compiled
 
 WORK = 400_000_000
 """Incidences that are looked at for rho; more of them take seconds."""

@@ -12,7 +12,7 @@ from numpy.typing import DTypeLike, NDArray
 from ..problems.libsvm import SETS, Name, files_of
 from ..problems.svmlight import SparseRows, read_svmlight
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
-from .kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
+from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Errors, Instance, SparseProblem, at_least
 
 HELD_OUT = 0.2

@@ -14,8 +14,8 @@ from zipfile import BadZipFile
 import numpy as np
 from numpy.typing import NDArray
 
-from ..cores import cores_here
-from ..files import whole
+from ..system.cores import cores_here
+from ..util.files import whole
 from .hypergraph import Sparsity
 from .schemes import Settings
 

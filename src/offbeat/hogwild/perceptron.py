@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ..problems.digits import read_digits
-from .kinds import PerceptronCosts
+from .kernels.kinds import PerceptronCosts
 from .problem import Instance, SparseProblem, at_least
 
 TESTED = 0.2

@@ -9,7 +9,7 @@ from typing import Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from .loops import EDGE, NOTHING, TURNS, VECTOR
+from .kernels.loops import EDGE, NOTHING, TURNS, VECTOR
 
 Scheme = Literal[
     "serial", "hogwild", "hogwild++", "locked", "round-robin", "vector-lock", "averaging"

@@ -10,10 +10,19 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from .interleaving import COUNTS, NO_LOCK, NOBODY, VERTEX, WORKER, Times, Workers, interleave
+from .kernels.interleaving import (
+    COUNTS,
+    NO_LOCK,
+    NOBODY,
+    VERTEX,
+    WORKER,
+    Times,
+    Workers,
+    interleave,
+)
+from .kernels.ring import go_round, ring_of
 from .outcome import Collisions, Outcome
 from .problem import Instance, SparseProblem
-from .ring import go_round, ring_of
 from .schemes import Settings, dealt, orders
 from .training import Report, Training
 

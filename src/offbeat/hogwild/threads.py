@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from ..cores import cores_here
-from .loops import Rules, Shared, Watch, work
+from ..system.cores import cores_here
+from .kernels.loops import Rules, Shared, Watch, work
+from .kernels.ring import go_round, ring_of
 from .outcome import Collisions, Outcome, machine
 from .problem import Instance, SparseProblem
-from .ring import go_round, ring_of
 from .schemes import Settings, orders
 from .training import Report, Training, go_through, no_watch, shared_by_threads
 

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..labels import label
-from .kinds import CutCosts
-from .loops import NOTHING, Rules, Shared, Watch, work
+from ..experiments.labels import label
+from .kernels.kinds import CutCosts
+from .kernels.loops import NOTHING, Rules, Shared, Watch, work
+from .kernels.ring import default_hold, ring_of
 from .outcome import Collisions, Epoch, Outcome
 from .problem import Instance, SparseProblem
-from .ring import default_hold, ring_of
 from .schemes import Settings
 
 Report = Callable[[int, Epoch], None]

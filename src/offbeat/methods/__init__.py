@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ..method import Method
+from ..core.method import Method
 from .accumulated import AccumulatedAsyncSGD
 from .ad_psgd import ADPSGD
 from .all_reduce import AllReduceSGD, RingAllReduceSGD

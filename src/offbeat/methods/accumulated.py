@@ -7,7 +7,7 @@ from typing import Any, ClassVar, Literal
 
 from torch import Tensor
 
-from ..node import Node
+from ..core.node import Node
 from .gathering import GatheringSGD
 from .staleness import ConstantWeight, StalenessRule
 

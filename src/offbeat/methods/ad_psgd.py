@@ -8,11 +8,11 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..ledger import Ledger
-from ..messages import message
-from ..method import Method
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.invariants import Ledger
+from ..core.messages import message
+from ..core.method import Method
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from ..topology import Ring, Topology
 
 

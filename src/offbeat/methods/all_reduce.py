@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from ..collectives import Chunk, ring_all_reduce
-from ..method import Method
-from ..node import Node
+from ..core.method import Method
+from ..core.node import Node
 
 
 @dataclass(frozen=True, kw_only=True)

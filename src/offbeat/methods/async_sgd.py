@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..messages import message
-from ..method import ServerMethod
-from ..node import Node
+from ..core.messages import message
+from ..core.method import ServerMethod
+from ..core.node import Node
 
 
 @message

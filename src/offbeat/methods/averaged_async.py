@@ -7,8 +7,8 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..method import Holder
-from ..node import Node
+from ..core.method import Holder
+from ..core.node import Node
 from .async_sgd import AsyncSGD
 
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
 from ..collectives import ring_mean
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from .async_sgd import AsyncSGD, Pull, Push
 
 

@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-from ..node import Node
+from ..core.node import Node
 from .local_sgd import LocalSGD
 
 

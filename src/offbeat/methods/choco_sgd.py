@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from ..compression import Compressed, Compressor, TopK
-from ..method import Method
-from ..mixing import mixing_matrix, require_doubly_stochastic
-from ..node import Node
+from ..core.method import Method
+from ..core.node import Node
 from ..topology import Ring, Topology
+from ..topology.mixing import mixing_matrix, require_doubly_stochastic
 
 
 @dataclass

@@ -9,8 +9,8 @@ from torch import Tensor
 
 from ..collectives import exchange, ring_mean
 from ..compression import Compressed, Compressor, Identity, TopK
-from ..method import Method
-from ..node import Node
+from ..core.method import Method
+from ..core.node import Node
 
 
 @dataclass

@@ -7,11 +7,11 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..messages import message
-from ..method import Method
-from ..mixing import mixing_matrix, require_doubly_stochastic
-from ..node import Node
+from ..core.messages import message
+from ..core.method import Method
+from ..core.node import Node
 from ..topology import Ring, Topology
+from ..topology.mixing import mixing_matrix, require_doubly_stochastic
 
 
 @message

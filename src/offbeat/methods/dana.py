@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..node import Node
+from ..core.node import Node
 from .async_sgd import AsyncSGD, Pull, Push
 
 

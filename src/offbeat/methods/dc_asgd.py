@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from ..node import Node
+from ..core.node import Node
 from .async_sgd import AsyncSGD, Pull, Push
 
 

@@ -8,8 +8,8 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..node import Node
-from ..stepping import OuterOptimizer
+from ..core.node import Node
+from ..tensors.flat_optimizer import OuterOptimizer
 from .local_sgd import LocalSGD
 
 

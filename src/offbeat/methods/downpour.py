@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-from ..messages import message
-from ..method import ServerMethod
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.messages import message
+from ..core.method import ServerMethod
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from .async_sgd import Pull
 
 

@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..ledger import Ledger
-from ..method import ServerMethod
-from ..node import Node
+from ..core.invariants import Ledger
+from ..core.method import ServerMethod
+from ..core.node import Node
 from .ad_psgd import Difference, Offer
 
 

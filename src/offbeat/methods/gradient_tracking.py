@@ -8,9 +8,9 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..ledger import Ledger
-from ..messages import message
-from ..node import Node
+from ..core.invariants import Ledger
+from ..core.messages import message
+from ..core.node import Node
 from .d_psgd import DPSGD
 
 

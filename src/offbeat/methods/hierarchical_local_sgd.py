@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ..node import Node
+from ..core.node import Node
 from .local_sgd import LocalSGD
 
 

@@ -8,8 +8,8 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from ..method import Holder, Method, ModelLost
-from ..node import Node
+from ..core.method import Holder, Method, ModelLost
+from ..core.node import Node
 
 
 @dataclass(frozen=True, kw_only=True)

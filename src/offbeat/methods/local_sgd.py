@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from ..method import Method
-from ..node import Node
+from ..core.method import Method
+from ..core.node import Node
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,10 +8,10 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..messages import message
-from ..method import Method
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.messages import message
+from ..core.method import Method
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from ..topology import RandomMatching, Topology, neighbors
 from .diloco import check_outer
 

@@ -9,9 +9,9 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..method import Method
-from ..node import Node, hash_of
-from ..parameters import Layout
+from ..core.method import Method
+from ..core.node import Node, hash_of
+from ..tensors.parameters import Layout
 
 
 @dataclass(frozen=True, kw_only=True)

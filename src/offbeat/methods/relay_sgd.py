@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from ..messages import message
-from ..method import Method
-from ..node import Node
+from ..core.messages import message
+from ..core.method import Method
+from ..core.node import Node
 from ..topology import Topology, Tree
 
 

@@ -6,8 +6,8 @@ import contextlib
 from dataclasses import dataclass
 from typing import ClassVar
 
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from .async_sgd import AsyncSGD, Pull, Push
 
 

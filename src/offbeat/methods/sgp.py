@@ -9,11 +9,11 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from ..ledger import Ledger
-from ..messages import message
-from ..method import Holder, Method, ModelLost
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.invariants import Ledger
+from ..core.messages import message
+from ..core.method import Holder, Method, ModelLost
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from ..topology import OnePeerExponential, Topology
 
 LEAST = 2.0**-10

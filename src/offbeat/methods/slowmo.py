@@ -9,8 +9,8 @@ from typing import Any, ClassVar, Literal
 import torch
 from torch import Tensor
 
-from ..method import Holder, Method
-from ..node import Node
+from ..core.method import Holder, Method
+from ..core.node import Node
 from .local_sgd import LocalSGD
 
 

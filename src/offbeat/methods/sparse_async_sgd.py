@@ -8,8 +8,8 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from ..messages import message
-from ..node import Node
+from ..core.messages import message
+from ..core.node import Node
 from .async_sgd import AsyncSGD, Pull
 
 INT32 = torch.iinfo(torch.int32)

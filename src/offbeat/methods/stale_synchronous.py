@@ -7,9 +7,9 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from ..messages import message
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.messages import message
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from .async_sgd import AsyncSGD, Pull
 
 

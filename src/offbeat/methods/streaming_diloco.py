@@ -11,10 +11,10 @@ from torch import Tensor
 
 from ..collectives import CompressedVector, compressed_mean
 from ..compression import Compressor, Identity
-from ..method import Method
-from ..node import Node
-from ..parameters import Layout
-from ..suspensions import Started
+from ..core.method import Method
+from ..core.node import Node
+from ..core.suspensions import Started
+from ..tensors.parameters import Layout
 from .diloco import check_outer, nesterov
 
 Spans = tuple[slice, ...]

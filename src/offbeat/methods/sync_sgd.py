@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from ..collectives import ring_mean
-from ..messages import message
-from ..method import Holder, Method, ServerMethod
-from ..node import Node
-from ..suspensions import PeerLost
+from ..core.messages import message
+from ..core.method import Holder, Method, ServerMethod
+from ..core.node import Node
+from ..core.suspensions import PeerLost
 from .async_sgd import Pull, Push
 
 

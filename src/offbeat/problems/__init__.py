@@ -6,15 +6,7 @@ from offbeat.problems.digits import Digits
 from offbeat.problems.least_squares import LeastSquares
 from offbeat.problems.libsvm import LIBSVM
 from offbeat.problems.mnist import MNIST, FashionMNIST
-from offbeat.problems.partition import (
-    IID,
-    Batches,
-    ByLabel,
-    Dirichlet,
-    Partition,
-    shard,
-    top_up,
-)
+from offbeat.problems.partition import IID, Batches, ByLabel, Dirichlet, Partition, shard, top_up
 from offbeat.problems.problem import Data, DataError, Problem, Split, Summary
 from offbeat.problems.supervised import Supervised
 from offbeat.problems.text import CharacterText

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from ..files import whole
-from ..runs import Run
-from ..trace import FAULT_KINDS, LOST, TABLES
+from ..core.trace import FAULT_KINDS, LOST, TABLES
+from ..experiments.runs import Run
+from ..util.files import whole
 from .html.progress import node_names
 
 PROCESS = 1
@@ -98,7 +98,7 @@ class _Threads:
 def write_csv_tables(run: Run, directory: Path) -> list[Path]:
     """Write each table of the trace as a CSV file, with kinds and outcomes in words.
 
-    Columns are those of `offbeat.trace.TABLES`, in nanoseconds since the run began.
+    Columns are those of `offbeat.core.trace.TABLES`, in nanoseconds since the run began.
     """
     directory.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []

@@ -17,7 +17,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, NullLocator
 
 from ..compare import Comparison
-from ..runs import Run
+from ..experiments.runs import Run
 
 # Okabe and Ito's colours, which the colour-blind tell apart, and a brown; a family shares one.
 FAMILY_COLOURS = {

@@ -11,8 +11,8 @@ import scipy.sparse
 from rich.table import Table
 from scipy.sparse.csgraph import shortest_path
 
-from ..spectra import are_doubly_stochastic, contraction_of, first_matrices
 from ..topology import Topology
+from ..topology.spectra import are_doubly_stochastic, contraction_of, first_matrices
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,9 +11,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ..experiment import Experiment
-from ..labels import label
-from ..yaml_form import to_config
+from ..experiments.experiment import Experiment
+from ..experiments.labels import label
+from ..experiments.serialization import to_config
 
 NAME_LENGTH = 150
 """Characters of a cell's directory name; file systems bear 255."""

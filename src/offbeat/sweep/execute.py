@@ -15,13 +15,13 @@ from typing import Any
 
 import yaml
 
-from .. import yaml12
 from ..compare.methods import simulated
-from ..experiment import Experiment
-from ..files import PART, hold, whole
-from ..likeness import differing, files_of, settings, shown, within
-from ..parallel import shared
-from ..runs import Run, versions
+from ..experiments.config_diff import differing, files_of, settings, shown, within
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Run, versions
+from ..system.parallel import shared
+from ..util import yaml12
+from ..util.files import PART, hold, whole
 from .cells import Cell, grid
 from .results import Row, columns_of, write_csv
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from ..compare.results import deviation
-from ..files import whole
+from ..util.files import whole
 from .cells import Cell
 
 SEED = "seed"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..experiment import Experiment
+from ..experiments.experiment import Experiment
 from .results import SEED, Row, columns_of
 
 MARGIN = 0.1

@@ -7,7 +7,7 @@ Each check simulates small experiments and raises AssertionError with a text tha
 not hold. `check_ledger` follows a conserved quantity through runs, event by event.
 """
 
-from ..ledger import Ledger as Ledger
+from ..core.invariants import Ledger as Ledger
 from .audit import AuditedSimulation as AuditedSimulation
 from .audit import audited as audited
 from .audit import check_ledger as check_ledger

@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from ..cluster import Cluster, ComputeTime, Constant, Exponential, Fault, Lognormal
-from ..experiment import Experiment
-from ..ledger import Ledger
-from ..method import Method
-from ..node import Node
-from ..runtime.simulated import Simulation
+from ..core.invariants import Ledger
+from ..core.method import Method
+from ..core.node import Node
+from ..experiments.experiment import Experiment
+from ..runtime.simulator.simulation import Simulation
 from .experiments import Quadratic, small_experiment
 
 

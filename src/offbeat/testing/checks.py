@@ -9,13 +9,13 @@ from typing import Any
 import torch
 
 from ..cluster import Cluster, Exponential, Fault
-from ..experiment import Budget
-from ..messages import codec_of
-from ..method import Method
+from ..core.messages import codec_of
+from ..core.method import Method
+from ..core.trace import LOST
+from ..experiments.experiment import Budget
 from ..methods import SGD
-from ..runtime.simulated import Simulation
+from ..runtime.simulator.simulation import Simulation
 from ..schedule import Cosine
-from ..trace import LOST
 from .audit import check_ledger
 from .experiments import Quadratic, fingerprint, simulated, small_experiment
 

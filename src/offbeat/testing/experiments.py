@@ -11,11 +11,11 @@ import torch
 from torch import Tensor, nn
 
 from ..cluster import Cluster
-from ..experiment import Budget, Experiment
-from ..method import Method
+from ..core.method import Method
+from ..experiments.experiment import Budget, Experiment
+from ..experiments.runs import Run
 from ..problems import LeastSquares
-from ..runs import Run
-from ..runtime.simulated import Simulation
+from ..runtime.simulator.simulation import Simulation
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,7 +10,7 @@ from collections.abc import Generator
 from dataclasses import dataclass
 from pathlib import Path
 
-from ..experiment import Experiment
+from ..experiments.experiment import Experiment
 from .chaos import VARIABLE, Saboteur, count_awaits
 from .observed import DEADLINE, ObservedRun, carried_out
 

@@ -15,13 +15,13 @@ from types import FrameType
 import torch
 from torch import Tensor
 
-from ..experiment import Experiment
-from ..runs import Run
-from ..runtime.causes import Kind
-from ..runtime.errors import RunError
-from ..runtime.journal import read_journal
-from ..runtime.processes import run_processes
-from ..runtime.replay import replay_run
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Run
+from ..runtime.coordination.processes import run_processes
+from ..runtime.engine.causes import Kind
+from ..runtime.recording.journal import read_journal
+from ..runtime.recording.replay import replay_run
+from ..util.errors import RunError
 
 DEADLINE = 120.0
 """Seconds after which a run counts as hung."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from torch import Tensor
 
 from ..cluster import Fault
-from ..experiment import Experiment
+from ..experiments.experiment import Experiment
 from .disturbances import Disturbance
 from .observed import DEADLINE, ObservedRun, carried_out, wrong_with_samples
 

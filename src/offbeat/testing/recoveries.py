@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 
 from ..cluster import Fault
-from ..experiment import Experiment
+from ..experiments.experiment import Experiment
 from .chaos import Saboteur
 from .kills import KilledRun, run_killed
 from .observed import DEADLINE, wrong_with_samples

@@ -1,7 +1,7 @@
 """Topologies: who may send to whom at each round, and with which weights.
 
 A topology is pure data: it can be built, compared, printed and tested with nothing running. Methods
-read it through `neighbors`; `offbeat.mixing` turns it into mixing matrices.
+read it through `neighbors`; `offbeat.topology.mixing` turns it into mixing matrices.
 """
 
 from __future__ import annotations

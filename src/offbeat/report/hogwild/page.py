@@ -13,9 +13,9 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 from plotly.offline import get_plotlyjs
 
-from ...files import whole
+from ...experiments.runs import versions
 from ...hogwild import Outcome
-from ...runs import versions
+from ...util.files import whole
 from . import published
 from .figures import COLOURS, Chart, Map, charts, maps
 from .plots import LEAST, MOST, draw_chart, draw_maps

@@ -6,10 +6,10 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 
-from ...labels import label
-from ...likeness import differing, settings, shown
-from ...runs import Run
-from ...yaml_form import to_config
+from ...experiments.config_diff import differing, settings, shown
+from ...experiments.labels import label
+from ...experiments.runs import Run
+from ...experiments.serialization import to_config
 
 UNNAMED = ("evaluator", "threads", "device")
 """Settings that say how a run was computed, not what it is."""

@@ -14,9 +14,9 @@ from markupsafe import Markup, escape
 from plotly.offline import get_plotlyjs
 
 from ...compare.kept import kept_of
-from ...files import whole
-from ...labels import label
-from ...runs import Run, versions
+from ...experiments.labels import label
+from ...experiments.runs import Run, versions
+from ...util.files import whole
 from ..tables import rate_notes
 from .names import problem_key
 from .network import network_data

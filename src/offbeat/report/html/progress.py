@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from ...runs import Run
-from ...trace import FAULT_KINDS
+from ...core.trace import FAULT_KINDS
+from ...experiments.runs import Run
 from .arrays import packed
 
 AXES = ("seconds", "samples", "bytes")

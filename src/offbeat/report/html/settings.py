@@ -5,8 +5,8 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from ... import yaml12
-from ...yaml_form import to_config
+from ...experiments.serialization import to_config
+from ...util import yaml12
 from .sources import Named
 
 

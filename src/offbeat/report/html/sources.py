@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ...compare.kept import kept_entries
-from ...runs import Run, load_run, require_finished, run_directories
+from ...experiments.runs import Run, load_run, require_finished, run_directories
 from .names import marked, problem_key, run_names
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ...runs import Run
-from ...trace import DELIVERED
+from ...core.trace import DELIVERED
+from ...experiments.runs import Run
 from .arrays import packed
 from .progress import node_names
 

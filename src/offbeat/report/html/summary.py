@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable
 
 from ...compare.methods import learning_rate
-from ...runs import Metrics, Run
+from ...experiments.runs import Metrics, Run
 
 MODES = {
     "simulated": "simulated, virtual time",

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ...runs import Run
-from ...trace import LOST
+from ...core.trace import LOST
+from ...experiments.runs import Run
 from .arrays import binned_by, packed
 from .progress import fault_list, node_names
 

@@ -9,7 +9,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from ...cluster import AllReduce
-from ...method import Method
+from ...core.method import Method
 from .optimizer import DistributedOptimizer as DistributedOptimizer
 
 TIMEOUT = 1800.0

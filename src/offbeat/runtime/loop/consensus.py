@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 
 from ...encoding import decode, encode
-from ..status import Snapshot
-from .ranks import RankHost
-from .saved import as_bytes, as_tensor
-from .words import Copied, Copy
+from ..engine.status import Snapshot
+from .protocol.control_messages import Copied, Copy
+from .protocol.rank_host import RankHost
+from .state_dict import as_bytes, as_tensor
 
 
 def common_model(host: RankHost, what: str) -> Tensor:

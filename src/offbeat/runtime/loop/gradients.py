@@ -7,11 +7,11 @@ from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from ...parameters import COPIED, PiecewiseVector
-from ..compute import EvaluationBuffer
-from ..gradient_log import GradientLog
-from ..trained import Trained
-from .ranks import RankHost
+from ...tensors.parameters import COPIED, PiecewiseVector
+from ..training.gradient_backends import EvaluationBuffer
+from .gradient_log import GradientLog
+from .protocol.rank_host import RankHost
+from .trained_parameters import Trained
 
 
 class UserGradients:

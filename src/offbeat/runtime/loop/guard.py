@@ -6,9 +6,9 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from ..compute import EvaluationBuffer
-from ..errors import RunError
-from ..trained import Trained
+from ...util.errors import RunError
+from ..training.gradient_backends import EvaluationBuffer
+from .trained_parameters import Trained
 
 
 class Guard:

@@ -16,33 +16,33 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
-from ...bare import is_observed
 from ...cluster import AllReduce
 from ...collectives import require_carried
-from ...method import Method
-from ...node import Node
-from ...notices import NOTICE, say
-from ...parameters import PiecewiseVector
-from ...suspensions import GradientRequest
-from ..compute import EvaluationBuffer
-from ..devices import as_in_any_thread, make_present
-from ..errors import RunError
-from ..gradient_log import GradientLog
-from ..memory import keep_freed_memory
-from ..signals import DeferredSignals
-from ..tasks import Task
-from ..team import Team
-from ..trained import Trained, overwrite
+from ...core.method import Method
+from ...core.node import Node
+from ...core.suspensions import GradientRequest
+from ...system.allocator import keep_freed_memory
+from ...system.signals import DeferredSignals
+from ...tensors.fast_paths import is_observed
+from ...tensors.parameters import PiecewiseVector
+from ...util.errors import RunError
+from ...util.notices import NOTICE, say
+from ..engine.tasks import Task
+from ..launch.rendezvous import Rendezvous
+from ..training.gradient_backends import EvaluationBuffer
+from ..worker.devices import as_in_any_thread, make_present
 from .consensus import common_model
-from .conversation import RankGone, RankLeft
+from .consistency import Terms
+from .gradient_log import GradientLog
 from .gradients import UserGradients
 from .guard import Guard
-from .joining import begin_alike, connected, require_possible
-from .memories import Memories, memories, remember_alike, take_over
-from .rendezvous import Rendezvous
-from .saved import packed, require_one_save, unpacked
-from .settings import NO_NEW_GROUPS, Settings
-from .terms import Terms
+from .hyperparameters import NO_NEW_GROUPS, Settings
+from .nodes import Team
+from .optimizer_state import Memories, memories, remember_alike, take_over
+from .protocol.channel import RankGone, RankLeft
+from .startup import begin_alike, connected, require_possible
+from .state_dict import packed, require_one_save, unpacked
+from .trained_parameters import Trained, overwrite
 
 
 class DistributedOptimizer(Optimizer):

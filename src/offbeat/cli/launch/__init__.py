@@ -1,0 +1,1 @@
+"""Options of `offbeat run` for several machines and for resuming."""

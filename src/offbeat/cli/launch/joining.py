@@ -1,0 +1,186 @@
+"""Joining: the same command on each machine, and an address where they meet."""
+
+from __future__ import annotations
+
+import errno
+import ipaddress
+import os
+import socket
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NoReturn
+
+from jsonargparse import Namespace
+
+from ...experiments.experiment import Experiment
+from ...experiments.runs import Run
+from ...runtime.launch.agent import Agent, Joining
+from ...runtime.launch.control_channel import Line
+from ...runtime.members.placement import Gathering
+from ...runtime.training.world import Progress, World
+from ...runtime.worker.control import COORDINATOR, Offer, Over
+from ...system.interrupts import ended_by_sigterm
+from ...transport.wire.addresses import socket_address
+from ...util.errors import RunError
+from ...util.notices import noticed, say
+from ..errors import UsageError, one_line
+from ..main import INTERRUPTED
+from .coordinating import Ended, Execute, Keeping
+from .credentials import certificates, shared_secret
+
+LIFELINE = "OFFBEAT_LIFELINE"
+"""The variable that names a descriptor: it ends with the command that has started this one."""
+
+
+class Elsewhere(Exception):
+    """This machine took part in a run that another one coordinated; the exit code."""
+
+    def __init__(self, code: int) -> None:
+        super().__init__(code)
+        self.code = code
+
+
+@contextmanager
+def join(parsed: Namespace, experiment: Experiment, keeping: Keeping) -> Generator[Execute]:
+    """Coordinate if the meeting point is this machine's and free, else take part."""
+    address = endpoint(parsed.join)
+    slots = 1 if parsed.slots is None else parsed.slots
+    if slots < 0:
+        raise UsageError(f"--slots is {slots}; it must be at least 0")
+    secret, tls = shared_secret(parsed.secret), certificates(parsed.tls)
+    needed = World(experiment).host_count()
+    gathering = Gathering(
+        listen=address,
+        slots=min(slots, needed),
+        secret=secret,
+        patience=parsed.patience,
+        tls=tls,
+        advice="start the same command on more machines, or raise --slots",
+    )
+    lifeline = os.environ.get(LIFELINE)
+    joining = Joining(
+        coordinator=address,
+        slots=slots,
+        secret=secret,
+        patience=parsed.patience,
+        tls=tls,
+        lifeline=None if lifeline is None else int(lifeline),
+    )
+
+    def execute(experiment: Experiment, progress: Progress | None, where: Path | None) -> Run:
+        try:
+            return keeping.coordinating(gathering)(experiment, progress, where)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            # Another program of this machine was faster.
+            take_part(experiment, joining)
+
+    with socket.socket(socket.AF_UNIX) as claim:
+        if parsed.take_part or not _is_free(address) or not _is_first(claim, address):
+            take_part(experiment, joining)
+        if keeping.over is not None:
+            turn_away(keeping.over, gathering, needed)
+        yield execute
+
+
+def _is_first(claim: socket.socket, address: str) -> bool:
+    """Whether no other process of this machine is about to coordinate there.
+
+    It listens only when all else is ready. Until this process ends, or closes the socket, no other
+    one is told the same.
+    """
+    try:
+        claim.bind(f"\0offbeat coordinates {address}")
+    except OSError:
+        return False
+    return True
+
+
+def _is_free(address: str) -> bool:
+    """Whether this machine can listen there; whoever listens first coordinates."""
+    family, target = socket_address(address)
+    with socket.socket(family, socket.SOCK_STREAM) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind(target)
+        except OSError as error:
+            if error.errno in (errno.EADDRINUSE, errno.EADDRNOTAVAIL):
+                return False
+            raise UsageError(f"cannot listen at {address}: {error.strerror}") from error
+    return True
+
+
+def take_part(experiment: Experiment, joining: Joining) -> NoReturn:
+    """Start what the coordinator says, until the run is over; raises Elsewhere."""
+    agent = Agent(experiment, joining)
+    try:
+        with ended_by_sigterm():  # As torchrun ends the ranks that are left.
+            over = agent.run()
+    except RunError as error:
+        say(one_line(error))
+        raise Elsewhere(1) from None
+    ran = ", ".join(map(str, agent.hosts)) or "none"
+    say(f"took part with process {ran} of the run at {joining.coordinator}")
+    for line in [*over.notes, *([over.error] if over.error else [])]:
+        say(one_line(line))
+    if over.error:
+        raise Elsewhere(1)
+    raise Elsewhere(INTERRUPTED if over.stop == "interrupted" else 0)
+
+
+def turn_away(over: Ended, gathering: Gathering, needed: int) -> NoReturn:
+    """Tell the machines that come for a run's `needed` processes that it is `over`.
+
+    Who has not come within their patience is not waited for. Raises Elsewhere.
+    """
+    say(over.line)
+    if over.code:
+        word_of_end = Over(stop="error", error=over.line, notes=[])
+    else:
+        word_of_end = Over(stop="finished", notes=[over.line])
+    awaited, present = needed - gathering.slots, set[int]()
+    deadline = time.monotonic() + gathering.patience
+    with (
+        Line(COORDINATOR, [gathering.listen], gathering.secret, say, gathering.tls) as line,
+        noticed("other machines are awaited, to be told so; Ctrl-C ends that"),
+    ):
+        gathering.on_listening(line.addresses[-1])
+        while (awaited > 0 or present) and time.monotonic() < deadline:
+            for agent, word in line.hear(0.1):
+                if isinstance(word, Offer):
+                    awaited -= word.slots
+                    present.add(agent)
+                    line.send(agent, word_of_end)
+                elif word is None:
+                    present.discard(agent)
+    raise Elsewhere(over.code)
+
+
+def endpoint(text: str) -> str:
+    """ "tcp:ip:port" of HOST:PORT.
+
+    Raises:
+        UsageError: it is none, or the host cannot be found.
+    """
+    host, colon, port = text.rpartition(":")
+    if not colon or not host or not port.isdecimal() or not 0 < int(port) < 65536:
+        raise UsageError(f"--join is {text!r}; it must be HOST:PORT, such as 10.0.0.1:29400")
+    try:
+        ip = str(socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0][4][0])
+    except (OSError, UnicodeError) as error:
+        reason = error.strerror if isinstance(error, OSError) else "this can be no name"
+        raise UsageError(f"--join {text}: there is no host {host}: {reason}") from error
+    name = host.strip("[]")
+    if ipaddress.ip_address(ip.partition("%")[0]).is_loopback and not name.startswith(
+        ("127.", "::1", "localhost")
+    ):
+        say(f"{host} is {ip} here, which no other machine reaches: give --join its address instead")
+    return tcp_address(ip, int(port))
+
+
+def tcp_address(ip: str, port: int) -> str:
+    bare = ip.partition("%")[0]
+    return f"tcp:[{bare}]:{port}" if ipaddress.ip_address(bare).version == 6 else f"tcp:{ip}:{port}"

@@ -1,0 +1,227 @@
+"""Nodes file: the machines that it names, and the run started on each by a remote shell."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import secrets
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any
+
+from jsonargparse import Namespace
+
+from ...experiments.experiment import Experiment
+from ...runtime.members.placement import Gathering
+from ...runtime.training.world import World
+from ...transport.wire.addresses import address_towards
+from ...util import yaml12
+from ...util.errors import RunError
+from ..errors import UsageError
+from .credentials import certificates
+from .joining import LIFELINE, endpoint, tcp_address
+
+ENDING_SECONDS = 10.0
+"""In which a machine's shell ends with the run, before it is killed."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Machine:
+    """One line of the file of machines."""
+
+    name: str
+    slots: int
+
+
+@contextmanager
+def started_everywhere(
+    parsed: Namespace, experiment: Experiment, options: Sequence[str]
+) -> Generator[Gathering]:
+    """Start this command on every machine of the file, to take part in what is coordinated here."""
+    hosts = read_machines(Path(parsed.nodes))
+    needed, offered = World(experiment).host_count(), sum(machine.slots for machine in hosts)
+    if offered < needed:
+        raise UsageError(
+            f"the run takes {needed} processes and the machines of {parsed.nodes} have {offered} "
+            "slots: add machines or `slots=`, or lower --workers"
+        )
+    if not _words(parsed.rsh):
+        raise UsageError("--rsh is empty; name a command such as ssh")
+    secret, tls = secrets.token_hex(32), certificates(parsed.tls)
+    listen = (
+        tcp_address(_address_for([machine.name for machine in hosts]), 0)
+        if parsed.join is None
+        else endpoint(parsed.join)
+    )
+    same = _without(options)
+    if parsed.resume is not None:
+        same = _with_settings(same)
+    shells: list[tuple[Machine, subprocess.Popen[bytes]]] = []
+
+    def start(address: str) -> None:
+        join = address.removeprefix("tcp:")
+        for machine in hosts:
+            command = [sys.executable, "-m", "offbeat", "run", *same]
+            command += ["--join", join, "--take-part", "--slots", str(machine.slots)]
+            command += ["--secret", "-"]
+            shells.append((machine, _started(parsed.rsh, machine.name, _line(command), secret)))
+
+    def hopeless() -> str | None:
+        """Machines whose shell has ended take no part, if the others have too few slots."""
+        ended = [(m, code) for m, shell in shells if (code := shell.poll()) is not None]
+        if offered - sum(machine.slots for machine, _ in ended) >= needed:
+            return None
+        codes = ", ".join(f"{machine.name} with exit code {code}" for machine, code in ended)
+        return f"{_words(parsed.rsh)[0]} (--rsh) has ended on {codes}"
+
+    try:
+        yield Gathering(
+            listen=listen,
+            slots=0,
+            secret=secret.encode(),
+            patience=parsed.patience,
+            on_listening=start,
+            tls=tls,
+            hopeless=hopeless,
+        )
+    finally:
+        _end([process for _, process in shells])
+
+
+def _line(command: Sequence[str]) -> str:
+    """What any login shell, csh too, takes for this command in this directory."""
+    line = f"cd {shlex.quote(os.getcwd())} && exec env {LIFELINE}=0 {shlex.join(command)}"
+    return line.replace("!", "'\\!'")  # To csh it means something within quotes.
+
+
+def _started(rsh: str, name: str, command: str, secret: str) -> subprocess.Popen[bytes]:
+    """The shell that carries a command out on a machine, which reads the secret from it."""
+    shell = _words(rsh.replace("{host}", name))
+    if "{host}" not in rsh:
+        shell.append(name)
+    try:
+        process = subprocess.Popen([*shell, command], stdin=subprocess.PIPE, start_new_session=True)
+    except OSError as error:
+        raise RunError(f"cannot start {shell[0]} (--rsh): {error.strerror}") from error
+    assert process.stdin is not None
+    with suppress(BrokenPipeError):  # That it has ended is seen soon enough.
+        process.stdin.write(f"{secret}\n".encode())
+        process.stdin.flush()
+    return process
+
+
+def _words(rsh: str) -> list[str]:
+    """As a shell splits them."""
+    try:
+        return shlex.split(rsh)
+    except ValueError as error:
+        raise UsageError(f"--rsh is {rsh!r}, which a shell cannot read: {error}") from error
+
+
+def _end(shells: Sequence[subprocess.Popen[bytes]]) -> None:
+    """Wait for the machines' shells, which end with the run, or with their input."""
+    for process in shells:
+        assert process.stdin is not None
+        with suppress(BrokenPipeError):
+            process.stdin.close()
+    deadline = time.monotonic() + ENDING_SECONDS
+    try:
+        for process in shells:
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(timeout=max(0.0, deadline - time.monotonic()))
+    finally:  # After a second interrupt, too.
+        for process in shells:
+            if process.poll() is None:
+                # What it has started, too: a wrapper's own shell would go on and keep our output.
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+
+def read_machines(path: Path) -> list[Machine]:
+    """The machines that a file names, a line each; `#` begins a comment.
+
+    Raises:
+        UsageError: it cannot be read, names none, or a line is wrong.
+    """
+    try:
+        lines = path.read_text().splitlines()
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or error
+        raise UsageError(f"cannot read --nodes {path}: {reason}") from error
+    found: list[Machine] = []
+    for number, line in enumerate(lines, start=1):
+        words = line.partition("#")[0].split()
+        if not words:
+            continue
+        if not words[0].isprintable():
+            raise UsageError(f"{path}, line {number}: {words[0]!r} is no name of a machine")
+        machine = Machine(name=words[0], slots=1)
+        for word in words[1:]:
+            slots = re.fullmatch(r"slots=([1-9]\d*)", word)
+            if slots is None:
+                raise UsageError(
+                    f"{path}, line {number}: {word!r} is no `slots=4`; a line is `name` or "
+                    "`name slots=4`"
+                )
+            machine = replace(machine, slots=int(slots[1]))
+        found.append(machine)
+    if not found:
+        raise UsageError(f"--nodes {path} names no machine")
+    return found
+
+
+def _address_for(names: Sequence[str]) -> str:
+    """Where all these machines reach this one, which may be among them."""
+    address = ""
+    for name in names:
+        address = _address_towards(name)
+        if not ip_address(address).is_loopback:
+            break
+    return address
+
+
+def _address_towards(name: str) -> str:
+    """This machine's address on the way to another."""
+    try:
+        return address_towards(name.rpartition("@")[2])  # As ssh takes it, `user@machine`.
+    except (OSError, UnicodeError):
+        # A name that only --rsh knows.
+        raise UsageError(
+            f"machine {name} has no address that can be found here: say by --join HOST:PORT where "
+            "the machines reach this one"
+        ) from None
+
+
+def _with_settings(options: Sequence[str]) -> list[str]:
+    """The options with what is in the first config file, a checkpoint's, in place of its name.
+
+    The checkpoint is on this machine only.
+    """
+    assert options[0] == "--config"
+    settings: Any = yaml12.load(Path(options[1]).read_text())
+    # In braces, by which it is known, and on one line. JSON has no infinity that YAML could read.
+    text = yaml12.dump(settings, default_flow_style=True, width=math.inf)
+    return ["--config", text, *options[2:]]
+
+
+def _without(options: Sequence[str]) -> list[str]:
+    """The options but for those that the coordinator alone needs, and their values."""
+    kept: list[str] = []
+    waiting = iter(options)
+    for option in waiting:
+        name = option.partition("=")[0]
+        if name in ("--nodes", "--rsh", "--join", "--out", "--log", "--checkpoint", "--resume"):
+            if "=" not in option:
+                next(waiting, None)
+        elif name != "--plots":
+            kept.append(option)
+    return kept

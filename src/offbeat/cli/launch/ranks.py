@@ -1,0 +1,62 @@
+"""Ranks: a run whose processes torchrun, or a cluster's own launcher, has started as ranks."""
+
+from __future__ import annotations
+
+import secrets
+
+from ...experiments.experiment import Experiment
+from ...runtime.launch import torchrun
+from ...runtime.launch.agent import Joining
+from ...runtime.members.placement import Gathering
+from ...runtime.training.world import World
+from ...util.errors import RunError
+from ...util.notices import say
+from ..errors import UsageError, one_line
+from .coordinating import Execute, Keeping
+from .joining import Elsewhere, take_part, turn_away
+
+
+def ranked(patience: float, experiment: Experiment, keeping: Keeping) -> Execute:
+    """Rank 0 coordinates; every rank starts the process of its own number."""
+    late = [r for r in range(experiment.cluster.workers) if experiment.cluster.begins_absent(r)]
+    if late:
+        raise UsageError(
+            f"worker {late[0]} begins absent by cluster.faults, and ranks are all there from the "
+            "start: leave its first join out, or start the run without ranks"
+        )
+    needed = World(experiment).host_count()
+    try:
+        rank = torchrun.meet(patience)
+        if rank.size != needed:
+            workers, servers = experiment.cluster.workers, experiment.method.server_count
+            raise UsageError(
+                f"{workers} workers and {servers} servers of {type(experiment.method).__name__} "
+                f"take {needed} processes, and there are {rank.size} ranks: start {needed} ranks, "
+                f"or change --workers"
+            )
+        secret = rank.share("secret", secrets.token_bytes(32))
+        interface = rank.interface()
+        if rank.rank > 0:
+            joining = Joining(
+                coordinator=rank.coordinator(),
+                slots=1,
+                secret=secret,
+                hosts=(rank.rank,),
+                patience=patience,
+            )
+            take_part(experiment, joining)
+        gathering = Gathering(
+            listen=f"tcp:{interface}:0",
+            slots=1,
+            secret=secret,
+            patience=patience,
+            on_listening=rank.publish,
+            # Who starts the ranks starts all of them, and counts one that is refused as failed.
+            complete=True,
+        )
+        if keeping.over is not None:
+            turn_away(keeping.over, gathering, needed)
+        return keeping.coordinating(gathering)
+    except RunError as error:
+        say(one_line(error))
+        raise Elsewhere(1) from None

@@ -1,0 +1,1 @@
+"""The interface that methods are written against: nodes, messages and the trace."""

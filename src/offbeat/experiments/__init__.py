@@ -1,0 +1,1 @@
+"""Experiments, their configuration files and their saved results."""

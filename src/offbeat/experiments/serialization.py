@@ -1,0 +1,151 @@
+"""YAML form: what a config file says of an experiment, so that `--config` makes it again."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import json
+import pickle
+import warnings
+from collections.abc import Mapping
+from enum import Enum
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from jsonargparse import ArgumentParser, Namespace
+from torch.optim import Optimizer
+
+from ..cluster import Cluster
+from ..problems import Problem
+from ..util.userfile import is_named, reference
+from .experiment import Budget, Experiment, optimizer_class
+
+
+class Unwritable(ValueError):
+    """No config file can say this value."""
+
+
+def to_config(value: Any) -> Any:
+    """The YAML form of an experiment or a part of it.
+
+    Of what no file can say it is `repr`. Of a lambda that holds an address: no other is known to
+    be the same.
+    """
+    try:
+        return _written(value)
+    except Unwritable:
+        return repr(value)
+
+
+def _written(value: Any) -> Any:
+    """`to_config` of what a file can say.
+
+    Raises:
+        Unwritable: it can not.
+    """
+    if isinstance(value, Problem) and value.made_by is not None:
+        return value.made_by
+    if isinstance(value, Experiment | Budget | Cluster):
+        return _fields(value)
+    if isinstance(value, functools.partial) or (
+        isinstance(value, type) and issubclass(value, Optimizer)
+    ):
+        made = optimizer_class(value)
+        return {"class_path": reference(made), "init_args": to_config(_bound(value))}
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        if type(value).__bases__ == (object,):
+            return _fields(value)
+        return {"class_path": reference(type(value)), "init_args": _fields(value)}
+    if isinstance(value, Mapping):
+        return {key_of(key): to_config(item) for key, item in value.items()}
+    if isinstance(value, set | frozenset):
+        value = in_order(value)
+    if isinstance(value, list | tuple):
+        return [to_config(item) for item in value]
+    return scalar(value)
+
+
+def in_order(values: set[Any] | frozenset[Any]) -> list[Any]:
+    """All processes of a run have to say the same of a set."""
+    return sorted(values, key=repr)
+
+
+def key_of(key: Any) -> Any:
+    """What a file says of a mapping's key, of which nothing but numbers and texts come back.
+
+    Raises:
+        Unwritable: it is another.
+    """
+    if isinstance(key, Enum) or not isinstance(key, int | float | str | np.generic | None):
+        raise Unwritable(key)
+    return scalar(key)
+
+
+def scalar(value: Any) -> Any:
+    """What a file says of a value that has no parts.
+
+    Raises:
+        Unwritable: nothing.
+    """
+    if isinstance(value, np.generic):
+        value = value.item()
+    if value is None or type(value) in (bool, int, float, str):
+        return value
+    if isinstance(value, Enum):
+        return value.name
+    for plain in (int, float, str):
+        if isinstance(value, plain):
+            return plain(value)
+    if isinstance(value, torch.dtype | PurePath):
+        return str(value)
+    if isinstance(value, type) or (callable(value) and is_named(value)):
+        return reference(value)
+    # Of others, such as bytes or times, jsonargparse knows what it would read.
+    parser = ArgumentParser()
+    parser.add_argument("--value", type=Any)
+    with warnings.catch_warnings(action="ignore"):
+        said = parser.dump(Namespace(value=value), format="json", skip_unset=False)
+    text = json.loads(said)["value"]
+    if isinstance(text, str) and text.startswith("Unable to serialize"):
+        raise Unwritable(value)
+    return text
+
+
+def _bound(value: Any) -> dict[str, Any]:
+    """The settings of a partial by name, also those that were given by their place."""
+    if not isinstance(value, functools.partial):
+        return {}
+    placed: Mapping[str, Any] = {}
+    if value.args:
+        placed = inspect.signature(value.func).bind_partial(*value.args).arguments
+    return {**_bound(value.func), **placed, **value.keywords}
+
+
+def _fields(value: Any) -> dict[str, Any]:
+    """What each field holds. What no file can say goes without saying where it is the default."""
+    result: dict[str, Any] = {}
+    for field in dataclasses.fields(value):
+        held = getattr(value, field.name)
+        try:
+            result[field.name] = _written(held)
+        except Unwritable:
+            if not _is_default(held, field):
+                result[field.name] = repr(held)
+    return result
+
+
+def _is_default(value: Any, field: dataclasses.Field[Any]) -> bool:
+    if value is field.default:
+        return True
+    if field.default_factory is dataclasses.MISSING:
+        return False
+    default = field.default_factory()
+    if isinstance(value, torch.Tensor) and isinstance(default, torch.Tensor):
+        return value.dtype == default.dtype and torch.equal(value, default)
+    try:  # Arrays, say, would compare each of their numbers.
+        return pickle.dumps(value) == pickle.dumps(default)
+    except (pickle.PicklingError, AttributeError, TypeError):
+        return False

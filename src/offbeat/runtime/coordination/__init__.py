@@ -1,0 +1,1 @@
+"""The coordinator, which starts, monitors, checkpoints and ends a real run."""

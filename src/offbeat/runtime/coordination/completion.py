@@ -1,0 +1,111 @@
+"""Completion: whether a real run is over, for its budget is spent or nobody goes on."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+
+from ...util.errors import RunError
+from ..members.member import Seat, waits
+from ..members.membership_table import Roster
+from ..members.placement import Placement
+from ..training.world import World
+from .evaluations import Evaluations
+from .faults import Faults
+from .joins import Arrivals
+from .run_state import Course
+
+
+class Completion:
+    """What is asked of one run at every look."""
+
+    def __init__(
+        self,
+        course: Course,
+        world: World,
+        roster: Roster,
+        placement: Placement,
+        evaluations: Evaluations,
+        arrivals: Arrivals,
+        faults: Faults,
+    ) -> None:
+        self._course = course
+        self._world = world
+        self._experiment = world.experiment
+        self._roster = roster
+        self._placement = placement
+        self._evaluations = evaluations
+        self._arrivals = arrivals
+        self._faults = faults
+
+    def seconds_left(self) -> float:
+        """Until time is up; infinity if it is, or never will be."""
+        end, seconds = self._experiment.budget.seconds, self._course.seconds
+        return math.inf if end is None or seconds > end else end - seconds
+
+    def limit_reached(self) -> str | None:
+        """What ends the run before its samples are computed, "seconds" or "accuracy"."""
+        budget, metrics = self._experiment.budget, self._evaluations.metrics
+        if budget.seconds is not None and self._course.seconds >= budget.seconds:
+            return "seconds"
+        if budget.accuracy is not None and metrics and metrics[-1].accuracy >= budget.accuracy:
+            return "accuracy"
+        return None
+
+    def require_members(self) -> None:
+        """Somebody takes part, and all of them can go on.
+
+        Raises:
+            RunError: what went wrong first.
+        """
+        if not self._roster.live() and not self._arrivals.busy:
+            raise RunError("no process is left: " + "; ".join(self._course.notes))
+        failed = [seat for seat in self._roster.seats if seat.failed is not None]
+        if all(seat.arriving for seat in failed):
+            return
+        # Deaths, which may be heard of later, explain it.
+        patience = time.monotonic() + 0.5
+        while not self._course.notes and time.monotonic() < patience:
+            self._roster.listen(0.05)
+        raise RunError("; ".join([str(failed[0].failed), *self._course.notes]))
+
+    def is_spent(self) -> bool:
+        """Whether all samples of the budget are computed, now that everyone waits."""
+        live = self._roster.live()
+        if not self._has_workers(live):
+            return self._was_spent()
+        statuses = [seat.status for seat in live if seat.status is not None]
+        if self._experiment.method.synchronous and any(status.stuck for status in statuses):
+            # Each worker has its share, and none needs another any more.
+            return False
+        return any(status.parked for status in statuses)
+
+    def _was_spent(self) -> bool:
+        """Whether the workers, who are gone, had begun all that the budget allows."""
+        tickets = self._placement.tickets
+        assert tickets is not None
+        if self._experiment.quota is None:
+            return tickets.spent
+        lost = [s for s in self._roster.seats if s.gone != "left" and not s.outdated]
+        return any(seat.status is not None and seat.status.parked for seat in lost)
+
+    def require_newcomer(self) -> None:
+        """Nobody here goes on by itself: see that somebody is to join.
+
+        Raises:
+            RunError: nobody is.
+        """
+        if self._arrivals.expected:
+            return
+        live = self._roster.live()
+        if self._has_workers(live):
+            raise RunError(
+                f"deadlock at {self._course.seconds:.3g} s: every role waits and no message is on "
+                f"its way: {waits(live)}"
+            )
+        if not self._faults.has_joins:
+            raise RunError("no worker is left: " + "; ".join(self._course.notes))
+
+    def _has_workers(self, live: Sequence[Seat]) -> bool:
+        return any(rank in self._world.workers for seat in live for rank in seat.ranks)

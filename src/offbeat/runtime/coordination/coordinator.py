@@ -1,0 +1,379 @@
+"""Coordinator: assembles, watches and ends one real run."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from ...experiments.experiment import Experiment
+from ...experiments.runs import Run
+from ...system.interrupts import first_interrupt, heed_sigterm, uninterrupted
+from ...util.errors import NotResumed, RunError
+from ..engine.status import Snapshot
+from ..members import shutdown
+from ..members.member import Seat, seats_of
+from ..members.membership_table import Roster
+from ..members.placement import Gathering, Placement
+from ..members.startup import assemble
+from ..recording.checkpoint import Checkpoint
+from ..recording.journal_directory import Journals
+from ..training.world import Progress, World
+from ..worker import control
+from ..worker.budget_tokens import Tickets
+from .checkpoint_policy import Checkpointing
+from .completion import Completion
+from .departures import Departures
+from .evaluations import Evaluations
+from .faults import Faults, still_to_come
+from .joins import Arrivals
+from .preflight import require_possible
+from .recovery import with_everyone
+from .results import outcome
+from .run_state import Course
+
+LOOK_SECONDS = 0.1
+"""Between two looks at whether something is due, at most."""
+PATIENCE = 30.0
+"""Seconds without a word from a process after which it counts as hung, at the end too."""
+HOLDING = 2.0
+"""Seconds by which a run may become longer for a checkpoint of its end."""
+
+
+class Coordinator:
+    """One run: its processes here and, with a `gathering`, on other machines.
+
+    Args:
+        directory: where journals and checkpoints go; nowhere if None.
+        checkpoint_every: seconds between checkpoints; there are none if None.
+        resume: a checkpoint from which the run goes on.
+
+    Raises:
+        ValueError: in one line, for whatever cannot work.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        directory: Path | None = None,
+        progress: Progress | None = None,
+        gathering: Gathering | None = None,
+        checkpoint_every: float | None = None,
+        resume: Checkpoint | None = None,
+    ) -> None:
+        require_possible(
+            experiment,
+            directory,
+            checkpoint_every,
+            resume,
+            alone=gathering is None,
+            encrypted=gathering is not None and gathering.tls is not None,
+        )
+        self.experiment = experiment
+        self.world = World(experiment)
+        departed: list[int] = []
+        if resume is not None and gathering is not None and gathering.complete:
+            there = resume.nodes
+            resume = with_everyone(resume, self.world)
+            departed = [rank for rank in resume.nodes if rank not in there]
+        self.resume = resume
+        keeps = checkpoint_every is not None
+        self.course = Course()
+        self.journals = None
+        if directory is not None and not experiment.method.shares_parameters:
+            self.journals = Journals(directory / "journals")
+        seats = seats_of(self.world, resume)
+        self.placement = Placement(
+            self.world,
+            seats,
+            self.journals and self.journals.folder,
+            gathering,
+            replaces=keeps,
+            note=self.course.note,
+        )
+        self.roster = Roster(
+            seats,
+            self.placement,
+            {
+                control.Snapshots: lambda seat, word: self.evaluations.answered(seat.host, word),
+                control.Captured: lambda seat, word: self.keeper.captured(seat.host, word),
+                control.Done: self._done,
+            },
+            lambda seat: self.departures.departed(seat),
+        )
+        self.evaluations = Evaluations(self.world, progress, self.roster.tell)
+        self.checkpointing = Checkpointing(
+            self.course,
+            self.world,
+            self.roster,
+            self.placement,
+            self.evaluations,
+            every=checkpoint_every,
+            directory=directory,
+            arriving=lambda: self.arrivals.busy,
+            written=lambda: self.arrivals.count_anew(),
+        )
+        self.keeper = self.checkpointing.keeper
+        self.arrivals = Arrivals(
+            self.course,
+            self.roster,
+            self.placement,
+            self.keeper,
+            self.evaluations,
+            self.world,
+            directory=directory if keeps else None,
+            present=self.checkpointing.present,
+            start=self._start,
+        )
+        self.departures = Departures(
+            self.course,
+            self.world,
+            self.roster,
+            self.placement,
+            self.evaluations,
+            self.checkpointing,
+            self.arrivals,
+        )
+        plan = still_to_come(experiment.cluster, resume)
+        self.faults = Faults(plan, self.roster, self.placement, self.arrivals.join)
+        self.completion = Completion(
+            self.course,
+            self.world,
+            self.roster,
+            self.placement,
+            self.evaluations,
+            self.arrivals,
+            self.faults,
+        )
+        self._interrupted = False
+        self._there: list[int] = []
+        """The nodes that took part when it was over."""
+        if resume is not None:
+            self.evaluations.go_back(resume)
+            self.course.note(
+                f"resumed from {resume.path}, {resume.seconds:.2f} s after the beginning"
+            )
+            self.course.notes += [f"node {rank} (worker) came back there" for rank in departed]
+
+    def run(self) -> Run:
+        """Carry the run out; leaves no process and no file but the run directory's behind.
+
+        Raises:
+            ValueError: in one line, why there cannot be journals.
+            OSError: the gathering's address is not this machine's, or is taken.
+            NotResumed, KeyboardInterrupt: it was to go on, and has not begun to.
+        """
+        try:
+            with self.placement.line:
+                if self.journals is not None:
+                    self.journals.make()
+                error = self._carry_out()
+        finally:
+            self.placement.close()
+            if self.journals is not None and not self.course.began:
+                self.journals.put_back()
+        if self.resume is not None and not self.course.began:
+            if error is None:
+                raise KeyboardInterrupt
+            raise NotResumed(error)
+        run, survivors = outcome(
+            self.world,
+            self.roster.seats,
+            self.evaluations,
+            stop=self.course.stop or "finished",
+            error=error,
+            notes=self.course.notes,
+            needs_model=bool(self.course.began) and self.course.stop != "interrupted",
+        )
+        if self.journals is not None and self.course.began:
+            self.journals.mark_survivors(survivors or self._there)
+        return run
+
+    def _carry_out(self) -> str | None:
+        error: str | None = None
+        try:
+            self._assemble()
+            heed_sigterm(self._interrupt)
+            with first_interrupt(self._interrupt):
+                self._begin()
+                self._watch()
+                while not self._collect():
+                    self._watch()
+        except RunError as failure:
+            error, self.course.stop = str(failure), "error"
+        except KeyboardInterrupt:
+            # Nothing has begun, or it is a second one: whoever has not reported is not waited for.
+            self.course.stop = "interrupted"
+        finally:
+            self._interrupted, self.course.is_over = False, True
+            seats = self.roster.seats
+            self._there = [rank for s in seats if not (s.gone or s.arriving) for rank in s.ranks]
+            with first_interrupt(self._interrupt):
+                with uninterrupted():
+                    failed, begun = error is not None, bool(self.course.began)
+                    shutdown.end_processes(self.roster, self.placement, failed=failed, begun=begun)
+                self._dismiss(error)
+        return error
+
+    def _interrupt(self) -> None:
+        self._interrupted = True
+
+    # Beginning
+
+    def _assemble(self) -> None:
+        # Of a synchronous method everyone counts its own share.
+        allowed = math.inf if self.experiment.quota is not None else self.experiment.gradients
+        resume = self.resume
+        tickets = Tickets(allowed, 0 if resume is None else resume.tickets)
+        assemble(self.world, self.roster, self.placement, tickets, resume)
+
+    def _begin(self) -> None:
+        resume = self.resume
+        elapsed = 0 if resume is None else round(1e9 * resume.seconds)
+        self.course.began = time.monotonic_ns() - elapsed
+        self._start()
+        if self.journals is not None:
+            self.journals.forget_earlier()
+        if resume is None:
+            world = self.world
+            begun = [
+                Snapshot(rank, rank in world.servers, world.part(rank, world.initial), {})
+                for rank in [*world.workers, *world.servers]
+            ]
+            self.evaluations.measure(0.0, begun, [])
+
+    def _start(self) -> None:
+        """Let all live members begin."""
+        word = control.Start(
+            began=self.course.began,
+            boot=control.boot(),
+            elapsed=time.monotonic_ns() - self.course.began,
+            ending=self.course.stop is not None,
+        )
+        self.roster.tell(word)
+
+    # Watching
+
+    def _watch(self) -> None:
+        """Until the budget is spent and all is quiet, or something fails."""
+        while True:
+            self.roster.listen(self._until_next_look)
+            if self._interrupted:
+                self._stop("interrupted")
+                return
+            if self._is_settled():
+                return
+            if self.course.stop is None and not self.arrivals.busy:
+                limit = self.completion.limit_reached()
+                if limit is not None:
+                    self._stop(limit)
+            self.completion.require_members()
+            self.faults.bring(self.course.seconds, ending=self.course.stop is not None)
+            if self.course.stop is None or self.arrivals.busy:
+                self.arrivals.advance()
+            live = self.roster.live()
+            self.departures.give_up_silent(PATIENCE)
+            if self.arrivals.busy:
+                continue
+            self._evaluate()
+            held = self.keeper.busy or any(seat.status and seat.status.paused for seat in live)
+            judging = self.evaluations.busy and not self._gives_no_copies(live)
+            if not held and self.roster.is_quiet() and not judging:
+                if self.course.stop is None:
+                    if not self.completion.is_spent():
+                        self.completion.require_newcomer()
+                        continue
+                    self.course.stop = "samples"
+                return
+            # After that: one pause may be due as soon as another is over.
+            if self.course.stop is None:
+                self.checkpointing.begin_if_due()
+            self.checkpointing.advance()
+
+    @property
+    def _until_next_look(self) -> float:
+        """Seconds, of what may be due; what is said is heard at once.
+
+        On a machine whose cores all compute every look takes time from somebody, so it may be late
+        by a hundredth of the run's age, though not for the end of the budget.
+        """
+        age = self.course.seconds
+        return min(LOOK_SECONDS, 0.02 + age / 100, self.completion.seconds_left())
+
+    def _is_settled(self) -> bool:
+        """Whether somebody is gone who need not come back: the run's end is written down."""
+        return self.checkpointing.has_end and any(seat.is_over for seat in self.roster.live())
+
+    def _gives_no_copies(self, live: Sequence[Seat]) -> bool:
+        """Whether someone waits in the midst of a step on parameters that are kept once."""
+        stuck = any(seat.status is not None and seat.status.stuck for seat in live)
+        return stuck and self.placement.replica is not None
+
+    def _stop(self, why: str) -> None:
+        """Let nobody begin another gradient."""
+        self.course.stop = why
+        # Stopped first, some would wait for others in the middle of a round, and not be captured.
+        self.checkpointing.keep_last(HOLDING)
+        self.roster.tell(control.Stop())
+
+    def _evaluate(self) -> None:
+        tickets = self.placement.tickets
+        assert tickets is not None
+        if self.course.stop is None and not self.keeper.busy:
+            self.evaluations.begin_if_due(tickets.taken, self.course.seconds)
+        self.evaluations.measure_if_complete(self.roster.live())
+
+    # What members say
+
+    def _done(self, seat: Seat, word: control.Done) -> None:
+        if not self.course.is_over and seat.failed is None:
+            # It leaves early; the others' connections stay open until all are done.
+            self.roster.send(seat, control.Close())
+
+    # Ending
+
+    def _collect(self) -> bool:
+        """Let everyone send its results home; not if somebody was lost who has to come back."""
+        deadline = time.monotonic() + shutdown.SECONDS
+        roster = self.roster
+        while not (
+            roster.is_quiet() or roster.has_failed() or self.arrivals.busy or self._is_settled()
+        ):
+            self.roster.listen(0.02)
+            if time.monotonic() > deadline:
+                break
+        self.checkpointing.keep_last(shutdown.SECONDS)
+        if self.arrivals.busy and self.course.stop != "interrupted":
+            return False
+        if not self.checkpointing.has_end:
+            for seat in self.roster.live():
+                if seat.snapshots is not None:  # Nobody else was asked; its connection ends soon.
+                    self.departures.lose(seat, "left")
+        self.course.is_over = True
+        shutdown.have_results(self.roster, PATIENCE)
+        for seat in self.roster.live():
+            if seat.snapshots is None:
+                if seat.failed is not None:
+                    self.course.note(f"{seat.names}: {seat.failed}")
+                self.departures.lose_at_the_end(seat, "brought no results home")
+        return True
+
+    def _dismiss(self, error: str | None) -> None:
+        """Let other machines go, once their journals are here; an interrupt ends the wait."""
+
+        def listen() -> bool:
+            self.roster.listen(0.02)
+            return not self._interrupted
+
+        over = control.Over(
+            stop=self.course.stop or "finished", error=error, notes=self.course.notes
+        )
+        # Not less: before it says anything, a machine may wait for its processes to end.
+        missing = self.placement.dismiss(over, PATIENCE, listen)
+        if missing and self.course.began:
+            nodes = ", ".join(f"node {rank}" for rank in missing)
+            self.course.note(f"the journals of {nodes} have not arrived: there can be no replay")
+        if self.journals is not None:
+            outdated = [seat for seat in self.roster.seats if seat.outdated]
+            self.journals.forget_nodes(rank for seat in outdated for rank in seat.ranks)

@@ -1,0 +1,87 @@
+"""Departures: what follows when a member of a real run is gone, or has to be given up."""
+
+from __future__ import annotations
+
+import time
+
+from ...util.errors import RunError
+from ..members.member import Seat, waits
+from ..members.membership_table import Roster
+from ..members.placement import Placement
+from ..training.world import World
+from .checkpoint_policy import Checkpointing
+from .evaluations import Evaluations
+from .joins import Arrivals
+from .run_state import Course
+
+
+class Departures:
+    """The others go on without it, or another process comes in its place."""
+
+    def __init__(
+        self,
+        course: Course,
+        world: World,
+        roster: Roster,
+        placement: Placement,
+        evaluations: Evaluations,
+        checkpointing: Checkpointing,
+        arrivals: Arrivals,
+    ) -> None:
+        self._course = course
+        self._world = world
+        self._roster = roster
+        self._placement = placement
+        self._evaluations = evaluations
+        self._checkpointing = checkpointing
+        self._arrivals = arrivals
+
+    def departed(self, seat: Seat) -> None:
+        """Its connection has ended, and so has its process as far as can be known."""
+        how = "left" if seat.snapshots is not None else seat.ended or "lost its connection"
+        if not (self._course.is_over or self._checkpointing.has_end):
+            self.lose(seat, how)
+        elif seat.snapshots is None:
+            self.lose_at_the_end(seat, how)
+
+    def lose_at_the_end(self, seat: Seat, how: str) -> None:
+        """A member brings no results home: what it held may have been written down."""
+        seat.snapshots = self._checkpointing.held_at_the_end(seat)
+        if seat.snapshots is None:
+            self.lose(seat, how)
+        else:
+            self._course.note(f"{seat.names} {how} at the end, when all was written down")
+
+    def lose(self, seat: Seat, how: str) -> None:
+        """A member takes no further part."""
+        course, arrivals = self._course, self._arrivals
+        seat.gone = how
+        if not arrivals.counts_anew:
+            self._evaluations.departed(seat.status)
+        if seat.failed is not None or not course.began:
+            return
+        kind = "server" if min(seat.ranks) in self._world.servers else "worker"
+        course.note(f"{seat.names} ({kind}) {seat.gone} at {course.seconds:.2f} s")
+        ending = course.is_over or course.stop in ("interrupted", "error")
+        if seat.snapshots is None and not ending and arrivals.can_replace(seat):
+            if course.stop in ("samples", "accuracy"):
+                course.stop = None  # What has reached it is to be computed again.
+            self._checkpointing.expect_end()
+            arrivals.replace(seat)
+        else:
+            arrivals.go_on_without(seat)
+
+    def give_up_silent(self, patience: float) -> None:
+        """End who has said nothing for so many seconds, so that all can go on as if it was lost.
+
+        Raises:
+            RunError: they cannot.
+        """
+        for seat in self._roster.silent(patience):
+            text = f"{seat.names} has given no sign of life for {patience:.0f} s"
+            if not self._arrivals.can_lose(seat):
+                others = waits(other for other in self._roster.live() if other is not seat)
+                raise RunError(f"{text}; the others: {others or 'none'}")
+            self._course.note(text)
+            self._placement.kill(seat)
+            seat.unplugged = time.monotonic()  # Its machine may be gone, and say nothing of it.

@@ -1,0 +1,154 @@
+"""Evaluations: the model of a real run, judged from time to time by its coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor
+
+from ...core.method import ModelLost
+from ...experiments.runs import Metrics
+from ..engine.node_state import read_state
+from ..engine.status import Snapshot, Status
+from ..members.member import Seat
+from ..recording.checkpoint import Checkpoint
+from ..training.world import Progress, World
+from ..worker import control
+
+
+def held_at(checkpoint: Checkpoint, ranks: Iterable[int], servers: Sequence[int]) -> list[Snapshot]:
+    """What these nodes held at a checkpoint.
+
+    Raises:
+        CheckpointError, EncodingError: a node's state cannot be read.
+    """
+    return [read_state(checkpoint.node(rank)).snapshot(is_server=rank in servers) for rank in ranks]
+
+
+class Evaluations:
+    """Asks for copies of all nodes when it is time, and measures them.
+
+    Args:
+        tell: sends a word to every live member.
+    """
+
+    def __init__(
+        self, world: World, progress: Progress | None, tell: Callable[[Any], None]
+    ) -> None:
+        self.metrics: list[Metrics] = []
+        self._judged = world.initial
+        """The model (d,) that the last row is of."""
+        self._gone_back_to: Checkpoint | None = None
+        """Where all went on from, if nothing has been measured since."""
+        self._has_gone_back = False
+        self._before = (0, 0, 0)
+        """Samples, steps and bytes that the members' own counts leave out."""
+        self._world = world
+        self._progress = progress
+        self._tell = tell
+        self._interval = world.experiment.evaluation_interval
+        self._batch_size = world.problem.batch_size
+        self._due = self._interval
+        self._asked = 0
+        self._answers: dict[int, tuple[list[Snapshot], Status]] = {}
+        self._since: tuple[float, int] | None = None
+        """When the copies were asked for, and the samples by then; None while nothing is asked."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether copies are under way."""
+        return self._since is not None
+
+    def begin_if_due(self, tickets: int, seconds: float) -> None:
+        """Ask for copies if so many gradients having been allowed makes it time."""
+        samples = tickets * self._batch_size
+        if samples >= self._due and not self.busy:
+            self._asked += 1
+            self._answers.clear()
+            self._since = (seconds, samples)
+            self._tell(control.Take(asked=self._asked))
+
+    def answered(self, host: int, word: control.Snapshots) -> None:
+        if word.asked == self._asked:
+            self._answers[host] = ([held.snapshot() for held in word.nodes], word.status)
+
+    def measure_if_complete(self, live: Sequence[Seat]) -> None:
+        """Once all live members' copies are here, measure them."""
+        if self._since is None or any(seat.host not in self._answers for seat in live):
+            return
+        seconds, samples = self._since
+        self._since = None
+        self._due = samples + self._interval
+        answers = [self._answers[seat.host] for seat in live]
+        nodes = [node for some, _ in answers for node in some]
+        with suppress(ModelLost):
+            self.measure(seconds, nodes, [status for _, status in answers])
+
+    def measure(
+        self, seconds: float, nodes: Sequence[Snapshot], statuses: Sequence[Status]
+    ) -> Tensor:
+        """Add a row; returns the model (d,) that it is of.
+
+        Raises:
+            ModelLost: what it stands on is gone.
+        """
+        return self._measure(seconds, nodes, self.counts(statuses))
+
+    def _measure(
+        self, seconds: float, nodes: Sequence[Snapshot], counts: tuple[int, int, int]
+    ) -> Tensor:
+        row, self._judged = self._world.measure(nodes, seconds, *counts)
+        self._gone_back_to = None
+        self.metrics.append(row)
+        if self._progress is not None:
+            self._progress(row)
+        return self._judged
+
+    def last_model(self) -> Tensor:
+        """The last model (d,) that is known, now that those who hold a later one are gone.
+
+        It is that of the last row; a checkpoint from which all went on gets one.
+        """
+        if (checkpoint := self._gone_back_to) is not None:
+            nodes = held_at(checkpoint, checkpoint.nodes, self._world.servers)
+            counts = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
+            return self._measure(checkpoint.seconds, nodes, counts)
+        return self._judged
+
+    @property
+    def has_lost_all(self) -> bool:
+        """Whether all went back to the beginning, and nothing was computed since then."""
+        return self._has_gone_back and self.metrics[-1].samples == 0
+
+    def counts(self, statuses: Sequence[Status]) -> tuple[int, int, int]:
+        """Samples, steps and bytes of the whole run, what departed members did included."""
+        samples, steps, sent = self._before
+        return (
+            samples + sum(status.computed for status in statuses) * self._batch_size,
+            steps + sum(status.steps for status in statuses),
+            sent + sum(status.bytes_sent for status in statuses),
+        )
+
+    def departed(self, status: Status | None) -> None:
+        """A member is gone; what it last reported still counts."""
+        if status is not None:
+            self._before = self.counts([status])
+
+    def count_from(self, checkpoint: Checkpoint | None) -> None:
+        """The members begin to count anew, from there or from the beginning."""
+        if checkpoint is None:
+            self._before = (0, 0, 0)
+        else:
+            self._before = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
+
+    def go_back(self, checkpoint: Checkpoint | None) -> None:
+        """Take up the rows from there, or from the beginning; what is asked is given up."""
+        self._has_gone_back = True
+        self.count_from(checkpoint)
+        self.metrics[:] = self.metrics[:1] if checkpoint is None else checkpoint.metrics
+        self._judged, self._gone_back_to = self._world.initial, checkpoint
+        samples = 0 if checkpoint is None else checkpoint.tickets * self._batch_size
+        self._due = (1 + samples // self._interval) * self._interval
+        self._since = None

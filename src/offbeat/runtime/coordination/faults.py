@@ -1,0 +1,90 @@
+"""Faults: those of a cluster's plan, brought about in a real run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ...cluster import Cluster, Fault
+from ...cluster.faults import comings_and_goings
+from ..members.membership_table import Roster
+from ..members.placement import Placement
+from ..recording.checkpoint import Checkpoint
+from ..worker import control
+
+
+class Faults:
+    """What is still to come of the plan: a crash is SIGKILL, a slow worker waits.
+
+    Args:
+        join: lets the worker of that rank in.
+    """
+
+    def __init__(
+        self,
+        plan: Iterable[Fault],
+        roster: Roster,
+        placement: Placement,
+        join: Callable[[int], None],
+    ) -> None:
+        self._plan = sorted(plan, key=lambda fault: fault.at)
+        self._recoveries: list[tuple[float, int]] = []
+        """When a worker is to be as fast as before, and its rank."""
+        self._roster = roster
+        self._placement = placement
+        self._join = join
+
+    @property
+    def has_joins(self) -> bool:
+        """Whether somebody is still to join."""
+        return any(fault.kind == "join" for fault in self._plan)
+
+    def bring(self, seconds: float, *, ending: bool) -> None:
+        """Bring about what is due, `seconds` since the run began; nothing when it is `ending`."""
+        if ending:
+            return
+        due = [fault for fault in self._plan if fault.at <= seconds]
+        later = list[Fault]()
+        for fault in due:
+            if self._is_early(fault) or any(fault.rank == other.rank for other in later):
+                later.append(fault)
+            else:
+                self._befall(fault)
+        self._plan = later + self._plan[len(due) :]
+        for until, rank in list(self._recoveries):
+            if until <= seconds:
+                self._recoveries.remove((until, rank))
+                self._roster.send(self._roster.seat_of(rank), control.Slow(factor=1.0))
+
+    def _is_early(self, fault: Fault) -> bool:
+        """Whether the one before it has not been seen to happen yet."""
+        seat = self._roster.seat_of(fault.rank)
+        return seat.gone is None if fault.kind == "join" else seat.arriving
+
+    def _befall(self, fault: Fault) -> None:
+        seat = self._roster.seat_of(fault.rank)
+        if fault.kind == "join":
+            self._join(fault.rank)
+        elif seat.gone is not None:
+            return
+        elif fault.kind == "crash":
+            self._placement.kill(seat)
+        elif fault.kind == "leave":
+            self._roster.send(seat, control.Leave())
+        else:
+            self._roster.send(seat, control.Slow(factor=fault.factor))
+            self._recoveries.append((fault.until, fault.rank))
+
+
+def still_to_come(cluster: Cluster, resume: Checkpoint | None) -> list[Fault]:
+    """The faults of the plan that a run has before it, from the beginning or from a checkpoint.
+
+    A join is, too, whose time had come but whose worker had not.
+    """
+    if resume is None:
+        return list(cluster.faults)
+    plan = [fault for fault in cluster.faults if fault.at > resume.seconds]
+    for rank in range(cluster.workers):
+        past = [f for f in comings_and_goings(cluster.faults, rank) if f.at <= resume.seconds]
+        if past and past[-1].kind == "join" and rank not in resume.nodes:
+            plan.append(past[-1])
+    return plan

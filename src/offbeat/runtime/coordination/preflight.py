@@ -1,0 +1,48 @@
+"""Refusals: what a real run cannot do, said before anything is started."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ...collectives import BACKENDS, require_carried
+from ...experiments.experiment import Experiment
+from ..launch.pickling import require_sendable
+from ..recording.checkpoint import Checkpoint
+
+
+def require_possible(
+    experiment: Experiment,
+    directory: Path | None,
+    checkpoint_every: float | None,
+    resume: Checkpoint | None,
+    *,
+    alone: bool,
+    encrypted: bool,
+) -> None:
+    """Raise ValueError for what real runs cannot do.
+
+    Args:
+        alone: all processes are on this machine.
+        encrypted: what machines send each other is to be.
+    """
+    if experiment.method.shares_parameters and not alone:
+        raise ValueError(
+            f"the workers of {type(experiment.method).__name__} share memory, and so all run on "
+            "one machine: leave --join and --nodes out, and start no ranks"
+        )
+    if experiment.cluster.outages:
+        raise ValueError(
+            "cluster.outages part nodes of a simulated network; a real run cannot bring them "
+            "about so far: drop them, or use `simulate`"
+        )
+    if experiment.cluster.all_reduce in BACKENDS and encrypted:
+        raise ValueError(
+            f"{experiment.cluster.all_reduce} sends what it carries as it is: leave --tls out, or "
+            "choose another cluster.all_reduce"
+        )
+    require_carried(experiment.cluster.all_reduce, experiment.device)
+    require_sendable(experiment)
+    if checkpoint_every is not None and directory is None:
+        raise ValueError("checkpoints need a directory to be written to")
+    if resume is not None:
+        resume.require_same(experiment)

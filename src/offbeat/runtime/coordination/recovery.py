@@ -1,0 +1,213 @@
+"""Reassembly: the processes of a run go on from states that all are given, new ones among them.
+
+A process that is lost, and that the method cannot do without, comes back this way: all go back to
+the last checkpoint. A worker that joins late comes this way: all go on from where they are.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from ...encoding import encode
+from ...util.errors import RunError
+from ..engine.node_state import NodeState, read_state
+from ..members.member import Seat
+from ..members.membership_table import Roster
+from ..members.placement import Placement
+from ..recording.checkpoint import Checkpoint
+from ..training.world import World
+
+
+class Reassembly:
+    """One of them, step by step.
+
+    Args:
+        start: lets all live members begin.
+        gone_back: told when the members are given states, and begin to count anew.
+        states: of every node from which it goes on, by rank; a node without one begins anew.
+        tickets: that have been used up there.
+        heeded: the last order to pause, if the members have not been told to go on since then.
+        patience: seconds for new processes to build their model and find the others.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        placement: Placement,
+        start: Callable[[], None],
+        gone_back: Callable[[], None],
+        states: Mapping[int, bytes],
+        tickets: int,
+        heeded: int | None,
+        patience: float,
+    ) -> None:
+        self.states = states
+        self._tickets = tickets
+        self._heeded = heeded
+        self._patience = patience
+        self.newcomers: list[Seat] = []
+        self._roster = roster
+        self._placement = placement
+        self._start, self._gone_back = start, gone_back
+        self.begun = False
+        """The members have been given states, and wait since then."""
+        self._told = False
+        """All know of all newcomers."""
+        self._deadline = time.monotonic() + patience
+
+    def add(self, seat: Seat) -> None:
+        """A process is to be waited for; those that were told already are told again."""
+        self.newcomers = [other for other in self.newcomers if other.host != seat.host]
+        self.newcomers.append(seat)
+        self._tell_again()
+
+    def drop(self, seat: Seat) -> None:
+        """A process will not take part; those that were told already are told again."""
+        self.newcomers = [other for other in self.newcomers if other is not seat]
+        self._tell_again()
+
+    def missing(self) -> list[tuple[Seat, str]]:
+        """Newcomers that will not come, and why."""
+        is_over = time.monotonic() > self._deadline
+        late = f"it did not within {self._patience:.0f} s" if is_over else None
+        return [
+            (seat, why)
+            for seat in self.newcomers
+            if (why := seat.lost or (late if self._is_late(seat) else None))
+        ]
+
+    def advance(self) -> bool:
+        """Do what is next; whether all go on now.
+
+        Raises:
+            RunError: those who are there already do not come so far.
+        """
+        late = any(self._is_late(seat) for seat in self.newcomers)
+        if not late and time.monotonic() > self._deadline:
+            raise RunError(f"the others could not go on within {self._patience:.0f} s")
+        if not self._told:
+            if not late and self._are_quiet():
+                self._tell()
+            return False
+        if late or any(not seat.placed for seat in self._roster.live()):
+            return False
+        for seat in self.newcomers:
+            seat.arriving = False
+        for seat in self._roster.live():
+            # Whoever has waited for the others since it was placed has had nothing to say.
+            seat.status, seat.heard = None, time.monotonic()
+        self._start()
+        return True
+
+    def _is_late(self, newcomer: Seat) -> bool:
+        return not newcomer.addresses or (self._told and not newcomer.placed)
+
+    def _tell_again(self) -> None:
+        self._told = False
+        self._deadline = time.monotonic() + self._patience
+
+    def _are_quiet(self) -> bool:
+        if self.begun:
+            return all(seat.placed for seat in self._roster.live())
+        # Whoever was let go on may be on its way, though it was still when it was last heard of.
+        statuses = [seat.status for seat in self._roster.live()]
+        heard = all(status and status.pausing == self._heeded for status in statuses)
+        return heard and self._roster.is_quiet()
+
+    def _tell(self) -> None:
+        if not self.begun:
+            self._gone_back()
+        self._told = self.begun = True
+        for seat in self._roster.seats:
+            seat.outdated = seat.is_absent
+        # Whoever is told gives up what it has in store, granted until this moment.
+        with self._placement.granting:
+            assert self._placement.tickets is not None
+            self._placement.tickets.set(self._tickets)
+            for seat in self._roster.live():
+                self._placement.restore(seat, self._of(seat))
+            for seat in self.newcomers:
+                self._placement.introduce(seat, self._of(seat))
+
+    def _of(self, seat: Seat) -> dict[int, bytes]:
+        return {rank: self.states[rank] for rank in seat.ranks if rank in self.states}
+
+
+def admit(world: World, states: Mapping[int, bytes], ranks: Sequence[int]) -> dict[int, bytes]:
+    """The states of all nodes, with those of workers that come in late.
+
+    A newcomer begins with the present model, at the round that all the others are at.
+    """
+    servers, layout = world.servers, world.layout
+    known = {rank: read_state(state) for rank, state in states.items()}
+    # Of all workers none may be left; the servers have the model, and know the round.
+    workers = [state for rank, state in sorted(known.items()) if rank not in servers]
+    workers = workers or list(known.values())
+    model = world.experiment.method.model(
+        [state.snapshot(is_server=state.rank in servers) for state in known.values()]
+    )
+    first = max(state.round for state in workers)
+    furthest = max(workers, key=lambda state: (min(state.versions), state.samples))
+    gone = {peer for state in known.values() for peer in state.departed} - set(ranks)
+    found: dict[int, bytes] = {}
+    for rank, state in known.items():
+        present = tuple(peer for peer in state.departed if peer not in ranks)
+        found[rank] = encode(
+            replace(state, departed=present, first_round=state.first_round | _from(ranks, first))
+        )
+    versions = tuple(known[rank].versions[0] for rank in servers) or furthest.versions
+    for rank in ranks:
+        newcomer = NodeState(
+            rank=rank,
+            parameters=dict(zip(layout.names, layout.views(model), strict=True)),
+            versions=versions,
+            round=first,
+            requests=first,
+            samples=furthest.samples,
+            mixes=0,
+            mixes_at_snapshot=0,
+            random=furthest.random,
+            states=(),
+            optimizer=None,
+            outer={},
+            collectives=furthest.collectives,
+            departed=tuple(sorted(gone)),
+            first_round=furthest.first_round | _from(ranks, first),
+            unread=(),
+            received={},
+        )
+        found[rank] = encode(newcomer)
+    return found
+
+
+def states_with(ranks: Iterable[int], checkpoint: Checkpoint, world: World) -> dict[int, bytes]:
+    """The states of all nodes at a checkpoint; those of `ranks` that it lacks come in late there.
+
+    Raises:
+        CheckpointError, EncodingError: a node's state cannot be read.
+    """
+    known = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
+    late = sorted(set(ranks) - known.keys())
+    return admit(world, known, late) if late else known
+
+
+def with_everyone(checkpoint: Checkpoint, world: World) -> Checkpoint:
+    """The checkpoint with all workers: those that departed before it come in late there.
+
+    Raises:
+        CheckpointError, EncodingError: a node's state cannot be read.
+    """
+    begins_absent = world.experiment.cluster.begins_absent
+    ranks = [
+        rank for rank in world.workers if rank not in checkpoint.nodes and not begins_absent(rank)
+    ]
+    if not ranks or not world.experiment.method.survives_loss:
+        return checkpoint
+    states = states_with(ranks, checkpoint, world)
+    return replace(checkpoint, nodes=tuple(sorted(states)), states=states)
+
+
+def _from(ranks: Sequence[int], first: int) -> dict[int, int]:
+    return dict.fromkeys(ranks, first)

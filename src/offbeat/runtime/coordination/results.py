@@ -1,0 +1,77 @@
+"""Outcome: the run that its processes have brought home."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...core.method import ModelLost
+from ...core.trace import Trace
+from ...experiments.runs import Run
+from ..members.member import Seat, latenesses
+from ..training.divergence import divergence
+from ..training.world import World
+from .evaluations import Evaluations
+
+
+def outcome(
+    world: World,
+    seats: Sequence[Seat],
+    evaluations: Evaluations,
+    *,
+    stop: str,
+    error: str | None,
+    notes: Sequence[str],
+    needs_model: bool,
+) -> tuple[Run, list[int]]:
+    """What those who are still there hold, and what all have recorded.
+
+    Args:
+        needs_model: whether it is an error that the model is lost.
+
+    Returns:
+        The run, and the nodes whose models are its own: none if that is of an earlier moment.
+    """
+    present = [seat for seat in seats if seat.snapshots is not None and seat.gone is None]
+    nodes = [snapshot for seat in present for snapshot in seat.snapshots or []]
+    statuses = [seat.status for seat in present if seat.status is not None]
+    trace = Trace()
+    for seat in seats:
+        if seat.trace is not None:
+            trace.merge(seat.trace)
+    # One that went on from a checkpoint and computed nothing has come no further than that.
+    last = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
+    latest = [int(trace.gradients["end_ns"].max(initial=0)), *(s.latest for s in statuses)]
+    seconds = max(last, max(latest) / 1e9)
+    kept, survivors = list[str](), [node.rank for node in nodes]
+    ends = [seat.trace.until for seat in seats if seat.trace is not None]
+    if cuts := [end for end in ends if end is not None]:
+        trace.cut(min(cuts))
+        kept.append(f"the trace ends at {min(cuts) / 1e9:,.0f} s, before it would be too large")
+    try:
+        vector = evaluations.measure(seconds, nodes, statuses)
+    except ModelLost as lost:
+        if error is None and needs_model:
+            error, stop = "; ".join([f"the model is lost: {lost}", *notes]), "error"
+        vector, survivors = evaluations.last_model(), []
+        if evaluations.metrics:
+            since = evaluations.metrics[-1].seconds
+            kept += [f"the model is that of {since:.2f} s; no later one is left"]
+    if error is None and stop == "seconds" and evaluations.has_lost_all:
+        error = "; ".join(["nothing is left of what was computed, and time is up", *notes])
+        stop = "error"
+    if error is None and (error := divergence(evaluations.metrics)) is not None:
+        stop = "error"
+    run = Run(
+        experiment=world.experiment,
+        mode="processes",
+        metrics=evaluations.metrics,
+        trace=trace,
+        vector=vector.clone(),
+        layout=world.layout,
+        buffers=world.buffers(vector),
+        seconds=seconds,
+        stop=stop,
+        error=error,
+        notes=[*world.notes, *notes, *kept, *latenesses(seats)],
+    )
+    return run, survivors

@@ -1,0 +1,1 @@
+"""The coroutine scheduler that all runtimes share."""

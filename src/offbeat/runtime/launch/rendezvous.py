@@ -1,0 +1,115 @@
+"""Rendezvous: how the ranks of a job that torchrun started find each other."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Mapping
+from datetime import timedelta
+from pathlib import Path
+
+from torch._C._distributed_c10d import PrefixStore
+
+from ...util.errors import RunError
+from .torchrun import Rank, awaited, meet
+
+_MET: list[Rank] = []
+"""This rank, once it has met the others: a process has one store, as torchrun has."""
+_USES = itertools.count()
+_REFUSAL = "refused: "
+"""Begins what a rank that cannot take part says in place of what was asked of it."""
+
+
+class Rendezvous(Rank):
+    """One use of `distribute` in a job: its ranks, and a store with keys of its own."""
+
+    @classmethod
+    def of_job(cls, timeout: float) -> Rendezvous:
+        """As RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT say; a lone rank without them.
+
+        Raises:
+            RunError: the others do not come, or these variables make no sense.
+        """
+        is_alone = os.environ.get("WORLD_SIZE", "1") == "1"
+        job = _MET[0] if _MET and not is_alone else meet(timeout)
+        if job.size == 1:  # Not kept: it may be the parent of ranks.
+            return cls(rank=job.rank, size=job.size, store=job.store)
+        _MET[:] = [job]
+        job.store.set_timeout(timedelta(seconds=timeout))
+        store = PrefixStore(f"{next(_USES)}", job.store)
+        return cls(rank=job.rank, size=job.size, store=store)
+
+    def exchange(self, key: str, value: str) -> dict[int, str]:
+        """Every rank's value, on every rank.
+
+        Nobody goes on before all have read all, for the store may live in the process of one of
+        them, and end with it.
+
+        Raises:
+            RunError: a rank has refused to take part, or has not come in time.
+        """
+        ranks = range(self.size)
+        with awaited(self.rank, f"the {key} of all ranks"):
+            self.store.set(f"{key}/{self.rank}", value)
+            values = {rank: self.store.get(f"{key}/{rank}").decode() for rank in ranks}
+            self.store.set(f"{key}/{self.rank}/read", "")
+            if self.rank == 0:
+                self.store.wait([f"{key}/{rank}/read" for rank in ranks])
+        for said in values.values():
+            if said.startswith(_REFUSAL):
+                raise RunError(said.removeprefix(_REFUSAL))
+        return values
+
+    def refuse(self, key: str, reason: str) -> None:
+        """Tell the others, who wait for this rank's value, why none comes."""
+        with awaited(self.rank, f"the {key} of all ranks"):
+            self.store.set(f"{key}/{self.rank}/read", "")
+            self.store.set(f"{key}/{self.rank}", f"{_REFUSAL}{reason}")
+
+
+def machine() -> str:
+    """Equal on ranks that can reach each other's Unix sockets: one boot, one network namespace."""
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot}/{os.stat('/proc/self/ns/net').st_ino}"
+
+
+def numbered(machines: Mapping[int, str]) -> list[int]:
+    """The number of each rank's machine, in the order of their first ranks."""
+    names = list(dict.fromkeys(machines[rank] for rank in sorted(machines)))
+    return [names.index(machines[rank]) for rank in sorted(machines)]
+
+
+def listening(job: Rank, machines: Mapping[int, str], unix: str) -> list[str]:
+    """Where this rank has to listen: for those on its machine, and for those on others."""
+    others = [machines[other] == machines[job.rank] for other in machines if other != job.rank]
+    found: list[str] = []
+    if any(others) or not others:
+        found.append(unix)
+    if not all(others):
+        found.append(f"tcp:{job.interface()}:0")
+    return found
+
+
+def reachable(
+    rank: int, machines: Mapping[int, str], published: Mapping[int, str]
+) -> dict[int, str]:
+    """The address at which this rank reaches each other, of those it has published.
+
+    Raises:
+        RunError: a rank of another machine listens on loopback only.
+    """
+    chosen: dict[int, str] = {}
+    for other, text in published.items():
+        if other == rank:
+            continue
+        near = machines[other] == machines[rank]
+        scheme = "unix:" if near else "tcp:"
+        chosen[other] = next(address for address in text.split() if address.startswith(scheme))
+        boots = {machines[r].partition("/")[0] for r in (rank, other)}
+        if len(boots) > 1 and chosen[other].startswith(("tcp:127.", "tcp:[::1]")):
+            raise RunError(
+                f"rank {other} is on another machine than rank {rank} and listens on loopback, "
+                f"where MASTER_ADDR leads there; set MASTER_ADDR to an address of rank 0's "
+                "machine that all machines reach"
+            )
+    return chosen

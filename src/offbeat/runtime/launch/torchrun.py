@@ -1,0 +1,203 @@
+"""Torchrun: where a job's ranks, started by torchrun or a cluster's own launcher, find each other.
+
+Whoever starts the ranks sets RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The store that these
+lead to serves for nothing but what ranks need to know before they are connected.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import socket
+import time
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from ipaddress import ip_address
+from pathlib import Path
+
+from torch._C._distributed_c10d import HashStore, Store
+from torch.distributed.rendezvous import rendezvous
+
+from ...transport.wire.addresses import address_towards
+from ...util.errors import RunError
+from ...util.notices import noticed
+from .restarts import store_of_start
+
+VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
+NAMING = 30.0
+"""Seconds in which MASTER_ADDR is to be known: some clusters start ranks before they name them."""
+_ADDRESS, _INTERFACE = "address", "interface"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rank:
+    """This process among those of its job.
+
+    Args:
+        store: that these have in common since they were started together.
+    """
+
+    rank: int
+    size: int
+    store: Store
+
+    def interface(self) -> str:
+        """The IP address at which other machines reach this rank; a collective of all ranks.
+
+        It is this machine's on the way to MASTER_ADDR. If that is loopback here and not on others,
+        as where Debian knows itself by that name, it is the one on the way to these.
+
+        Raises:
+            RunError: there is no way to MASTER_ADDR, or a rank has not come in time.
+        """
+        master = os.environ["MASTER_ADDR"]
+        try:
+            own = address_towards(master)
+        except OSError as error:
+            raise RunError(f"MASTER_ADDR {master} cannot be reached: {error}") from error
+        with awaited(self.rank, "the interface of all ranks"):
+            self.store.set(f"{_INTERFACE}/{self.rank}", own)
+            if ip_address(own).is_loopback:
+                ranks = range(self.size)
+                theirs = (self.store.get(f"{_INTERFACE}/{rank}").decode() for rank in ranks)
+                far = next((ip for ip in theirs if not ip_address(ip).is_loopback), own)
+                own = address_towards(far)
+        return f"[{own}]" if ":" in own else own
+
+    def share(self, key: str, value: bytes) -> bytes:
+        """Rank 0's value, on every rank; once for each key.
+
+        Raises:
+            RunError: none has come in time.
+        """
+        with awaited(self.rank, f"rank 0's {key}"):
+            if self.rank == 0:
+                self.store.set(key, value)  # pyright: ignore[reportArgumentType]
+                return value
+            return self.store.get(key)
+
+    def publish(self, address: str) -> None:
+        """Say where the coordinator can be reached."""
+        self.store.set(_ADDRESS, address)
+
+    def coordinator(self) -> str:
+        """Where the coordinator can be reached; waits until it has said so.
+
+        Raises:
+            RunError: rank 0 does not come.
+        """
+        with awaited(self.rank, "rank 0's address"):
+            return self.store.get(_ADDRESS).decode()
+
+
+@contextmanager
+def awaited(rank: int, what: str) -> Generator[None]:
+    """Say from time to time what a rank awaits, and turn what the store raises into a RunError."""
+    try:
+        with noticed(f"rank {rank} awaits {what}"):
+            yield
+    except RuntimeError as error:
+        line = str(error).strip().partition("\n")[0]
+        raise RunError(
+            f"{what} did not come: a rank has ended, was never started or cannot be reached at "
+            f"MASTER_ADDR {os.environ['MASTER_ADDR']}, MASTER_PORT {os.environ['MASTER_PORT']} "
+            f"({line})"
+        ) from error
+
+
+def present() -> bool:
+    """Whether this process is one of several ranks of a job."""
+    return all(name in os.environ for name in VARIABLES)
+
+
+def leads() -> bool:
+    """Whether it is the one that coordinates the others, and has the run directory."""
+    return present() and os.environ["RANK"] == "0"
+
+
+def job() -> str | None:
+    """What torchrun calls this job, and whose child this rank is; None without torchrun."""
+    name = os.environ.get("TORCHELASTIC_RUN_ID")
+    return None if name is None else f"{name} {os.getppid()}-{_start_of(os.getppid())}"
+
+
+def _start_of(process: int) -> str:
+    """When a process was started, in ticks of the system: in containers all have the same ids."""
+    try:
+        # Its name, in brackets, may hold spaces.
+        return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[19]
+    except OSError:
+        return ""
+
+
+def is_of_this_job(other: str) -> bool:
+    """Whether what `job` once gave was of the same job, whose ranks were started anew since then.
+
+    Jobs without a name of their own have the same. Torchrun is the ranks' parent, or a script's
+    that it starts anew too; but it counts how often, on the machine of the rank that failed.
+    """
+    own = job()
+    if own is None or own.rpartition(" ")[0] != other.rpartition(" ")[0]:
+        return False
+    return own == other or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+
+
+def require_alone() -> None:
+    """Raise RunError if this process has a rank, or others, but not all by which to find them."""
+    if os.environ.get("RANK", "0") == "0" and os.environ.get("WORLD_SIZE", "1") == "1":
+        return
+    has = ", ".join(f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ)
+    missing = ", ".join(name for name in VARIABLES if name not in os.environ)
+    raise RunError(
+        f"this is one of several ranks by {has}, but {missing} is not set: set all four, as "
+        "torchrun does, or none"
+    )
+
+
+def _number(name: str, least: int, below: float = math.inf) -> int:
+    text = os.environ[name]
+    number = int(text) if text.isascii() and text.isdigit() else -1
+    if least <= number < below:
+        return number
+    up_to = "" if below == math.inf else f", and below {below:g}"
+    raise RunError(f"{name} is {text!r}; it must be a whole number from {least} on{up_to}")
+
+
+def _resolved(name: str, patience: float = 0.0) -> str:
+    deadline = time.monotonic() + patience
+    while True:
+        try:
+            return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
+        except UnicodeError as error:
+            raise RunError(f"MASTER_ADDR {name!r} can be no name") from error
+        except OSError as error:
+            if time.monotonic() >= deadline:
+                raise RunError(
+                    f"MASTER_ADDR {name!r} cannot be resolved: {error.strerror}"
+                ) from error
+        time.sleep(0.1)
+
+
+def meet(timeout: float) -> Rank:
+    """This process among the ranks of its job, or alone; waits `timeout` seconds for the others.
+
+    Raises:
+        RunError: they do not come, or the variables that lead to them make no sense.
+    """
+    if present():
+        size = _number("WORLD_SIZE", 1)
+        rank = _number("RANK", 0, size)
+    else:
+        require_alone()
+        rank, size = 0, 1
+    if size == 1:
+        return Rank(rank=rank, size=size, store=HashStore())
+    # Asked here what would be waited for in vain, or be told in dozens of lines.
+    _number("MASTER_PORT", 1, 1 << 16)
+    with noticed(f"rank {rank} awaits that MASTER_ADDR {os.environ['MASTER_ADDR']!r} is known"):
+        _resolved(os.environ["MASTER_ADDR"], min(timeout, NAMING))
+    with awaited(rank, "the ranks of the job"):
+        store, *_ = next(rendezvous("env://", timeout=timedelta(seconds=timeout)))
+        return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))

@@ -1,0 +1,74 @@
+"""Settings: the hyper-parameters of the user's optimizer, followed as a scheduler changes them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch.optim import Optimizer
+
+from ...encoding import decode, encode
+from .gradient_log import GradientLog
+from .protocol.control_messages import Retuned
+from .protocol.rank_host import RankHost
+from .state_dict import as_bytes, as_tensor
+from .trained_parameters import Watched, changed_settings, settings_of
+
+NO_NEW_GROUPS = (
+    "parameter groups cannot be added inside the block; add them before distribute(), or leave "
+    "the block and call it again"
+)
+
+
+class Settings:
+    """What holds for every inner optimizer of this rank: its worker's and those of its servers.
+
+    Servers whose own rank has left its loop follow the ranks that go on: whichever changed last.
+    """
+
+    def __init__(self, optimizer: Optimizer, host: RankHost, log: GradientLog | None) -> None:
+        self.now = settings_of(optimizer)
+        """Of each parameter group of the user's."""
+        self._optimizer, self._host, self._log = optimizer, host, log
+        self._watched = Watched(optimizer)
+        self._changes = 0
+        self._serving = host.others_with_servers
+        self._told: dict[int, int] = {}
+        """How many changes each of them knows of that has left its loop."""
+        host.on_retuned = self._follow_another
+
+    def follow(self) -> None:
+        """Take in what was done to the user's optimizer since the last call.
+
+        Raises:
+            ValueError: a parameter group was added.
+        """
+        if len(self._optimizer.param_groups) != len(self.now):
+            raise ValueError(NO_NEW_GROUPS)
+        if self._watched.may_have_changed():
+            settings = settings_of(self._optimizer)
+            if settings != self.now:
+                self._change_to(settings)
+        for rank in self._serving:
+            if self._told.get(rank) != self._changes and self._host.has_left(rank):
+                self._told[rank] = self._changes
+                self._host.tell(rank, Retuned(as_tensor(encode(self.now))))
+
+    def _follow_another(self, word: Retuned) -> None:
+        """This rank's loop is over, and another's goes on."""
+        settings = decode(as_bytes(word.settings))
+        if settings != self.now:
+            self._change_to(settings)
+
+    def _change_to(self, settings: list[dict[str, Any]]) -> None:
+        changed = changed_settings(self.now, settings)
+        self.now = settings
+        if self._log is not None:
+            self._log.retuned(changed)
+        self._host.retune(changed, self._changes)
+        self._changes += 1
+
+    def restore(self, changed: list[Mapping[str, Any]]) -> None:
+        """Go on with those of the user's optimizer, of which the inner ones lack what `changed`."""
+        self._host.retune(changed, self._changes)
+        self.now = settings_of(self._optimizer)

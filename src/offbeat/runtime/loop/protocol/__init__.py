@@ -1,0 +1,1 @@
+"""The control protocol between the ranks of a `distribute` job."""

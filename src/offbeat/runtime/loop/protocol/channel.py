@@ -1,0 +1,245 @@
+"""Conversation: what a rank's host says to the other ranks, and how it awaits what they say."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import time
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import Any, TypeVar
+
+from ....core.method import Method
+from ....core.suspensions import GradientRequest, PeerLost
+from ....system.signals import DeferredSignals
+from ....util.errors import RunError
+from ....util.notices import NOTICE, say
+from ...engine.tasks import Task
+from ...worker.host import Host
+from .control_messages import Left, Paused
+
+T = TypeVar("T")
+W = TypeVar("W")
+
+
+class RankGone(RunError):
+    """A rank from which something was awaited has ended."""
+
+
+class RankLeft(RunError):
+    """A rank from which something was awaited has left its loop, and serves only."""
+
+
+class Conversation(Host):
+    """The host of a rank of a user's loop, beside whose nodes' messages ranks say words.
+
+    Args:
+        timeout: seconds after which what is awaited counts as not coming.
+        on_word: told, under the lock, what another rank has said; it can be heard as well.
+        all_reduce: as of `Monitor`.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        rank: int,
+        size: int,
+        *,
+        listen: Sequence[str],
+        machines: Sequence[int],
+        secret: bytes,
+        journals: Path | None,
+        timeout: float,
+        on_word: Callable[[int, Any], None],
+        all_reduce: str,
+    ) -> None:
+        self.rank = rank
+        self.size = size
+        self.timeout = timeout
+        self.over = False
+        """This rank's loop is over: no gradient comes from it."""
+        self._user = threading.current_thread()
+        """In which the loop runs; the main one may end before."""
+        super().__init__(
+            method,
+            [*range(size), *range(method.server_count)],
+            rank,
+            listen=listen,
+            machines=machines,
+            secret=secret,
+            may_compute=lambda node, request: not self.over,
+            on_failure=lambda error: None,
+            on_tick=self._end_with_program,
+            journals=journals,
+            traces=False,
+            on_word=on_word,
+            all_reduce=all_reduce,
+        )
+
+    def _end_with_program(self) -> None:
+        """A program that leaves no `with` block must not wait for the transport's thread."""
+        if not (threading.main_thread().is_alive() or self._user.is_alive()):
+            self.transport.abort()
+
+    def await_request(self, timeout: float) -> tuple[Task, GradientRequest] | None:
+        """As `next_request`, in the user's thread, which is the transport's meanwhile."""
+        with DeferredSignals(self.transport.wake) as arrived:
+            return self.request_unless(arrived, timeout)
+
+    def request_unless(
+        self, arrived: set[int], timeout: float
+    ) -> tuple[Task, GradientRequest] | None:
+        """The same inside a block of `DeferredSignals`, until one has arrived."""
+        if self.requests and (asked := self.request_at_once()) is not None:
+            return asked
+        return self.serve_request(timeout, until=arrived.__len__)
+
+    def require_alive(self) -> None:
+        """Raise RunError if this host has failed."""
+        if self.failure is None:
+            return
+        cause: BaseException | None = self.failure
+        if isinstance(cause, RunError):
+            # What a method's own code has raised is told whole. That a rank is gone has been said.
+            cause = cause.__cause__
+        raise RunError(str(self.failure)) from (None if isinstance(cause, PeerLost) else cause)
+
+    def absence(self, rank: int) -> str:
+        if self.has_left(rank):
+            return "has left its loop (every rank has to make as many steps)"
+        return super().absence(rank)
+
+    @property
+    def others(self) -> list[int]:
+        """The other ranks that are not gone."""
+        return [rank for rank in self.all_others if rank not in self.departed]
+
+    @property
+    def all_others(self) -> list[int]:
+        return [rank for rank in range(self.size) if rank != self.rank]
+
+    def tell_others(self, word: Any) -> None:
+        for rank in self.others:
+            self.tell(rank, word)
+
+    def wait(
+        self,
+        find: Callable[[], T | None],
+        what: str,
+        moment: float | None = None,
+        timeout: float | None = None,
+    ) -> T:
+        """Wait until `find`, called under the lock, gives anything but None.
+
+        It is asked again whenever this host changes, and every `moment` seconds if given. After
+        a while the program says what it awaits, and again each time that twice as long has passed.
+
+        Raises:
+            RunError: this host has failed, or `timeout` seconds have passed (by default its own).
+        """
+        timeout = self.timeout if timeout is None else timeout
+        began = time.monotonic()
+        notice = NOTICE
+        self.transport.hand_over()
+        with self.lock:
+            while True:
+                if (found := find()) is not None:
+                    return found
+                self.require_alive()
+                waited = time.monotonic() - began
+                if waited >= timeout:
+                    raise RunError(
+                        f"rank {self.rank} awaited {what} for {timeout:g} s in vain; if the "
+                        "others are only slower, give distribute() a longer timeout"
+                    )
+                if waited >= notice:
+                    say(f"rank {self.rank} awaits {what}, {waited:.0f} s")
+                    notice *= 2
+                left = min(timeout, notice) - waited
+                self.changed.wait(left if moment is None else moment)
+
+    def hear(self, kind: type[W], rank: int) -> W | None:
+        """Take out the oldest word of that kind from another rank, if one is here."""
+        heard = self.heard.get(rank, ())
+        for word in heard:
+            if isinstance(word, kind):
+                self.heard[rank].remove(word)
+                return word
+        return None
+
+    def has_left(self, rank: int) -> bool:
+        return self._has_said(Left, rank)
+
+    def _has_said(self, kind: type[Any], rank: int) -> bool:
+        """Whether such a word is here, which nobody has taken out."""
+        with self.lock:
+            return any(isinstance(word, kind) for word in self.heard.get(rank, ()))
+
+    def require_in_loop(self, rank: int, what: str) -> None:
+        """Raise RankLeft if that rank has left its loop while this one's goes on."""
+        if not self.over and self.has_left(rank):
+            raise RankLeft(f"rank {rank} left its loop; rank {self.rank} awaited {what}")
+
+    def await_word(self, kind: type[W], rank: int, what: str) -> W:
+        """The next word of that kind from a rank.
+
+        Raises:
+            RankGone: it has ended.
+            RankLeft: it has left its loop, and this one's goes on.
+            RunError: it did not come in time.
+        """
+
+        def found() -> W | None:
+            word = self.hear(kind, rank)
+            if word is None:
+                self.require_in_loop(rank, what)
+            if word is None and rank in self.departed:
+                raise RankGone(f"rank {rank} is gone; rank {self.rank} awaited {what}")
+            return word
+
+        return self.wait(found, what)
+
+    def words_of_all(self, kind: type[W], what: str) -> dict[int, W]:
+        """The next word of that kind from every other rank, by rank.
+
+        Raises:
+            RankGone, RankLeft: one of them will not say it.
+            RunError: it did not come in time.
+        """
+        words: dict[int, W] = {}
+        is_last = kind is Paused  # No rank says more before all go on.
+
+        def heard(awaited: int) -> W | None:
+            for rank in self.all_others:
+                if rank in words:
+                    continue
+                if (word := self.hear(kind, rank)) is not None:
+                    words[rank] = word
+                elif not is_last and self._has_said(Paused, rank):
+                    # It goes on already, for it missed somebody whose word may be here.
+                    raise RankGone(f"{what} needs all ranks, and rank {rank} misses one")
+            self.require_all(what, having=words)
+            return words.get(awaited)
+
+        for rank in self.all_others:
+            self.wait(functools.partial(heard, rank), f"rank {rank} in {what}")
+        return dict(sorted(words.items()))
+
+    def require_all(self, what: str, having: Collection[int] = ()) -> None:
+        """Raise RankGone or RankLeft if a rank is missing that is not in `having`.
+
+        One that is gone is named first: for want of it others may have gone on, and left.
+        """
+        awaited = [rank for rank in self.all_others if rank not in having]
+        left = [rank for rank in awaited if self.has_left(rank)]
+        for rank in awaited:
+            if rank in self.departed and rank not in left:
+                raise RankGone(f"{what} needs all ranks, and rank {rank} is gone")
+        for rank in left:
+            raise RankLeft(f"{what} needs all ranks, and rank {rank} has left its loop")
+
+    def bearing_loss(self) -> contextlib.AbstractContextManager[None]:
+        """A rank may be gone, if the method goes on without it."""
+        survives = self.scheduler.method.survives_loss
+        return contextlib.suppress(RankGone) if survives else contextlib.nullcontext()

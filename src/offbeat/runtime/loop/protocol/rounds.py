@@ -1,0 +1,130 @@
+"""Rounds: how a worker that already awaits its gradient is captured as it was when its round began.
+
+Between two steps of the user's loop a worker is inside a round: it has asked for a gradient, and
+may have sent things before, as D-PSGD does. Begun anew it will send them again. So they are left
+out of what their receivers, who have not read them yet, are captured with.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Generator, Mapping
+
+from ....core.node import Node
+from ....util.errors import RunError
+from ...engine.mailbox import Mailbox
+from ...engine.scheduler import Scheduler
+from ...engine.tasks import Task
+
+Sent = Mapping[tuple[int, int], int]
+"""Messages so far, from one node to another."""
+
+
+Moment = tuple[dict[tuple[int, int], int], int, int, int]
+"""Of a worker: messages so far, from one node to another, and counts of what cannot be left out:
+messages read, mixings, coroutines started."""
+
+
+class Round:
+    """A worker's present round, as far as its request for a gradient.
+
+    Args:
+        sent: messages so far, from one node to another, as they are counted.
+    """
+
+    def __init__(self, scheduler: Scheduler, node: Node, sent: Sent) -> None:
+        self.node = node
+        self._scheduler, self._sent = scheduler, sent
+        self._began: Moment | None = None
+        self._asked: Moment | None = None
+
+    def begin(self) -> None:
+        self.node.rng.keep()
+        self._began, self._asked = self._now(), None
+
+    def ask(self) -> None:
+        """The worker asks for its gradient."""
+        self._asked = self._now()
+
+    def _now(self) -> Moment:
+        scheduler, node = self._scheduler, self.node
+        read, started = scheduler.mailboxes[node.rank].taken, scheduler._next_id[node.rank]
+        return dict(self._sent), read, node._mixes, started
+
+    def sent_before_asking(self) -> dict[int, range]:
+        """The numbers of the messages to each node that it sent before it asked for a gradient.
+
+        Raises:
+            RunError: it did more than that, which cannot be left out.
+        """
+        if self._began is None or self._asked is None or self._asked[1:] != self._began[1:]:
+            raise RunError(
+                "this method cannot be saved inside a loop: in a round, it reads messages or "
+                "changes its parameters before it asks for a gradient"
+            )
+        began, asked = self._began[0], self._asked[0]
+        return {
+            pair[1]: range(began.get(pair, 0), count)
+            for pair, count in asked.items()
+            if pair[0] == self.node.rank
+        }
+
+
+@contextlib.contextmanager
+def rewound(
+    scheduler: Scheduler, rank: int, own: Round | None, sent: Mapping[int, Mapping[int, range]]
+) -> Generator[None]:
+    """A node as when its round began, for a moment in which nothing runs.
+
+    Args:
+        own: its present round, if it is a worker.
+        sent: by worker and receiver, the numbers of the messages that are left out.
+
+    Raises:
+        RunError: such a message has been read already.
+    """
+    mailbox, earlier = scheduler.mailboxes[rank], Mailbox()
+    earlier.counts = dict(mailbox.counts)
+    left_out = {source: to[rank] for source, to in sent.items() if rank in to}
+    for kind, queue in mailbox.by_type.items():
+        earlier.by_type[kind] = deque(m for m in queue if m[2] not in left_out.get(m[0], ()))
+    found = len(mailbox.unread()) - len(earlier.unread())
+    if found != sum(len(numbers) for numbers in left_out.values()):
+        raise RunError(
+            f"this method cannot be saved inside a loop: node {rank} has read what others sent "
+            "before they asked for a gradient"
+        )
+    scheduler.mailboxes[rank] = earlier
+    try:
+        if own is None:
+            yield
+        else:
+            with _beginning(own, next(t for t in scheduler.tasks[rank] if t.id == 0)):
+                yield
+    finally:
+        scheduler.mailboxes[rank] = mailbox
+
+
+@contextlib.contextmanager
+def _beginning(own: Round, worker: Task) -> Generator[None]:
+    rng, fresh = own.node.rng, worker.fresh
+    random = rng.getstate()
+    rng.setstate(rng.kept)
+    worker.fresh = True
+    try:
+        yield
+    finally:
+        rng.setstate(random)
+        worker.fresh = fresh
+
+
+def renumber(mailbox: Mailbox, rank: int, received: Sent) -> None:
+    """Number what a node was saved with as if it had come by the connections of this job."""
+    ahead = {source: received.get((source, rank), 0) for source in mailbox.counts}
+    for kind, queue in mailbox.by_type.items():
+        mailbox.by_type[kind] = deque(
+            (source, message, number + ahead[source] - mailbox.counts[source])
+            for source, message, number in queue
+        )
+    mailbox.counts = {source: count for (source, to), count in received.items() if to == rank}

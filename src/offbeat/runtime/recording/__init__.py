@@ -1,0 +1,1 @@
+"""Journals, checkpoints and replay."""

@@ -1,0 +1,77 @@
+"""Replay: a real run again, step by step, in one process, to the bit."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import torch
+
+from ...core.method import ModelLost
+from ...core.node import Node
+from ...core.suspensions import GradientRequest
+from ...experiments.experiment import Experiment
+from ...experiments.runs import Run
+from ...tensors.parameters import Values
+from ..engine.clock import SECOND
+from ..engine.status import Snapshot
+from ..training.gradient_backends import SerialEvaluator
+from ..training.world import World
+from .journal import JournalError
+from .replay_executor import Follower
+
+
+def replay_run(experiment: Experiment, journals: Path) -> Run:
+    """Run a recorded real run again in this process; its final model has the same bits.
+
+    Raises:
+        JournalError: a journal is missing, damaged, or of another experiment, or nobody who was
+            there at the end holds a model.
+    """
+    world = World(experiment)
+    evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
+
+    def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:
+        job = world.job(node.rank, request)
+        evaluator.answer(job)
+        assert job.vector is not None
+        return job.vector, job.loss
+
+    all_reduce = experiment.cluster.all_reduce
+    replay = Follower(experiment.method, journals, computed, all_reduce=all_reduce)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(experiment.threads)
+    began = time.perf_counter()
+    try:
+        for rank in [*world.workers, *world.servers]:
+            replay.add(world.node(rank, replay, world.initial))
+        replay.follow()
+        seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
+        samples = replay.computed * experiment.problem.batch_size
+        # On the CPU, as those of real runs are.
+        held = [Snapshot.of(node) for node in replay.survivors]
+        row, vector = world.measure(held, seconds, samples, replay.steps, replay.bytes_sent)
+    except ModelLost as lost:
+        raise JournalError(f"no model was left at the end of that run: {lost}") from lost
+    finally:
+        replay.scheduler.close()
+        torch.set_num_threads(threads)
+    notes = [*world.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
+    if replay.restored:
+        notes.append(
+            "the journals begin at a checkpoint, or where a worker joined: samples, steps and "
+            "bytes count from there"
+        )
+    return Run(
+        experiment=experiment,
+        mode="replay",
+        metrics=[row],
+        trace=replay.trace,
+        vector=vector.clone(),
+        layout=world.layout,
+        buffers=world.buffers(vector),
+        seconds=seconds,
+        stop="journal",
+        error="; ".join(str(error) for error in replay.failures.values()) or None,
+        notes=notes,
+    )

@@ -1,0 +1,314 @@
+"""Follower: steps recorded nodes in one process, as their journals say."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from ...collectives import algorithm_for
+from ...core.messages import codec_of
+from ...core.method import Method
+from ...core.node import Node
+from ...core.suspensions import Gradient, GradientRequest, Group, Meet, PeerLost, Receive
+from ...core.trace import DELIVERED, Trace
+from ...tensors.parameters import Dense, Values, joined
+from ...util.errors import RoleError
+from ..engine.causes import Cause, Kind
+from ..engine.clock import SECOND
+from ..engine.executor import Executor
+from ..engine.node_state import NodeState, read_state, restore
+from ..engine.scheduler import Scheduler
+from ..engine.tasks import Task
+from .journal import Entry, JournalError, read_journal, read_machine
+from .journal_directory import has_survived
+from .journal_reader import INSIDE_A_STEP, JournalEnds, Reader
+
+
+class FollowingScheduler(Scheduler):
+    """Answers nothing by itself: every answer comes from the journals."""
+
+    executor: Follower
+
+    def deliver(self, to: int, source: int, message: Any) -> None:
+        self.executor.stash.setdefault((source, to), []).append(message)
+
+    def take(self, task: Task, request: Receive[Any]) -> tuple[int, Any, int] | None:
+        reader = self.executor.readers[task.node.rank]
+        entry = reader.head
+        if entry is None or entry.cause.kind is not Kind.MESSAGE_NOW or entry.task != task.id:
+            return None
+        return self.executor.message_of(task.node.rank, entry.cause)
+
+    def holds(self, task: Task, message_type: type) -> bool:
+        entry = self.executor.readers[task.node.rank].head
+        return entry is not None and entry.cause.kind is Kind.CANCELLED_NOW
+
+
+class Follower(Executor):
+    """All nodes of a recorded run, each following its journal as far as the others let it.
+
+    Args:
+        method: the run's.
+        journals: the folder of its journals.
+        gradient: gives the gradient (d,) and loss that answer a request.
+        settings: the optimizers' hyper-parameters at each of their changes.
+        all_reduce: the algorithm of collectives, of `offbeat.collectives.ALGORITHMS`.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        journals: Path,
+        gradient: Callable[[Node, GradientRequest], tuple[Values, float]],
+        settings: Callable[[Node, int], Sequence[Mapping[str, Any]]] | None = None,
+        all_reduce: str = "ring",
+    ) -> None:
+        self.trace = Trace()
+        self.stash: dict[tuple[int, int], list[Any]] = {}
+        self.readers: dict[int, Reader] = {}
+        self.scheduler = FollowingScheduler(self, method)
+        self.steps = 0
+        self.computed = 0
+        self.bytes_sent = 0
+        self.failures: dict[int, RoleError] = {}
+        """What ended the role of a node, by rank, as it did in the run."""
+        self.restored = False
+        """Whether nodes begin from saved states."""
+        self._ended: dict[int, JournalEnds] = {}
+        """Nodes whose journal ends in the middle of a step."""
+        self._missing: dict[int, Path] = {}
+        self._survived: dict[int, bool | None] = {}
+        """Whether each node was there at the end; None where only departures tell."""
+        self._journals = journals
+        self._gradient = gradient
+        self._settings = settings
+        self._all_reduce = all_reduce
+        self._machines: dict[int, int] = {}
+        self._time: dict[int, int] = {}
+
+    def add(self, node: Node) -> None:
+        """Take a node in, and read its journal; who was never there has none."""
+        path = self._journals / f"node-{node.rank}.journal"
+        self._survived[node.rank] = has_survived(path)
+        if not path.exists():
+            self._missing[node.rank] = path
+            return
+        self.readers[node.rank] = Reader(node.rank, read_journal(path))
+        self._machines[node.rank] = read_machine(path)
+        self.scheduler.add(node)
+        saved = path.with_suffix(".safetensors")
+        if saved.exists():
+            self._restore(read_state(saved.read_bytes(), device=node.parameters.device))
+        reader = self.readers[node.rank]
+        while reader.head is not None and reader.head.cause.kind is Kind.ABSENT:
+            self._depart(reader, node)
+
+    def _restore(self, state: NodeState) -> None:
+        """Let a node begin as it did when the run was resumed."""
+        self.restored = True
+        restore(self.scheduler, state)
+        for source, count in state.received.items():
+            self.stash[source, state.rank] = [None] * count
+        for source, number, message in state.unread:
+            self.stash[source, state.rank][number] = message
+
+    def follow(self) -> None:
+        """Follow every journal to its end.
+
+        Raises:
+            JournalError: a journal is missing, damaged, or of another run.
+        """
+        for rank, path in self._missing.items():
+            if self._survived[rank] or not self._was_lost(rank):
+                raise JournalError(f"{path} is missing; only real runs leave journals")
+        moved = True
+        while moved:
+            moved = False
+            for reader in self.readers.values():
+                moved |= self._advance(reader)
+        if self.failures:
+            return  # The others were ended wherever they were.
+        for rank, error in self._ended.items():
+            if not self._was_lost(rank):
+                raise error
+        for reader in self.readers.values():
+            if reader.head is not None and not self._is_gone(reader.rank):
+                raise JournalError(
+                    f"the journal of node {reader.rank} cannot be followed beyond entry "
+                    f"{reader.position} of {len(reader.entries)}: a message from node "
+                    f"{reader.head.cause.source} never comes"
+                )
+
+    @property
+    def survivors(self) -> list[Node]:
+        """The nodes that were there at the end."""
+        nodes = self.scheduler.nodes.values()
+        return [node for node in nodes if not self._is_gone(node.rank)]
+
+    def _is_gone(self, rank: int) -> bool:
+        if (survived := self._survived[rank]) is not None:
+            return not survived
+        return any(
+            rank in node.departed for node in self.scheduler.nodes.values() if node.rank != rank
+        )
+
+    def _advance(self, reader: Reader) -> bool:
+        """Follow one journal as far as it goes; whether it went anywhere."""
+        try:
+            return self._go_on(reader)
+        except RoleError as error:
+            if reader.head is not None:
+                raise JournalError(f"{error}; in the run it went on") from error
+            self.failures[reader.rank] = error
+            return True
+
+    def _go_on(self, reader: Reader) -> bool:
+        moved = False
+        if not reader.begun and self._available(reader):
+            reader.begun = moved = True
+            self._time[reader.rank] = 0
+            self.scheduler.begin(self.scheduler.nodes[reader.rank])
+            self.scheduler.drain()
+        if not reader.begun:
+            return False
+        while reader.head is not None and self._available(reader):
+            try:
+                self._follow(reader, reader.head)
+            except JournalEnds as error:
+                self._ended[reader.rank] = error
+            moved = True
+        return moved
+
+    def _was_lost(self, rank: int) -> bool:
+        """Whether any journal tells of that node's departure."""
+        return self._is_gone(rank) or any(
+            entry.cause.kind in (Kind.DEPARTURE, Kind.ABSENT) and entry.cause.source == rank
+            for reader in self.readers.values()
+            for entry in reader.entries
+        )
+
+    def _available(self, reader: Reader) -> bool:
+        return all(
+            len(self.stash.get((cause.source, reader.rank), ())) > cause.sequence
+            for cause in reader.needs()
+        )
+
+    def _follow(self, reader: Reader, entry: Entry) -> None:
+        rank, cause = reader.rank, entry.cause
+        self._time[rank] = entry.time
+        node = self.scheduler.nodes[rank]
+        if cause.kind is Kind.DEPARTURE:
+            self._depart(reader, node)
+            return
+        if cause.kind is Kind.RETUNED and self._settings is not None:
+            reader.position += 1
+            node.optimizer.retune(self._settings(node, cause.sequence))
+            return
+        task = next((t for t in self.scheduler.tasks[rank] if t.id == entry.task), None)
+        if task is None:
+            raise reader.mismatch(entry, f"there is no task {entry.task}")
+        request = task.waiting
+        asked = isinstance(request, GradientRequest)
+        if cause.kind in INSIDE_A_STEP or (cause.kind is Kind.GRADIENT and not asked):
+            raise reader.mismatch(entry, f"{task.name} awaits {request}")
+        if cause.kind is Kind.GRADIENT:
+            reader.position += 1
+            vector, loss = self._gradient(node, request)
+            self.computed += 1
+            node.catch_up(cause.sequence)
+            self.trace.rows["gradients"].append((rank, entry.time, entry.time, loss))
+            self.scheduler.resume(task, Gradient(vector, request.versions, loss))
+        elif cause.kind is Kind.MESSAGE:
+            reader.position += 1
+            source, message, _ = self.message_of(rank, cause)
+            self._forget(task)
+            self.scheduler.answer(task, source, message)
+        elif cause.kind is Kind.LOST:
+            reader.position += 1
+            self._forget(task)
+            self.scheduler.resume(task, error=PeerLost(cause.source))
+        else:
+            reader.position += 1
+            self.scheduler.resume(task)
+        self.scheduler.drain()
+
+    def _depart(self, reader: Reader, node: Node) -> None:
+        """The next entry says that the node learnt of a departure."""
+        assert reader.head is not None
+        _, peer, rounds = reader.head.cause
+        reader.position += 1
+        node.departed.add(peer)
+        if rounds >= 0:
+            node.rounds_of[peer] = rounds
+
+    def message_of(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
+        messages = self.stash[cause.source, rank]
+        message, messages[cause.sequence] = messages[cause.sequence], None
+        size, kind = codec_of(type(message)).size(message), self.trace.kind(type(message).__name__)
+        row = (cause.source, rank, kind, size, 0, 0, self._time[rank], DELIVERED)
+        self.trace.rows["messages"].append(row)
+        return cause.source, message, cause.sequence
+
+    def _forget(self, task: Task) -> None:
+        receivers = self.scheduler._receivers[task.node.rank]
+        if task in receivers:
+            receivers.remove(task)
+
+    # What nodes ask
+
+    def now(self, node: Node) -> float:
+        return self.readers[node.rank].take(None, Kind.CLOCK).time / SECOND
+
+    def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
+        return self.scheduler.start(node, name, coroutine)
+
+    def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
+        cause = self.readers[node.rank].take(None, Kind.POLL).cause
+        return None if cause.sequence < 0 else self.message_of(node.rank, cause)[:2]
+
+    def stepped(self, node: Node, staleness: int, mixes: int) -> None:
+        self.steps += 1
+        self.trace.rows["steps"].append(
+            (node.rank, self._time[node.rank], node.versions[0], staleness, mixes)
+        )
+
+    def send(self, node: Node, to: int, message: Any) -> None:
+        codec = codec_of(type(message))
+        self.bytes_sent += codec.size(message)
+        self.scheduler.deliver(to, node.rank, codec.copy(message))
+
+    def all_reduce(
+        self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
+    ) -> Awaitable[Tensor]:
+        on_one_machine = len({self._machines[rank] for rank in group}) == 1
+        algorithm = algorithm_for(self._all_reduce, on_one_machine)
+        return algorithm.run(node, joined(values).detach().clone(), group, tag)
+
+    # What the scheduler leaves to the runtime
+
+    def request_gradient(self, task: Task, request: GradientRequest) -> None:
+        """Answered when the journal says so."""
+        request.snapshot = request.snapshot.clone()
+
+    def sleep(self, task: Task, seconds: float) -> None:
+        """Over when the journal says so."""
+
+    def meet(self, task: Task, meet: Meet) -> None:
+        raise JournalError("a recorded run carries collectives out as messages")
+
+    def next_round(self, task: Task) -> bool:
+        reader = self.readers[task.node.rank]
+        entry = reader.head
+        held = (Kind.PARKED, Kind.PAUSED)
+        if entry is None or entry.cause.kind not in held or entry.task != task.id:
+            return True
+        reader.position += 1
+        return False
+
+    def resumed(self, task: Task, cause: Cause | None) -> None:
+        at_once = (Kind.MESSAGE_NOW, Kind.LOST_NOW, Kind.CANCELLED_NOW)
+        if cause is not None and cause.kind in at_once:
+            self.readers[task.node.rank].take(task.id, cause.kind)

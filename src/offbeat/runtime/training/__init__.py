@@ -1,0 +1,1 @@
+"""Models, gradients and evaluation, built from an experiment."""

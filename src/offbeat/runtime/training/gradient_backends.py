@@ -1,0 +1,263 @@
+"""Compute: minibatch gradients at flat snapshots, one by one or on a pool of threads."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from operator import attrgetter
+from queue import SimpleQueue
+from typing import Any, Literal
+
+import torch
+from torch import Tensor, nn
+
+from ...problems import Split
+from ...tensors.fast_paths import gradients
+from ...tensors.parameters import COPIED, Layout, PiecewiseVector, Values, trained_parameters
+from ...util.errors import RunError
+
+Loss = Callable[[Tensor, Tensor], Tensor]
+EvaluatorName = Literal["serial", "vmap", "pool"]
+_is_sparse = attrgetter("is_sparse")
+
+
+class EvaluatorError(RunError):
+    """An evaluator cannot compute this model's gradients."""
+
+
+class Job:
+    """One gradient to be computed: a pure function of what is fixed when it is asked for."""
+
+    __slots__ = ("indices", "loss", "seed", "snapshot", "vector")
+
+    def __init__(self, snapshot: Tensor, indices: Tensor, seed: int) -> None:
+        self.snapshot = snapshot  # (d,)
+        self.indices = indices  # (b,) training samples
+        self.seed = seed
+        self.vector: Values | None = None
+        self.loss = float("nan")
+
+
+def seed_generators(seed: int, device: torch.device) -> None:
+    """What `torch.manual_seed` does for that device, in a microsecond.
+
+    That one notes who called it, for each kind of accelerator not in use: nearly a millisecond.
+    """
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        accelerator: Any = torch.get_device_module(device)
+        getattr(accelerator, "manual_seed_all", accelerator.manual_seed)(seed)
+
+
+ALIGNMENT = 64
+"""Bytes: that of all memory that torch allocates. The bits of a matrix product may depend on it."""
+
+
+class EvaluationBuffer:
+    """A module whose parameters are views of one flat tensor, into which snapshots are loaded.
+
+    Parameters that somebody may change between a forward and its backward are to be copied before:
+    `hold` lets the module compute with a snapshot itself, if that is cheaper than a copy.
+    """
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.layout = Layout.of(module)
+        self.parameters = [parameter for _, parameter in trained_parameters(module)]
+        self.flat = torch.cat([p.detach().reshape(-1) for p in self.parameters])
+        self._held = self._copied = torch.empty(0)
+        self._bind(self.flat)
+
+    def hold(self, snapshot: Tensor, *, again: bool = False) -> None:
+        """Give the module the parameters (d,); nobody may change them while it computes.
+
+        Args:
+            again: the same tensor will be held at the next steps too. It is expected to be if it
+                was held last time.
+        """
+        if snapshot is self._held:
+            return
+        again = again or snapshot is self._copied
+        aligned = snapshot.data_ptr() % ALIGNMENT == 0
+        if (again or snapshot.nbytes > COPIED) and aligned and snapshot.is_contiguous():
+            self._bind(snapshot)
+        else:
+            self.load(snapshot)
+            self._copied = snapshot
+
+    def load(self, vector: Tensor) -> None:
+        """Give the module a copy of the parameters (d,)."""
+        self._bind(self.flat)
+        self.flat.copy_(vector)
+
+    def has(self, number: int) -> bool:
+        """Whether that parameter is still a view of what the module was given."""
+        parameter = self.parameters[number]
+        first = self.layout.spans[number].start * self._held.itemsize
+        return not parameter.numel() or parameter.data_ptr() == self._held.data_ptr() + first
+
+    @contextmanager
+    def showing(self, vector: Tensor) -> Generator[None]:
+        """Give the module a copy of other parameters (d,) for a while."""
+        held, own = self._held, self.flat.clone()
+        self.load(vector)
+        try:
+            yield
+        finally:
+            self.flat.copy_(own)
+            self._bind(held)
+
+    def _bind(self, flat: Tensor) -> None:
+        if flat is not self._held:
+            self._held = flat
+            for parameter, view in zip(self.parameters, self.layout.views(flat), strict=True):
+                parameter.data = view
+
+
+class Evaluator(ABC):
+    """Computes gradients at any time between being asked for them and having to answer."""
+
+    def ask(self, job: Job) -> None:
+        """Take in a job that will be needed."""
+
+    def drop(self, job: Job) -> None:
+        """A job that was asked for is not needed any more."""
+
+    @abstractmethod
+    def answer(self, job: Job) -> None:
+        """Fill in `vector` and `loss` of a job that was asked for."""
+
+    def close(self) -> None:
+        """No more gradients are needed."""
+
+
+class SerialEvaluator(Evaluator):
+    """One gradient after the other, as a plain training loop computes them.
+
+    Args:
+        new: makes the tensor, like a given one, that a gradient is joined in. Large gradients are
+            left in pieces then, which nobody changes, until somebody wants one whole.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        loss: Loss,
+        train: Split,
+        new: Callable[[Tensor], Tensor] | None = None,
+    ) -> None:
+        self.buffer = EvaluationBuffer(module)
+        self._loss = loss
+        self._train = train
+        self._new = new
+
+    def answer(self, job: Job) -> None:
+        # Dropout and its like repeat then, wherever they hide.
+        seed_generators(job.seed, job.snapshot.device)
+        self.evaluate_unseeded(job)
+
+    def evaluate_unseeded(self, job: Job) -> None:
+        self.buffer.hold(job.snapshot)
+        inputs, targets = self._train.inputs[job.indices], self._train.targets[job.indices]
+        loss = self._loss(self.buffer.module(inputs), targets)
+        found = gradients(loss, self.buffer.parameters)
+        layout, new = self.buffer.layout, self._new
+        if any(map(_is_sparse, found)):
+            job.vector = layout.flatten_sparse(found)
+        elif new is None or self.buffer.flat.nbytes <= COPIED:
+            job.vector = layout.flatten(found)
+        else:
+            pieces = PiecewiseVector(
+                layout=layout, tensors=found, new=lambda: new(self.buffer.flat)
+            )
+            job.vector = pieces if pieces.can_stand else pieces.dense()
+        job.loss = loss.item()
+
+
+class PoolEvaluator(Evaluator):
+    """Gradients on a pool of threads, beside the simulation, each thread with its own module.
+
+    Every thread computes with one core, so the bits are those of `SerialEvaluator` on one. The
+    threads start with the first gradient and live until `close`.
+    """
+
+    def __init__(
+        self, make_module: Callable[[], nn.Module], loss: Loss, train: Split, threads: int
+    ) -> None:
+        self._free: SimpleQueue[SerialEvaluator] = SimpleQueue()
+        for _ in range(threads):
+            # Not in the threads, which would disturb each other's use of the one generator.
+            self._free.put(SerialEvaluator(make_module(), loss, train))
+        self._pool = ThreadPoolExecutor(
+            threads, "offbeat-gradient", initializer=torch.set_num_threads, initargs=(1,)
+        )
+        self._under_way: dict[Job, Future[None]] = {}
+
+    def ask(self, job: Job) -> None:
+        self._under_way[job] = self._pool.submit(self._evaluate, job)
+
+    def drop(self, job: Job) -> None:
+        self._under_way.pop(job).cancel()
+
+    def answer(self, job: Job) -> None:
+        self._under_way.pop(job).result()
+
+    def close(self) -> None:
+        self._pool.shutdown(cancel_futures=True)
+
+    def _evaluate(self, job: Job) -> None:
+        evaluator = self._free.get()
+        try:
+            evaluator.evaluate_unseeded(job)
+        finally:
+            self._free.put(evaluator)
+
+
+SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
+"""Layers that `vmap` computes one row after the other."""
+
+
+def has_sparse_gradients(module: nn.Module) -> bool:
+    return any(isinstance(m, nn.Embedding | nn.EmbeddingBag) and m.sparse for m in module.modules())
+
+
+def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool) -> None:
+    """Refuse an evaluator that cannot compute this model's gradients, or not to the bit again.
+
+    `draws` says whether the model draws random numbers in training.
+
+    Raises:
+        ValueError: what to choose instead.
+    """
+    if evaluator != "serial" and draws:
+        raise ValueError(
+            f"evaluator {evaluator} cannot repeat a model with dropout to the bit; "
+            "choose serial, or leave the choice out"
+        )
+    if evaluator == "vmap" and has_sparse_gradients(module):
+        raise ValueError(
+            "evaluator vmap cannot batch sparse gradients; choose serial or pool, "
+            "or leave the choice out"
+        )
+
+
+def choose_evaluator(
+    module: nn.Module, jobs_in_flight: int, *, draws: bool = False
+) -> EvaluatorName:
+    """The evaluator for that many gradients in flight, from the module alone.
+
+    Batching pays for small models and costs for convolutions on CPU, where threads pay; recurrent
+    layers and sparse gradients cannot be batched. It is a rule and not a timing, so that the same
+    command gives the same bits on every day.
+    """
+    if draws or jobs_in_flight < 4:
+        return "serial"
+    on_cpu = all(p.device.type == "cpu" for p in module.parameters())
+    layers = list(module.modules())
+    if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
+        return "pool" if on_cpu else "serial"
+    convolutional = any(isinstance(m, nn.modules.conv._ConvNd) for m in layers)
+    large = sum(p.numel() for p in module.parameters()) > 200_000
+    return "pool" if on_cpu and (convolutional or large) else "vmap"

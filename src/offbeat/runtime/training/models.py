@@ -1,0 +1,66 @@
+"""Models: those that a problem makes, each nobody else's."""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+from torch import Tensor, nn
+
+from ...problems import Problem
+from ...tensors.parameters import trained_parameters
+from .gradient_backends import seed_generators
+from .validation import require_alike, require_trainable
+
+
+class Models:
+    """The models of a problem: the same at every call, as the seed decides.
+
+    Most problems make every layer anew, and what they make is trained as it is. Others keep parts,
+    such as a backbone that is loaded once, or always the same model. These stay as they are: every
+    model is a copy, and only the values that are frozen are in one place for all.
+
+    Raises:
+        ValueError: in one line, if a model has no parameters that a node could have as its own.
+    """
+
+    def __init__(self, problem: Problem, seed: int, device: torch.device) -> None:
+        self._problem = problem
+        self._seed = seed
+        self._device = device
+        two = [self._given(), self._given()]
+        self.are_copies = bool(_own_objects(two[0]) & _own_objects(two[1]))
+        self._ready = [] if self.are_copies else two
+
+    def make(self) -> nn.Module:
+        given = self._ready.pop() if self._ready else self._given()
+        try:
+            require_trainable(given)
+            module = (_copy_of(given) if self.are_copies else given).to(self._device)
+            require_alike(trained_parameters(module))
+        except ValueError as error:
+            raise ValueError(f"{type(self._problem).__name__}: {error}") from None
+        return module
+
+    def _given(self) -> nn.Module:
+        with torch.random.fork_rng(devices=[]):
+            seed_generators(self._seed, self._device)
+            return self._problem.model()
+
+
+def _own_objects(module: nn.Module) -> set[int]:
+    """What a run changes of a model: modes of layers, trained parameters, and buffers."""
+    trained = [parameter for _, parameter in trained_parameters(module)]
+    return {*map(id, module.modules()), *map(id, trained), *map(id, module.buffers())}
+
+
+def _copy_of(module: nn.Module) -> nn.Module:
+    frozen = [parameter for parameter in module.parameters() if not parameter.requires_grad]
+    same_memory: dict[int, Tensor] = {id(parameter): copy.copy(parameter) for parameter in frozen}
+    try:
+        return copy.deepcopy(module, same_memory)
+    except Exception as error:  # Of results of autograd, locks, files and more.
+        raise ValueError(
+            "parts of the model are the same objects in every model that is made, and they cannot "
+            f"be copied: {error}; make new ones each time"
+        ) from error

@@ -1,0 +1,253 @@
+"""Acceptance: what a model must be, and whether model, loss and data of a problem go together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from ...problems import Data, Problem, Split
+from ...problems.classification import class_beyond
+from ...tensors.batch_norm import is_batch_norm, require_reestimable
+from ...tensors.parameters import trained_parameters
+from ...util.errors import place_of
+
+
+def require_shapes(module: nn.Module, before: str) -> None:
+    """Refuse lazy layers that have not seen a batch; `before` says until when they have to."""
+    for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
+        if is_lazy(tensor):
+            raise ValueError(
+                f"{name} has no shape yet: let the model compute a batch before {before}"
+            )
+
+
+def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
+    """Refuse parameters that one vector cannot hold."""
+    first_name, first = named[0]
+    for name, parameter in named:
+        for what, ours, theirs in (
+            ("dtype", first.dtype, parameter.dtype),
+            ("device", first.device, parameter.device),
+        ):
+            if ours != theirs:
+                raise ValueError(
+                    f"parameters differ in {what}: {first_name} has {ours}, {name} has "
+                    f"{theirs}; all that are trained must be alike"
+                )
+
+
+def require_separate(named: Sequence[tuple[str, nn.Parameter]]) -> None:
+    """Refuse parameters that share their memory."""
+    places: dict[tuple[int, torch.Size], str] = {}
+    for name, parameter in named:
+        if parameter.numel():
+            other = places.setdefault((parameter.data_ptr(), parameter.shape), name)
+            if other != name:
+                raise ValueError(
+                    f"parameters {other} and {name} share their memory but are two; assign the "
+                    "parameter itself, as in `b.weight = a.weight`, to train them as one"
+                )
+
+
+def require_trainable(module: nn.Module) -> None:
+    """Refuse a problem's model whose parameters no node could have as its own."""
+    require_shapes(module, "model() returns it")
+    named = trained_parameters(module)
+    if not named:
+        raise ValueError("the model has no parameter that requires gradients")
+    require_separate(named)
+
+
+def require_fitting(problem: Problem, module: nn.Module, data: Data) -> bool:
+    """See that the model computes what the loss takes, and changes nothing but parameters.
+
+    Returns:
+        Whether it draws random numbers in training, as dropout does.
+
+    Raises:
+        ValueError: in one line that says what does not fit.
+    """
+    name = type(problem).__name__
+    for part in ("train", "test"):
+        if not len(getattr(data, part)):
+            raise ValueError(f"{name}: there are no samples to {part} on")
+    try:
+        require_reestimable(module)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
+    first = _minibatch(problem, data.train)
+    inputs, targets = data.train.inputs[first], data.train.targets[first]
+    following = data.train.inputs[_minibatch(problem, data.train, start=problem.batch_size)]
+    with _generators_kept(inputs), torch.no_grad():
+        before, at_first = _generators(inputs), _constants(module)
+        outputs = _outputs(problem, module, inputs)
+        draws = not all(map(torch.equal, before, _generators(inputs)))
+        # What the first minibatch has made, such as a mask, is there from then on.
+        by_then = _constants(module)
+        _require_kept(name, at_first, by_then)
+        _outputs(problem, module, following)
+        _require_kept(name, by_then, _constants(module))
+        for part in (data.train, data.validation, data.test):
+            _require_classes(problem, module, outputs, part)
+        try:
+            loss = problem.loss(outputs, targets)
+        except Exception as error:
+            raise ValueError(
+                f"{name}: the loss cannot compare the model's output{_shape(outputs)} with "
+                f"targets of shape {tuple(targets.shape)}: {_said(error)}"
+            ) from error
+    if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
+    if loss.dim() != 0:
+        raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be one number")
+    return draws
+
+
+def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
+    """See that a model that has not been trained computes something in eval mode, too.
+
+    Raises:
+        ValueError: in one line that says what it cannot do.
+    """
+    inputs = data.train.inputs[_minibatch(problem, data.train)]
+    with _generators_kept(inputs), torch.no_grad():
+        _outputs(problem, module, inputs)
+
+
+def require_own_parameters(problem: Problem, module: nn.Module, data: Data) -> None:
+    """Refuse a copied model of which a part still computes with what it was copied from.
+
+    Functions are not copied: those that a layer was given may name the layer.
+
+    Raises:
+        ValueError: in one line that names the first such parameter's shape.
+    """
+    first = _minibatch(problem, data.train)
+    with _generators_kept(data.train.inputs):
+        loss = problem.loss(module(data.train.inputs[first]), data.train.targets[first])
+    own = {*map(id, module.parameters())}
+    for parameter in _parameters_beneath(loss):
+        if id(parameter) not in own:
+            raise ValueError(
+                f"{type(problem).__name__}: the model is copied, for parts of it are the same "
+                "objects in every one that is made; but the copy computes with a parameter of "
+                f"shape {tuple(parameter.shape)} that is not its own, perhaps in a function that "
+                "names the layer; make new layers each time"
+            )
+
+
+def _parameters_beneath(loss: Tensor) -> Iterator[Tensor]:
+    """Whose gradients would be accumulated by a backward pass."""
+    seen, following = set[Any](), [loss.grad_fn]
+    while following:
+        node: Any = following.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            following += [earlier for earlier, _ in node.next_functions]
+            if hasattr(node, "variable"):
+                yield node.variable
+
+
+def _outputs(problem: Problem, module: nn.Module, inputs: Tensor) -> Any:
+    mode = "" if module.training else " in eval mode"
+    try:
+        return module(inputs)
+    except Exception as error:
+        raise ValueError(
+            f"{type(problem).__name__}: the model cannot take inputs of shape "
+            f"{tuple(inputs.shape)}{mode}: {_said(error)}"
+        ) from error
+
+
+def _said(error: Exception) -> str:
+    """What an error of the user's own code says, and where it was."""
+    return (str(error) or type(error).__name__) + place_of(error)
+
+
+def _minibatch(problem: Problem, part: Split, start: int = 0) -> Tensor:
+    """Indices (b,) of one that begins there: a loss may need as many samples as it will get."""
+    return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
+
+
+def _shape(outputs: object) -> str:
+    return f" of shape {tuple(outputs.shape)}" if isinstance(outputs, Tensor) else ""
+
+
+def _generators_kept(inputs: Tensor) -> AbstractContextManager[None]:
+    return torch.random.fork_rng(devices=[inputs.device] if inputs.is_cuda else [])
+
+
+def _generators(inputs: Tensor) -> list[Tensor]:
+    states = [torch.get_rng_state()]
+    return [*states, torch.cuda.get_rng_state(inputs.device)] if inputs.is_cuda else states
+
+
+def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Split) -> None:
+    """Refuse targets that are classes which the model lacks, unless the loss knows what to do."""
+    if not isinstance(outputs, Tensor):
+        return
+    beyond = class_beyond(outputs, part.targets)
+    if beyond is None:
+        return
+    sample, wrong = beyond
+    few = _minibatch(problem, part, start=sample)
+    # On the CPU, for on a GPU such an index would end the process.
+    found, targets = module(part.inputs[few]).cpu(), part.targets[few].cpu()
+    try:
+        problem.loss(found, targets)
+    except Exception as error:
+        raise ValueError(
+            f"{type(problem).__name__}: targets hold class {wrong} but the model has "
+            f"{outputs.shape[1]} outputs, for classes 0 to {outputs.shape[1] - 1}"
+        ) from error
+
+
+SAMPLED = 1 << 16
+"""Values by which a large tensor is known: a frozen network may fill most of the memory."""
+
+
+def _constants(module: nn.Module) -> dict[str, Tensor]:
+    """What is not trained: buffers but for batch norm's statistics, and frozen parameters.
+
+    By name, a copy; of a large one of values evenly spaced, for an average changes them all.
+    """
+    return {
+        f"{prefix}.{name}".lstrip("."): _sampled(tensor.detach()).clone()
+        for prefix, layer in module.named_modules()
+        if not is_batch_norm(layer)
+        for name, tensor in [*layer.named_buffers(recurse=False), *_frozen(layer)]
+    }
+
+
+def _sampled(tensor: Tensor) -> Tensor:
+    if tensor.layout is not torch.strided or tensor.numel() <= SAMPLED:
+        return tensor
+    return tensor.flatten()[:: tensor.numel() // SAMPLED]
+
+
+def _are_equal(one: Tensor, other: Tensor) -> bool:
+    """Whether their bits are, be they sparse or not a number."""
+    try:
+        torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
+    except AssertionError:
+        return False
+    return True
+
+
+def _frozen(layer: nn.Module) -> list[tuple[str, Tensor]]:
+    named = layer.named_parameters(recurse=False)
+    return [(name, parameter) for name, parameter in named if not parameter.requires_grad]
+
+
+def _require_kept(name: str, before: dict[str, Tensor], after: dict[str, Tensor]) -> None:
+    for constant in [known for known in before if known in after]:
+        if not _are_equal(before[constant], after[constant]):
+            raise ValueError(
+                f"{name}: {constant} of the model changes in training without being trained, and "
+                "only trained parameters travel between nodes; make it one, or do without it"
+            )

@@ -1,0 +1,42 @@
+"""Devices: which GPU a process computes on, and that all of its threads do the same there."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Generator
+
+import torch
+
+from ...transport.transport import Transport
+
+
+def own_device(device: str, host: int) -> str:
+    """That of one process: "cuda" alone gives each of a machine a GPU of its own, in turn."""
+    if torch.device(device) != torch.device("cuda"):
+        return device
+    return f"cuda:{host % torch.cuda.device_count()}"
+
+
+def make_present(device: str | torch.device, transport: Transport | None = None) -> None:
+    """Have what says `cuda` alone mean this GPU: in this thread, or in a transport's."""
+    if torch.device(device).type != "cuda":
+        return
+    if transport is None:
+        torch.cuda.set_device(device)
+    else:
+        transport.call_soon(functools.partial(torch.cuda.set_device, device))
+
+
+@contextlib.contextmanager
+def as_in_any_thread(device: torch.device) -> Generator[None]:
+    """Compute as the transport's thread does: without autocast, on a GPU's default stream."""
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(torch.autocast(device.type, enabled=False))
+        if device.type == "cuda":
+            here, default = torch.cuda.current_stream(device), torch.cuda.default_stream(device)
+            if here != default:
+                default.wait_stream(here)
+                stack.callback(here.wait_stream, default)
+                stack.enter_context(torch.cuda.stream(default))
+        yield

@@ -1,0 +1,1 @@
+"""Operating system services: cores, processes, signals and memory."""

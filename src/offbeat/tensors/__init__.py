@@ -1,0 +1,1 @@
+"""Flat parameter vectors, and the optimizers and kernels that update them."""

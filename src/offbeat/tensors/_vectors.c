@@ -1,0 +1,333 @@
+/* Arithmetic on vectors, for `vectors.py`.
+ *
+ * Every function but `are_finite` says whether it has done what was asked. It leaves to torch what
+ * is no contiguous float32 tensor on the CPU, what does not fit together, and what is large where
+ * torch has several threads for it.
+ */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <stdint.h>
+#include <string.h>
+
+#if defined(__x86_64__) && defined(__GNUC__)
+#define FUSED __attribute__((target("avx2,fma")))
+#define FUSES (__builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma"))
+#elif defined(__aarch64__)
+#define FUSED
+#define FUSES 1
+#else
+#define FUSED
+#define FUSES 0 /* It would be a call of the C library. */
+#endif
+
+#if defined(__SSE2__)
+#include <emmintrin.h>
+#endif
+
+enum {
+    SMALL = 1 << 20, /* bytes */
+    BLOCK = 1 << 11, /* numbers that stay in the nearest cache while all terms are added */
+    TERMS = 16,      /* of a mean */
+};
+
+static PyObject *single, *get_num_threads; /* torch's */
+static PyObject *dtype, *is_cpu, *is_contiguous, *nbytes, *data_ptr; /* names */
+
+typedef struct {
+    float *numbers;
+    Py_ssize_t size; /* bytes */
+} Vector;
+
+static int is_true(PyObject *answer) {
+    Py_XDECREF(answer); /* True is never freed. */
+    return answer == Py_True;
+}
+
+/* Whether a tensor is fit for this, and where its numbers lie. */
+static int look(PyObject *tensor, Vector *vector) {
+    PyObject *found = PyObject_GetAttr(tensor, dtype);
+    Py_XDECREF(found);
+    if (found != single || !is_true(PyObject_GetAttr(tensor, is_cpu)) ||
+        !is_true(PyObject_CallMethodNoArgs(tensor, is_contiguous)) ||
+        (found = PyObject_GetAttr(tensor, nbytes)) == NULL)
+        return 0;
+    vector->size = PyLong_AsSsize_t(found);
+    Py_DECREF(found);
+    if ((found = PyObject_CallMethodNoArgs(tensor, data_ptr)) == NULL)
+        return 0;
+    vector->numbers = PyLong_AsVoidPtr(found);
+    Py_DECREF(found);
+    return !PyErr_Occurred();
+}
+
+/* Whether torch would do it in one thread, too. */
+static int is_ours(Py_ssize_t size) {
+    if (size <= SMALL)
+        return 1;
+    PyObject *threads = PyObject_CallNoArgs(get_num_threads);
+    int alone = threads != NULL && PyLong_AsLong(threads) == 1;
+    Py_XDECREF(threads);
+    return alone;
+}
+
+/* Large vectors are written past the caches: they would not stay there, and what lay in their
+ * memory before need not be read first, which is a third of what is moved. */
+
+static void copy_large(char *to, const char *from, Py_ssize_t size) {
+    Py_ssize_t done = 0;
+#if defined(__SSE2__)
+    done = (Py_ssize_t)(-(uintptr_t)to & 15);
+    done = done < size ? done : size;
+    memcpy(to, from, (size_t)done);
+    for (; done + 16 <= size; done += 16)
+        _mm_stream_si128((__m128i *)(to + done), _mm_loadu_si128((const __m128i *)(from + done)));
+    _mm_sfence();
+#endif
+    memcpy(to + done, from + done, (size_t)(size - done));
+}
+
+static void scale_large(float *to, const float *from, float factor, Py_ssize_t count) {
+    Py_ssize_t i = 0;
+#if defined(__SSE2__)
+    for (; i < count && (uintptr_t)(to + i) & 15; i++)
+        to[i] = from[i] * factor;
+    for (__m128 factors = _mm_set1_ps(factor); i + 4 <= count; i += 4)
+        _mm_stream_ps(to + i, _mm_mul_ps(_mm_loadu_ps(from + i), factors));
+    _mm_sfence();
+#endif
+    for (; i < count; i++)
+        to[i] = from[i] * factor;
+}
+
+static int takes(Py_ssize_t count, Py_ssize_t wanted, const char *arguments) {
+    if (count == wanted)
+        return 1;
+    PyErr_Format(PyExc_TypeError, "%zd arguments, not %s", count, arguments);
+    return 0;
+}
+
+static PyObject *say(int done) { return PyErr_Occurred() ? NULL : PyBool_FromLong(done); }
+
+static PyObject *scale(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Vector x, out;
+    if (!takes(count, 3, "(x, factor, out)"))
+        return NULL;
+    float factor = (float)PyFloat_AsDouble(args[1]);
+    if (PyErr_Occurred() || !look(args[0], &x) || !look(args[2], &out) || x.size != out.size ||
+        !is_ours(x.size))
+        return say(0);
+    if (x.size > SMALL) {
+        Py_BEGIN_ALLOW_THREADS
+        scale_large(out.numbers, x.numbers, factor, x.size / 4);
+        Py_END_ALLOW_THREADS
+    } else
+        for (Py_ssize_t i = 0; i < x.size / 4; i++)
+            out.numbers[i] = x.numbers[i] * factor;
+    return say(1);
+}
+
+FUSED static void scale_and_add(float *x, float scale, const float *add, Py_ssize_t count) {
+    for (Py_ssize_t i = 0; i < count; i++)
+        x[i] = __builtin_fmaf(scale, x[i], add[i]);
+}
+
+static PyObject *mix(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Vector x, add;
+    if (!takes(count, 3, "(x, scale, add)"))
+        return NULL;
+    float factor = (float)PyFloat_AsDouble(args[1]);
+    if (PyErr_Occurred() || !FUSES || !look(args[0], &x) || !look(args[2], &add) ||
+        x.size != add.size || x.size > SMALL)
+        return say(0);
+    scale_and_add(x.numbers, factor, add.numbers, x.size / 4);
+    return say(1);
+}
+
+typedef struct {
+    float lr, momentum, taken, decay; /* `taken` of a gradient goes into the velocity. */
+    int nesterov;
+} Descent;
+
+/* Of `late` ones the velocity is the other product's sum: where torch fills no vector register, its
+ * compiler has chosen so. */
+FUSED static void descend_all(float *x, const float *gradient, float *velocity, Descent d,
+                              Py_ssize_t count, int late) {
+    for (Py_ssize_t i = 0; i < count; i++) {
+        float along = d.decay != 0 ? __builtin_fmaf(x[i], d.decay, gradient[i]) : gradient[i];
+        if (velocity != NULL) {
+            float kept = late ? __builtin_fmaf(velocity[i], d.momentum, d.taken * along)
+                              : __builtin_fmaf(d.taken, along, velocity[i] * d.momentum);
+            velocity[i] = kept;
+            along = d.nesterov ? __builtin_fmaf(kept, d.momentum, along) : kept;
+        }
+        x[i] = __builtin_fmaf(along, -d.lr, x[i]);
+    }
+}
+
+static PyObject *descend(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Vector x, gradient, velocity = {NULL, 0};
+    if (!takes(count, 9,
+               "(x, gradient, velocity, lr, momentum, dampening, decay, nesterov, width)"))
+        return NULL;
+    Descent d = {
+        .lr = (float)PyFloat_AsDouble(args[3]),
+        .momentum = (float)PyFloat_AsDouble(args[4]),
+        .taken = (float)(1 - PyFloat_AsDouble(args[5])),
+        .decay = (float)PyFloat_AsDouble(args[6]),
+        .nesterov = PyObject_IsTrue(args[7]),
+    };
+    Py_ssize_t width = PyLong_AsSsize_t(args[8]);
+    if (PyErr_Occurred() || !FUSES || !look(args[0], &x) || !look(args[1], &gradient) ||
+        x.size != gradient.size || x.size > SMALL || width < 1)
+        return say(0);
+    if (args[2] != Py_None && (!look(args[2], &velocity) || velocity.size != x.size))
+        return say(0);
+    Py_ssize_t numbers = x.size / 4, whole = numbers - numbers % width;
+    descend_all(x.numbers, gradient.numbers, velocity.numbers, d, whole, 0);
+    descend_all(x.numbers + whole, gradient.numbers + whole,
+                velocity.numbers == NULL ? NULL : velocity.numbers + whole, d, numbers - whole, 1);
+    return say(1);
+}
+
+/* `out` may be the first or the second term, of which a compiler has to be told. */
+static void mean_of_block(float *out, Vector *terms, Py_ssize_t n, Py_ssize_t at, Py_ssize_t size) {
+    const float *first = terms[0].numbers + at, *second = terms[1].numbers + at;
+    float divisor = (float)n, factor = 1 / divisor;
+    if (n == 2) {
+#pragma GCC ivdep
+        for (Py_ssize_t i = 0; i < size; i++)
+            out[i] = (first[i] + second[i]) * factor;
+        return;
+    }
+#pragma GCC ivdep
+    for (Py_ssize_t i = 0; i < size; i++)
+        out[i] = first[i] + second[i];
+    for (Py_ssize_t k = 2; k < n; k++) {
+        const float *term = terms[k].numbers + at;
+#pragma GCC ivdep
+        for (Py_ssize_t i = 0; i < size; i++)
+            out[i] += term[i];
+    }
+    if (n & (n - 1))
+        for (Py_ssize_t i = 0; i < size; i++)
+            out[i] /= divisor;
+    else /* The same bits, sooner. */
+        for (Py_ssize_t i = 0; i < size; i++)
+            out[i] *= factor;
+}
+
+static PyObject *mean(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Vector out, terms[TERMS];
+    if (!takes(count, 2, "(terms, out)"))
+        return NULL;
+    PyObject *given = PySequence_Fast(args[0], "terms are a sequence");
+    if (given == NULL)
+        return NULL;
+    Py_ssize_t n = PySequence_Fast_GET_SIZE(given);
+    int fit = n >= 2 && n <= TERMS && look(args[1], &out) && is_ours(out.size);
+    for (Py_ssize_t k = 0; fit && k < n; k++)
+        fit = look(PySequence_Fast_GET_ITEM(given, k), &terms[k]) && terms[k].size == out.size;
+    if (fit) {
+        Py_ssize_t end = out.size / 4;
+        PyThreadState *state = out.size > SMALL ? PyEval_SaveThread() : NULL;
+        for (Py_ssize_t at = 0; at < end; at += BLOCK)
+            mean_of_block(out.numbers + at, terms, n, at, end - at < BLOCK ? end - at : BLOCK);
+        if (state != NULL)
+            PyEval_RestoreThread(state);
+    }
+    Py_DECREF(given);
+    return say(fit);
+}
+
+static PyObject *join(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    Vector out, piece;
+    if (!takes(count, 2, "(pieces, out)"))
+        return NULL;
+    PyObject *pieces = PySequence_Fast(args[0], "pieces are a sequence");
+    if (pieces == NULL)
+        return NULL;
+    int fit = look(args[1], &out) && is_ours(out.size);
+    Py_ssize_t done = 0;
+    for (Py_ssize_t i = 0; fit && i < PySequence_Fast_GET_SIZE(pieces); i++) {
+        fit = look(PySequence_Fast_GET_ITEM(pieces, i), &piece) && piece.size <= out.size - done;
+        if (!fit)
+            break;
+        char *to = (char *)out.numbers + done;
+        if (out.size > SMALL) {
+            Py_BEGIN_ALLOW_THREADS
+            copy_large(to, (const char *)piece.numbers, piece.size);
+            Py_END_ALLOW_THREADS
+        } else
+            memcpy(to, piece.numbers, (size_t)piece.size);
+        done += piece.size;
+    }
+    Py_DECREF(pieces);
+    return say(fit && done == out.size);
+}
+
+/* An exponent of ones: infinite, or no number. */
+static const uint32_t SINGLE = UINT32_C(0x7F800000);
+static const uint64_t DOUBLE = UINT64_C(0x7FF0000000000000);
+
+static PyObject *are_finite(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (!takes(count, 3, "(address, count, width)"))
+        return NULL;
+    const void *address = PyLong_AsVoidPtr(args[0]);
+    Py_ssize_t size = PyLong_AsSsize_t(args[1]);
+    long width = PyLong_AsLong(args[2]);
+    if (PyErr_Occurred())
+        return NULL;
+    if (width != 4 && width != 8) {
+        PyErr_Format(PyExc_ValueError, "numbers of %ld bytes", width);
+        return NULL;
+    }
+    uint64_t found = 0;
+    Py_BEGIN_ALLOW_THREADS
+    /* Without a way out of the loops a compiler makes vectors of them. */
+    if (width == 4) {
+        const uint32_t *numbers = address;
+        uint32_t any = 0;
+        for (Py_ssize_t i = 0; i < size; i++)
+            any |= (numbers[i] & SINGLE) == SINGLE;
+        found = any;
+    } else {
+        const uint64_t *numbers = address;
+        for (Py_ssize_t i = 0; i < size; i++)
+            found |= (numbers[i] & DOUBLE) == DOUBLE;
+    }
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(found == 0);
+}
+
+static PyMethodDef functions[] = {
+    {"are_finite", (PyCFunction)(void (*)(void))are_finite, METH_FASTCALL, NULL},
+    {"scale", (PyCFunction)(void (*)(void))scale, METH_FASTCALL, NULL},
+    {"mean", (PyCFunction)(void (*)(void))mean, METH_FASTCALL, NULL},
+    {"mix", (PyCFunction)(void (*)(void))mix, METH_FASTCALL, NULL},
+    {"descend", (PyCFunction)(void (*)(void))descend, METH_FASTCALL, NULL},
+    {"join", (PyCFunction)(void (*)(void))join, METH_FASTCALL, NULL},
+    {NULL},
+};
+
+static struct PyModuleDef definition = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "offbeat.tensors._vectors",
+    .m_size = 0,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit__vectors(void) {
+    PyObject *torch = PyImport_ImportModule("torch");
+    if (torch == NULL)
+        return NULL;
+    single = PyObject_GetAttrString(torch, "float32");
+    get_num_threads = PyObject_GetAttrString(torch, "get_num_threads");
+    Py_DECREF(torch);
+    dtype = PyUnicode_InternFromString("dtype");
+    is_cpu = PyUnicode_InternFromString("is_cpu");
+    is_contiguous = PyUnicode_InternFromString("is_contiguous");
+    nbytes = PyUnicode_InternFromString("nbytes");
+    data_ptr = PyUnicode_InternFromString("data_ptr");
+    return PyErr_Occurred() ? NULL : PyModule_Create(&definition);
+}

@@ -1,0 +1,82 @@
+"""Optimizer state in the form that checkpoints store."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..util.errors import CaptureError
+from .flat_optimizer import OuterOptimizer, ParameterOptimizer
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class OptimizerState:
+    """What an optimizer remembers."""
+
+    groups: tuple[dict[str, Any], ...]
+    """Hyper-parameters of each parameter group."""
+    buffers: tuple[Any, ...]
+    """Of each parameter, in the order of the groups; None where it has none."""
+    own: Any
+    """Of an optimizer with a `state_dict` of its own, that; None otherwise."""
+    base_rates: tuple[Any, ...]
+    scale: float
+
+    @classmethod
+    def of(cls, optimizer: ParameterOptimizer) -> OptimizerState:
+        inner = optimizer.inner
+        if optimizer.remembers_more:
+            raise CaptureError(
+                f"{type(inner).__name__} keeps state of no parameter; it cannot be captured"
+            )
+        groups = [{k: v for k, v in g.items() if k != "params"} for g in inner.param_groups]
+        return cls(
+            groups=tuple(groups),
+            buffers=optimizer.remembered(),
+            own=inner.state_dict() if type(inner).state_dict is not Optimizer.state_dict else None,
+            base_rates=tuple(optimizer._base_rates),
+            scale=optimizer._scale,
+        )
+
+    def restore(self, optimizer: ParameterOptimizer) -> None:
+        """Go on as the one did that this was taken of.
+
+        Raises:
+            CaptureError: other groups, or another number of parameters.
+        """
+        inner = optimizer.inner
+        parameters = optimizer.remembered()
+        if (len(inner.param_groups), len(parameters)) != (len(self.groups), len(self.buffers)):
+            raise CaptureError(
+                f"the optimizer's state is of {len(self.groups)} groups and {len(self.buffers)} "
+                f"parameters, and it has {len(inner.param_groups)} and {len(parameters)}"
+            )
+        if self.own is not None:
+            inner.load_state_dict(self.own)
+        else:
+            # Not load_state_dict, which casts whatever it finds to the parameter's type.
+            optimizer.remember(self.buffers)
+        for group, saved in zip(inner.param_groups, self.groups, strict=True):
+            group.update(saved)
+        optimizer._base_rates = list(self.base_rates)
+        optimizer._scale = self.scale
+        optimizer.has_stepped = True
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class OuterState:
+    """An optimizer of the method's own, and its vector."""
+
+    vector: Tensor
+    optimizer: OptimizerState
+
+    @classmethod
+    def of(cls, outer: OuterOptimizer) -> OuterState:
+        return cls(vector=outer.parameters, optimizer=OptimizerState.of(outer._optimizer))
+
+    def restore(self, outer: OuterOptimizer) -> None:
+        outer.parameters.copy_(self.vector)
+        self.optimizer.restore(outer._optimizer)

@@ -1,0 +1,1 @@
+"""Point-to-point transport between the processes of a real run."""

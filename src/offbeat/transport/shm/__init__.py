@@ -1,0 +1,1 @@
+"""Shared-memory queues and buffers between the processes of one machine."""

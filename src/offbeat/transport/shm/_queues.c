@@ -1,0 +1,441 @@
+/* Lanes: small frames from one process to another by way of memory that both have mapped.
+ *
+ * `lanes.py` says what they are for. Here is what has to be atomic, or would take a dozen calls of
+ * Python: a frame is written by one call and taken by one.
+ *
+ * Both ends write to this memory, so nothing that is read from it is believed: every number is
+ * copied first and then checked.
+ */
+#define _GNU_SOURCE /* mremap */
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+#include <structmember.h>
+
+#include <pthread.h>
+#include <stdatomic.h>
+#include <stdint.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <time.h>
+
+enum {
+    CELLS = 8,                /* frames that may be under way, or referred to by their receiver */
+    PARTS = 16,               /* of one frame */
+    PAGES = 1 << 16,          /* bytes: whole pages, on any processor */
+    ROOM = (1 << 20) + PAGES, /* bytes of a frame's parts, each aligned */
+    ALIGNMENT = 64,           /* that of what torch allocates, and of a cache line */
+};
+
+typedef struct {
+    _Alignas(ALIGNMENT) _Atomic uint32_t taken; /* by a frame; its receiver sets it free */
+    uint32_t parts;
+    uint64_t after; /* frames that went over the socket before this one */
+    uint64_t length[PARTS];
+} Cell;
+
+typedef struct {
+    _Alignas(ALIGNMENT) _Atomic uint64_t written; /* frames, from the beginning */
+    _Alignas(ALIGNMENT) _Atomic uint32_t asleep;  /* the receiver waits, and has to be woken */
+    _Alignas(ALIGNMENT) _Atomic uint8_t cell_of[CELLS]; /* of frame n: [n % CELLS] */
+    Cell cells[CELLS];
+} Head;
+
+enum { HEAD = (sizeof(Head) + PAGES - 1) / PAGES * PAGES, SIZE = HEAD + CELLS * ROOM };
+
+static inline size_t aligned(size_t size) {
+    return (size + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT;
+}
+
+typedef struct Lane {
+    PyObject_HEAD
+    struct Lane *before, *behind; /* among all lanes of this process */
+    Head *head;
+    unsigned forks;            /* when it was made */
+    unsigned referred[CELLS];  /* parts of a cell's frame that are referred to here */
+    void *copies[CELLS];       /* of frames that are referred to, while this process forks */
+    unsigned long long frames; /* written or taken at this end */
+    unsigned long long passed; /* frames of the socket that have been read */
+} Lane;
+
+typedef struct {
+    PyObject_HEAD
+    Lane *lane;
+    unsigned cell;
+    char *start;
+    Py_ssize_t length;
+} Part;
+
+static char *memory_of(const Lane *lane, unsigned cell) {
+    return (char *)lane->head + HEAD + (size_t)cell * ROOM;
+}
+
+static Lane *all;
+
+/* A forked child has the parent's objects. It must not set free what the parent still reads, nor
+ * share memory with it. So it gets copies of all frames that are referred to, in their place. */
+static unsigned forks;
+
+static void copy_referred(void) {
+    for (Lane *lane = all; lane != NULL; lane = lane->behind)
+        for (unsigned cell = 0; cell < CELLS && lane->forks == forks; cell++) {
+            if (lane->referred[cell] == 0)
+                continue;
+            void *copy =
+                mmap(NULL, ROOM, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+            if (copy != MAP_FAILED)
+                lane->copies[cell] = memcpy(copy, memory_of(lane, cell), ROOM);
+        }
+}
+
+static void drop_copies(void) {
+    for (Lane *lane = all; lane != NULL; lane = lane->behind)
+        for (unsigned cell = 0; cell < CELLS; cell++)
+            if (lane->copies[cell] != NULL) {
+                munmap(lane->copies[cell], ROOM);
+                lane->copies[cell] = NULL;
+            }
+}
+
+static void put_copies_in_place(void) {
+    forks++;
+    for (Lane *lane = all; lane != NULL; lane = lane->behind)
+        for (unsigned cell = 0; cell < CELLS; cell++)
+            if (lane->copies[cell] != NULL) {
+                mremap(lane->copies[cell], ROOM, ROOM, MREMAP_MAYMOVE | MREMAP_FIXED,
+                       memory_of(lane, cell));
+                lane->copies[cell] = NULL;
+            }
+}
+
+/* Parts: what a received frame consists of, as long as anybody refers to it */
+
+static int part_buffer(Part *self, Py_buffer *view, int flags) {
+    return PyBuffer_FillInfo(view, (PyObject *)self, self->start, self->length, 0, flags);
+}
+
+static void part_dealloc(Part *self) {
+    Lane *lane = self->lane;
+    if (--lane->referred[self->cell] == 0 && lane->forks == forks)
+        atomic_store_explicit(&lane->head->cells[self->cell].taken, 0, memory_order_release);
+    Py_DECREF(lane);
+    PyObject_Free(self);
+}
+
+static PyBufferProcs part_as_buffer = {.bf_getbuffer = (getbufferproc)part_buffer};
+
+static PyTypeObject PartType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "offbeat.transport.shm._queues.Part",
+    .tp_basicsize = sizeof(Part),
+    .tp_dealloc = (destructor)part_dealloc,
+    .tp_as_buffer = &part_as_buffer,
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+};
+
+/* Lanes */
+
+static PyObject *lane_new(PyTypeObject *type, PyObject *args, PyObject *keywords) {
+    int fd;
+    static char *names[] = {"fd", NULL};
+    if (!PyArg_ParseTupleAndKeywords(args, keywords, "i", names, &fd))
+        return NULL;
+    Lane *self = (Lane *)type->tp_alloc(type, 0);
+    if (self == NULL)
+        return NULL;
+    void *memory = mmap(NULL, SIZE, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    if (memory == MAP_FAILED) {
+        PyErr_SetFromErrno(PyExc_OSError);
+        Py_DECREF(self);
+        return NULL;
+    }
+    self->head = memory;
+    self->forks = forks;
+    self->behind = all;
+    if (all != NULL)
+        all->before = self;
+    all = self;
+    return (PyObject *)self;
+}
+
+static void lane_dealloc(Lane *self) {
+    if (self->head != NULL) {
+        if (self->before != NULL)
+            self->before->behind = self->behind;
+        else
+            all = self->behind;
+        if (self->behind != NULL)
+            self->behind->before = self->before;
+        munmap(self->head, SIZE);
+    }
+    Py_TYPE(self)->tp_free(self);
+}
+
+static PyObject *data_ptr, *nbytes; /* names */
+
+/* Where a tensor's numbers lie, and how many bytes they are. */
+static int look_at_tensor(PyObject *tensor, Py_buffer *view) {
+    PyObject *address = PyObject_CallMethodNoArgs(tensor, data_ptr);
+    PyObject *size = address == NULL ? NULL : PyObject_GetAttr(tensor, nbytes);
+    if (size != NULL) {
+        view->buf = PyLong_AsVoidPtr(address);
+        view->len = PyLong_AsSsize_t(size);
+    }
+    view->obj = NULL;
+    Py_XDECREF(address);
+    Py_XDECREF(size);
+    return PyErr_Occurred() ? -1 : 0;
+}
+
+static int free_cell(Head *head) {
+    /* The lowest one: its memory is the likeliest to be in a cache. */
+    for (int cell = 0; cell < CELLS; cell++)
+        if (atomic_load_explicit(&head->cells[cell].taken, memory_order_acquire) == 0)
+            return cell;
+    return -1;
+}
+
+static PyObject *lane_write(Lane *self, PyObject *const *args, Py_ssize_t count) {
+    Py_buffer views[PARTS];
+    if (count != 2) {
+        PyErr_SetString(PyExc_TypeError, "write(parts, after)");
+        return NULL;
+    }
+    unsigned long long after = PyLong_AsUnsignedLongLong(args[1]);
+    if (after == (unsigned long long)-1 && PyErr_Occurred())
+        return NULL;
+    PyObject *parts = PySequence_Fast(args[0], "parts are a sequence");
+    if (parts == NULL)
+        return NULL;
+    Py_ssize_t found = 0, given = PySequence_Fast_GET_SIZE(parts);
+    size_t total = 0;
+    long outcome = 0;
+    for (; found < given && given <= PARTS; found++) {
+        PyObject *part = PySequence_Fast_GET_ITEM(parts, found);
+        int failed = PyObject_CheckBuffer(part)
+                         ? PyObject_GetBuffer(part, &views[found], PyBUF_SIMPLE)
+                         : look_at_tensor(part, &views[found]);
+        if (failed) {
+            outcome = -1;
+            break;
+        }
+        total += aligned((size_t)views[found].len);
+    }
+    int fits = outcome == 0 && given > 0 && given <= PARTS && total <= ROOM;
+    int cell = fits ? free_cell(self->head) : -1;
+    if (cell >= 0) {
+        Head *head = self->head;
+        Cell *described = &head->cells[cell];
+        char *to = memory_of(self, (unsigned)cell);
+        for (Py_ssize_t i = 0; i < given; i++) {
+            memcpy(to, views[i].buf, (size_t)views[i].len);
+            described->length[i] = (uint64_t)views[i].len;
+            to += aligned((size_t)views[i].len);
+        }
+        described->parts = (uint32_t)given;
+        described->after = after;
+        atomic_store_explicit(&described->taken, 1, memory_order_relaxed);
+        atomic_store_explicit(&head->cell_of[self->frames % CELLS], (uint8_t)cell,
+                              memory_order_relaxed);
+        self->frames++;
+        atomic_store_explicit(&head->written, self->frames, memory_order_release);
+        /* Either this end sees that the other sleeps, or that one sees the frame first. */
+        atomic_thread_fence(memory_order_seq_cst);
+        outcome = 1;
+        if (atomic_load_explicit(&head->asleep, memory_order_relaxed) &&
+            atomic_exchange_explicit(&head->asleep, 0, memory_order_relaxed))
+            outcome = 2;
+    }
+    while (found-- > 0)
+        if (views[found].obj != NULL)
+            PyBuffer_Release(&views[found]);
+    Py_DECREF(parts);
+    return outcome < 0 ? NULL : PyLong_FromLong(outcome);
+}
+
+/* The cell of the next frame, if there is one whose turn it is; else -1. */
+static int next_cell(const Lane *self) {
+    Head *head = self->head;
+    if (atomic_load_explicit(&head->written, memory_order_acquire) == self->frames)
+        return -1;
+    unsigned cell =
+        atomic_load_explicit(&head->cell_of[self->frames % CELLS], memory_order_relaxed);
+    return cell < CELLS && head->cells[cell].after <= self->passed ? (int)cell : -1;
+}
+
+static PyObject *lane_take(Lane *self, PyObject *Py_UNUSED(ignored)) {
+    int cell = next_cell(self);
+    if (cell < 0)
+        Py_RETURN_NONE;
+    const Cell *described = &self->head->cells[cell];
+    uint32_t count = ((volatile const Cell *)described)->parts;
+    uint64_t length[PARTS];
+    memcpy(length, described->length, sizeof length);
+    size_t total = 0;
+    for (uint32_t i = 0; i < count && count <= PARTS; i++)
+        total = length[i] > ROOM ? SIZE_MAX / 2 : total + aligned(length[i]);
+    if (count == 0 || count > PARTS || total > ROOM) {
+        PyErr_SetString(PyExc_ValueError, "a frame in shared memory that is none");
+        return NULL;
+    }
+    PyObject *parts = PyList_New(count);
+    char *start = memory_of(self, (unsigned)cell);
+    for (uint32_t i = 0; parts != NULL && i < count; i++) {
+        Part *part = PyObject_New(Part, &PartType);
+        if (part == NULL) {
+            Py_CLEAR(parts);
+            break;
+        }
+        Py_INCREF(self);
+        self->referred[cell]++;
+        part->lane = self, part->cell = (unsigned)cell;
+        part->start = start, part->length = (Py_ssize_t)length[i];
+        start += aligned(length[i]);
+        PyObject *view = PyMemoryView_FromObject((PyObject *)part);
+        Py_DECREF(part);
+        if (view == NULL)
+            Py_CLEAR(parts);
+        else
+            PyList_SET_ITEM(parts, i, view);
+    }
+    if (parts != NULL)
+        self->frames++;
+    return parts;
+}
+
+static PyObject *lane_ready(Lane *self, void *Py_UNUSED(closure)) {
+    return PyBool_FromLong(next_cell(self) >= 0);
+}
+
+static PyMethodDef lane_methods[] = {
+    {"write", (PyCFunction)(void (*)(void))lane_write, METH_FASTCALL, NULL},
+    {"take", (PyCFunction)lane_take, METH_NOARGS, NULL},
+    {NULL},
+};
+
+static PyMemberDef lane_members[] = {
+    {"passed", T_ULONGLONG, offsetof(Lane, passed), 0, NULL},
+    {NULL},
+};
+
+static PyGetSetDef lane_properties[] = {{"ready", (getter)lane_ready, NULL, NULL, NULL}, {NULL}};
+
+static PyTypeObject LaneType = {
+    PyVarObject_HEAD_INIT(NULL, 0)
+    .tp_name = "offbeat.transport.shm._queues.Lane",
+    .tp_basicsize = sizeof(Lane),
+    .tp_new = lane_new,
+    .tp_dealloc = (destructor)lane_dealloc,
+    .tp_methods = lane_methods,
+    .tp_members = lane_members,
+    .tp_getset = lane_properties,
+    .tp_flags = Py_TPFLAGS_DEFAULT,
+};
+
+/* Of several lanes, a list */
+
+static int any_ready(PyObject *lanes) {
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(lanes); i++)
+        if (next_cell((Lane *)PyList_GET_ITEM(lanes, i)) >= 0)
+            return 1;
+    return 0;
+}
+
+static void say_asleep(PyObject *lanes, uint32_t asleep) {
+    for (Py_ssize_t i = 0; i < PyList_GET_SIZE(lanes); i++)
+        atomic_store_explicit(&((Lane *)PyList_GET_ITEM(lanes, i))->head->asleep, asleep,
+                              memory_order_relaxed);
+}
+
+static int are_lanes(PyObject *lanes) {
+    int are = PyList_Check(lanes);
+    for (Py_ssize_t i = 0; are && i < PyList_GET_SIZE(lanes); i++)
+        are = Py_IS_TYPE(PyList_GET_ITEM(lanes, i), &LaneType);
+    if (!are)
+        PyErr_SetString(PyExc_TypeError, "a list of lanes");
+    return are;
+}
+
+static PyObject *ready(PyObject *Py_UNUSED(module), PyObject *lanes) {
+    return are_lanes(lanes) ? PyBool_FromLong(any_ready(lanes)) : NULL;
+}
+
+static PyObject *fall_asleep(PyObject *Py_UNUSED(module), PyObject *lanes) {
+    if (!are_lanes(lanes))
+        return NULL;
+    say_asleep(lanes, 1);
+    atomic_thread_fence(memory_order_seq_cst);
+    if (!any_ready(lanes))
+        Py_RETURN_TRUE;
+    say_asleep(lanes, 0);
+    Py_RETURN_FALSE;
+}
+
+static PyObject *wake_up(PyObject *Py_UNUSED(module), PyObject *lanes) {
+    if (!are_lanes(lanes))
+        return NULL;
+    say_asleep(lanes, 0);
+    Py_RETURN_NONE;
+}
+
+static inline void relax(void) {
+#if defined(__x86_64__) || defined(__i386__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    __asm__ volatile("yield");
+#endif
+}
+
+static int64_t now_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
+}
+
+static PyObject *watch(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+    if (count != 2) {
+        PyErr_SetString(PyExc_TypeError, "watch(lanes, seconds)");
+        return NULL;
+    }
+    double seconds = PyFloat_AsDouble(args[1]);
+    if ((seconds == -1.0 && PyErr_Occurred()) || !are_lanes(args[0]))
+        return NULL;
+    int64_t until = now_ns() + (int64_t)(seconds * 1e9);
+    int found;
+    /* The list is the caller's alone, who waits here. */
+    Py_BEGIN_ALLOW_THREADS
+    while (!(found = any_ready(args[0])) && now_ns() < until)
+        for (int i = 0; i < 16; i++)
+            relax();
+    Py_END_ALLOW_THREADS
+    return PyBool_FromLong(found);
+}
+
+static PyMethodDef functions[] = {
+    {"ready", ready, METH_O, NULL},
+    {"fall_asleep", fall_asleep, METH_O, NULL},
+    {"wake_up", wake_up, METH_O, NULL},
+    {"watch", (PyCFunction)(void (*)(void))watch, METH_FASTCALL, NULL},
+    {NULL},
+};
+
+static struct PyModuleDef module = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "offbeat.transport.shm._queues",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit__queues(void) {
+    data_ptr = PyUnicode_InternFromString("data_ptr");
+    nbytes = PyUnicode_InternFromString("nbytes");
+    PyObject *made = PyModule_Create(&module);
+    if (made == NULL || data_ptr == NULL || nbytes == NULL || PyType_Ready(&PartType) < 0 ||
+        PyModule_AddType(made, &LaneType) < 0 ||
+        PyModule_AddIntConstant(made, "SIZE", SIZE) < 0 ||
+        PyModule_AddIntConstant(made, "ROOM", ROOM) < 0 ||
+        pthread_atfork(copy_referred, drop_copies, put_copies_in_place) != 0) {
+        Py_XDECREF(made);
+        return NULL;
+    }
+    return made;
+}

@@ -1,0 +1,1 @@
+"""Socket protocol: addresses, framing, authentication and TLS."""

@@ -1,0 +1,297 @@
+"""`offbeat run --resume` of damaged, contradicted and unwritable run directories."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from offbeat.cli import main
+from offbeat.cli.commands import single_run
+from offbeat.cli.launch import resuming
+from offbeat.experiments.runs import load_run
+from offbeat.methods import SyncSGD
+from offbeat.runtime.coordination import coordinator
+from offbeat.runtime.launch.torchrun import VARIABLES
+from offbeat.runtime.recording.checkpoint import Checkpoint, latest_checkpoint
+from offbeat.runtime.recording.journal_directory import Journals
+from offbeat.testing import small_experiment
+from offbeat.util.errors import RunError
+from tests.runtime.engine.test_node_state import Held
+
+SMALL = ("--method", "AsyncSGD", "--problem", "LeastSquares", "--workers", "2")
+
+
+@pytest.fixture(scope="module")
+def kept(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run directory with checkpoints."""
+    directory = tmp_path_factory.mktemp("runs") / "kept"
+    options = ["--budget.seconds", "1", "--checkpoint", "0.3", "--out", str(directory)]
+    with pytest.MonkeyPatch.context() as patch:
+        for name in VARIABLES:
+            patch.delenv(name, raising=False)
+        assert main(["run", *SMALL, *options]) == 0
+    return directory
+
+
+@pytest.fixture
+def copied(kept: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A copy of it, called `kept` in the present directory."""
+    for name in VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.chdir(tmp_path)
+    return Path(shutil.copytree(kept, "kept"))
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def longer(seconds: float = 0.3) -> list[str]:
+    """Options that let the run in `kept` go on for this long, however late it ended."""
+    files = Path("kept").glob("checkpoints/*/checkpoint.json")
+    reached = max(json.loads(file.read_text())["seconds"] for file in files)
+    return ["--resume", "kept", "--budget.seconds", str(reached + seconds)]
+
+
+def told(capsys: pytest.CaptureFixture[str], *options: str, code: int = 2) -> str:
+    """The one line that resuming ends with."""
+    assert main(["run", *longer(), *options]) == code
+    (line,) = capsys.readouterr().err.splitlines()
+    return line
+
+
+@pytest.mark.parametrize("budget", ["1", "0.3"])
+def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
+    before = contents(copied)
+    assert main(["run", "--resume", "kept", "--budget.seconds", budget]) == 0
+    assert re.fullmatch(
+        r"offbeat: the run in kept is over, after \S+ seconds; a larger --budget.samples or "
+        r"--budget.seconds lets it go on\n",
+        capsys.readouterr().err,
+    )
+    assert contents(copied) == before
+
+
+def test_a_run_that_has_diverged_is_no_success_when_it_is_resumed(
+    tmp_path: Path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    for name in VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    options = ["--method", "LocalSGD", "--workers", "2", "--budget.samples", "1600"]
+    options += ["--optimizer.lr", "1e6", "--checkpoint", "9"]
+    assert main(["run", *options, "--out", "kept"]) == 1
+    before = contents(Path("kept"))
+    capsys.readouterr()
+    assert main(["run", "--resume", "kept"]) == 1
+    assert "is over, after 1,600 samples, with an error: diverged" in capsys.readouterr().err
+    assert contents(Path("kept")) == before
+
+
+def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
+    copied: Path, capsys, monkeypatch
+):
+    def check(experiment) -> None:
+        newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
+        shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
+
+    monkeypatch.setattr("offbeat.cli.commands.single_run.checked", check)
+    assert told(capsys) == "offbeat: the run in kept went on until just now: resume it again"
+
+
+def test_it_is_rank_0_that_goes_on_where_its_job_was(copied: Path, monkeypatch, capsys):
+    for name in VARIABLES:
+        monkeypatch.setenv(name, "1")
+    assert resuming.begun_in("kept") is None
+    monkeypatch.setenv("RANK", "0")
+    assert resuming.begun_in("kept") == "kept"
+    for summary in copied.glob("checkpoints/*/checkpoint.json"):
+        summary.write_text(summary.read_text().replace('"format": 2', '"format": 3'))
+    assert main(["run", *SMALL, "--out", "kept"]) == 2
+    assert "was written by another version of offbeat" in capsys.readouterr().err
+
+
+def test_a_damaged_checkpoint_may_have_any_depth(copied: Path):
+    newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
+    (newest / "checkpoint.json").write_text("[" * 200_000)
+    found, (note,) = latest_checkpoint(copied)
+    assert found.samples < int(newest.name)
+    assert "is damaged: maximum recursion depth" in note
+
+
+def test_a_run_whose_launcher_was_killed_before_it_wrote_results_gets_them(copied: Path, capsys):
+    results = load_run(copied)
+    for name in ("run.json", "model.safetensors"):
+        (copied / name).unlink()
+    assert main(["run", "--resume", "kept"]) == 0, capsys.readouterr().err
+    assert load_run(copied).metrics[-1].samples >= results.metrics[-1].samples
+
+
+def test_a_run_is_over_though_its_budget_is_no_multiple_of_the_minibatch(copied: Path, capsys):
+    done = latest_checkpoint(copied)[0].samples
+    before = contents(copied)
+    budget = ["--budget.seconds", "100", "--budget.samples", str(done + 1)]
+    assert main(["run", "--resume", "kept", *budget]) == 0
+    assert f"the run in kept is over, after {done:,} samples;" in capsys.readouterr().err
+    assert contents(copied) == before
+
+
+@pytest.mark.parametrize(("rounds", "words"), [(9, None), (10, "110 samples")])
+def test_a_synchronous_run_is_over_when_the_workers_that_are_left_have_had_their_shares(
+    rounds: int, words: str | None
+):
+    planned = small_experiment(SyncSGD(), workers=3, steps=10)
+    states = Held(planned, rounds).carry()
+    del states[1]  # It was killed, and its share is nobody's.
+    checkpoint = Checkpoint(
+        experiment={},
+        samples=110,
+        seconds=1.0,
+        tickets=0,
+        steps=0,
+        bytes=0,
+        metrics=(),
+        nodes=tuple(states),
+        states=states,
+    )
+    assert resuming.is_over(checkpoint, planned) == words
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "line"),
+    [
+        ("--method", "LocalSGD", "method is AsyncSGD there and LocalSGD here"),
+        ("--cluster.workers", "3", "cluster.workers is 2 there and 3 here"),
+        ("--seed", "9", "seed is 0 there and 9 here"),
+    ],
+)
+def test_another_experiment_is_refused(option, value, line, copied: Path, capsys):
+    before = contents(copied)
+    assert line in told(capsys, option, value)
+    # Also of a run that is over: there is nothing to tell of the other experiment.
+    assert main(["run", "--resume", "kept", option, value]) == 2
+    assert line in capsys.readouterr().err
+    assert contents(copied) == before
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("seconds", float("nan")),
+        ("samples", 10),
+        ("nodes", [0, 2]),
+        ("metrics", []),
+        ("crc32", None),
+    ],
+)
+def test_what_was_not_written_so_is_damage(name, value, copied: Path, capsys):
+    before = contents(copied)
+    for file in copied.glob("checkpoints/*/checkpoint.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {name: value}))
+    assert "checkpoint.json is damaged: its contents have changed" in told(capsys)
+    assert contents(copied).keys() == before.keys()
+
+
+def test_a_folder_that_cannot_be_made_is_named(copied: Path, capsys, monkeypatch):
+    before = contents(copied)
+    mkdir = Path.mkdir
+
+    def refuse(path: Path, *arguments, **named) -> None:
+        if path.name == "journals":
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        mkdir(path, *arguments, **named)
+
+    monkeypatch.setattr(Path, "mkdir", refuse)
+    assert told(capsys) == "offbeat: cannot write to kept/journals: Read-only file system"
+    assert contents(copied) == before
+
+
+def test_a_directory_that_cannot_be_written_to_is_named_before_anything_begins(
+    copied: Path, capsys, monkeypatch
+):
+    def refuse(**_: object) -> None:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+    monkeypatch.setattr(single_run.tempfile, "TemporaryFile", refuse)
+    before = contents(copied)
+    assert told(capsys) == "offbeat: cannot write to kept: Read-only file system"
+    assert contents(copied) == before
+
+
+def test_journals_that_cannot_be_moved_aside_stay(tmp_path: Path, monkeypatch):
+    """As where the run directory is somebody else's."""
+    (tmp_path / "journals").mkdir()
+    (tmp_path / "journals" / "node-0.journal").write_bytes(b"earlier")
+
+    def refuse(path: Path, to: Path) -> None:
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
+
+    monkeypatch.setattr(Path, "rename", refuse)
+    journals = Journals(tmp_path / "journals")
+    with pytest.raises(ValueError, match=r"cannot write to .*journals: Permission denied"):
+        journals.make()
+    journals.put_back()
+    assert (tmp_path / "journals" / "node-0.journal").read_bytes() == b"earlier"
+
+
+def test_on_a_full_disk_no_survivor_is_marked_rather_than_some(tmp_path: Path, monkeypatch):
+    """The run has ended well all the same; a replay that knew of some would leave out others."""
+    journals = Journals(tmp_path / "journals")
+    journals.make()
+    journals.mark_survivors([0, 1])
+    assert len(list(journals.folder.iterdir())) == 2
+    touch = Path.touch
+
+    def refuse_the_last(path: Path) -> None:
+        if path.name.startswith("node-2."):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        touch(path)
+
+    monkeypatch.setattr(Path, "touch", refuse_the_last)
+    journals.mark_survivors([0, 1, 2])
+    assert list(journals.folder.iterdir()) == []
+
+
+def test_a_resumed_run_goes_on_writing_checkpoints(copied: Path):
+    options = longer(0.8)
+    assert main(["run", *options]) == 0
+    last, _ = latest_checkpoint(copied)
+    assert last.every == 0.3
+    assert last.seconds >= float(options[-1])
+    # So that what is resumed next is the longer run, and not the first one again.
+    assert main(["run", "--resume", "kept"]) == 0
+    again = load_run(copied)
+    assert again.experiment.budget.seconds == float(options[-1])
+    assert again.metrics[-1].samples >= last.samples
+
+
+@pytest.mark.parametrize(
+    "stopped", [RunError("node 0 did not start: no room"), KeyboardInterrupt()]
+)
+def test_a_run_that_does_not_come_to_go_on_loses_nothing(
+    stopped, copied: Path, capsys, monkeypatch
+):
+    before = contents(copied)
+
+    def fail(*arguments: object) -> None:
+        assert not any((copied / "journals").iterdir())
+        raise stopped
+
+    with monkeypatch.context() as patch:
+        patch.setattr(coordinator, "assemble", fail)
+        line = told(capsys, code=1 if isinstance(stopped, RunError) else 130)
+    if isinstance(stopped, RunError):
+        assert line == f"offbeat: {stopped}; what is in kept is as it was"
+    assert contents(copied) == before
+    # And one that was killed in the midst of that goes on all the same.
+    (copied / "journals").rename(copied / "journals.earlier")
+    (copied / "journals").mkdir()
+    assert main(["run", *longer()]) == 0
+    assert main(["replay", "kept"]) == 0
+    assert not (copied / "journals.earlier").exists()

@@ -1,0 +1,44 @@
+"""Released module paths are aliases of the current modules."""
+
+import importlib
+import pickle
+from pathlib import Path
+
+import pytest
+
+import offbeat
+from offbeat.experiments import runs
+from offbeat.tensors import vectors
+from offbeat.transport.shm import queues
+from offbeat.util.moved import MOVED
+
+
+def test_an_old_path_is_the_same_module_object():
+    assert importlib.import_module("offbeat.runs") is runs
+    assert runs.__spec__.name == "offbeat.experiments.runs"
+
+
+def test_old_paths_resolve_as_attributes():
+    assert offbeat.spectra.spectral_gap.__module__ == "offbeat.topology.spectra"
+    assert offbeat.runtime.errors.RunError.__module__ == "offbeat.util.errors"
+    with pytest.raises(AttributeError, match="no attribute 'missing'"):
+        _ = offbeat.runtime.missing
+
+
+def test_pickles_with_old_paths_load():
+    assert pickle.loads(b"coffbeat.experiment\nBudget\n.") is offbeat.Budget
+
+
+def test_no_alias_hides_a_module():
+    source = Path(offbeat.__file__).parents[1]
+    for old in MOVED:
+        path = source.joinpath(*old.split("."))
+        assert not path.with_suffix(".py").exists()
+        assert not (path / "__init__.py").exists()
+
+
+def test_both_c_extensions_are_in_use():
+    """They are optional, so a stale module name would disable them without an error."""
+    assert queues.AVAILABLE
+    assert queues.Lane.__module__ == "offbeat.transport.shm._queues"
+    assert vectors._vectors.__name__ == "offbeat.tensors._vectors"

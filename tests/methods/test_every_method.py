@@ -1,0 +1,105 @@
+"""docs/every-method.md: each method solves the demo's problem on the demo's cluster."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+from pathlib import Path
+
+import pytest
+import torch
+
+from offbeat.cli.spec import spec_of
+from offbeat.cluster import Cluster
+from offbeat.core.method import Method
+from offbeat.experiments.config import build, experiment_parser, parse
+from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.methods import METHODS
+from offbeat.testing import simulated
+
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs/every-method.md").read_text()
+# Name, learning rate, two accuracies, then seconds and samples to the target.
+ROW = re.compile(
+    r"^(\w+) +([\d.]+)\*? +[\d.]+% +[\d.]+% +(?:[\d.]+ +([\d,]+)|not reached) +", re.MULTILINE
+)
+ROWS = {
+    name: (float(rate), int(samples.replace(",", "")) if samples else None)
+    for name, rate, samples in ROW.findall(PAGE)
+}
+VARIANT = re.compile(
+    r"^\| `([^`]+)` \|[^|]*\| ([\d.]+) \| [\d.]+% \| (?:[\d.]+|not reached) \| ([\d,]*)",
+    re.MULTILINE,
+)
+VARIANTS = {
+    name: (float(rate), int(samples.replace(",", "")) if samples else None)
+    for name, rate, samples in VARIANT.findall(PAGE)
+}
+OPTIMIZERS = {
+    "ElasticAveragingSGD": functools.partial(torch.optim.SGD, momentum=0.9, nesterov=True),
+    "Downpour": torch.optim.Adagrad,
+}
+"""Of variants; plain SGD if not named here."""
+TARGET = 0.93
+EVERY = 2000
+"""Samples between evaluations, as in the page's runs."""
+
+
+def experiment(name: str, rate: float, samples: int) -> Experiment:
+    parser = experiment_parser("offbeat")
+    options = ["--config", str(ROOT / "examples/digits.yaml"), "--method", name]
+    return dataclasses.replace(
+        build(parser, parse(parser, options)),
+        optimizer=functools.partial(torch.optim.SGD, lr=rate),
+        budget=Budget(samples=samples, accuracy=TARGET),
+        evaluate_every=EVERY,
+        evaluate_on="test",
+    )
+
+
+def assert_about(samples: int, printed: int) -> None:
+    """Other processors round otherwise: PowerSGD takes 12,000 samples on one, 18,000 on another."""
+    assert 0.6 * printed <= samples <= 1.6 * printed
+
+
+def test_the_page_has_every_method_in_the_registry_s_order():
+    assert list(ROWS) == list(METHODS)
+    missed = [name for name, (_, samples) in ROWS.items() if samples is None]
+    assert missed == ["SGD", "DispatchedAsyncSGD"]
+    assert len(VARIANTS) == 11
+
+
+# One of each family: what is right of every method, the conformance checks say in less time.
+@pytest.mark.parametrize(
+    "name", {METHODS[name].family: name for name in METHODS if name != "SGD"}.values()
+)
+def test_each_gets_to_the_target_at_the_rate_and_about_where_the_page_says(name: str):
+    rate, printed = ROWS[name]
+    # Somewhat beyond the page's budget: other processors round otherwise.
+    run = simulated(experiment(name, rate, 80_000))
+    assert run.stop == "accuracy"
+    reached = run.reached(TARGET)
+    assert reached is not None
+    assert printed is not None
+    assert_about(reached.samples, printed)
+
+
+# Of compressors, which take longest, test_compressed_all_reduce.py has closer tests.
+@pytest.mark.parametrize("name", [name for name in VARIANTS if "compressor" not in name])
+def test_variants_get_to_the_target_where_the_page_says(name: str):
+    rate, printed = VARIANTS[name]
+    variant = dataclasses.replace(
+        experiment("SGD", rate, 80_000 if printed else 60_000),
+        method=spec_of(name, Method),
+        optimizer=functools.partial(OPTIMIZERS.get(name, torch.optim.SGD), lr=rate),
+    )
+    reached = simulated(variant).reached(TARGET)
+    assert (reached is None) == (printed is None)
+    if reached is not None and printed is not None:
+        assert_about(reached.samples, printed)
+
+
+def test_sgd_alone_gets_there_with_all_samples_on_one_worker():
+    alone = dataclasses.replace(experiment("SGD", 0.1, 60_000), cluster=Cluster(workers=1))
+    assert simulated(alone).stop == "accuracy"

@@ -1,0 +1,408 @@
+"""What people do in and around a loop beside stepping: it works, or is one line."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+import torch
+from torch import nn
+
+from offbeat.methods import ADPSGD, SGD, LocalSGD, StreamingDiLoCo
+from offbeat.runtime.launch.restarts import store_of_start
+from offbeat.runtime.loop import DistributedOptimizer, distribute
+from offbeat.runtime.loop.optimizer_state import Memories
+from offbeat.runtime.loop.protocol.channel import RankGone
+from offbeat.runtime.loop.protocol.control_messages import Copy, Counts, Paused, Sent
+from offbeat.runtime.loop.protocol.rank_host import RankHost
+from offbeat.util.errors import RunError
+from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
+
+
+@pytest.fixture
+def alone(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+
+
+def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int = 2) -> None:
+    for _ in range(steps):
+        model(torch.ones(1, 3)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+
+@pytest.mark.usefixtures("alone")
+def test_a_notebook_s_cell_may_run_again():
+    model = nn.Linear(3, 2)
+    optimizer = sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    for _ in range(2):
+        with distribute(model, optimizer, method=LocalSGD()) as optimizer:
+            train(model, optimizer)
+            with pytest.raises(ValueError, match="is distributed already; leave its with block"):
+                distribute(model, optimizer, method=LocalSGD())
+    assert optimizer.inner is sgd
+    state = optimizer.state_dict()
+    momentum = state["state"][0]["momentum_buffer"]
+    assert torch.equal(momentum, sgd.state_dict()["state"][0]["momentum_buffer"])
+    state["param_groups"][0]["lr"] = 0.5
+    optimizer.load_state_dict(state)
+    assert sgd.param_groups[0]["lr"] == 0.5
+
+
+@pytest.mark.usefixtures("alone")
+def test_what_the_workers_would_not_learn_of_is_refused():
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    state, weights = sgd.state_dict(), {k: v.clone() for k, v in model.state_dict().items()}
+    with distribute(model, sgd, method=LocalSGD()) as optimizer:
+        train(model, optimizer)
+        with pytest.raises(RunError, match=r"state is with the workers .* call state_dict\(\) and"):
+            sgd.load_state_dict(state)
+        with pytest.raises(RunError, match="state is with the workers"):
+            sgd.state_dict()
+        model.load_state_dict(weights)
+        with pytest.raises(ValueError, match=r"parameter (weight|bias) was written to inside the"):
+            train(model, optimizer)
+    sgd.load_state_dict(state)
+
+
+class Noting(torch.optim.SGD):
+    """As many do it."""
+
+    def state_dict(self):
+        return super().state_dict() | {"note": 1}
+
+    def load_state_dict(self, state_dict):
+        super().load_state_dict({key: value for key, value in state_dict.items() if key != "note"})
+
+
+@pytest.mark.usefixtures("alone")
+def test_an_average_is_evaluated_inside_and_an_optimizer_may_add_to_its_state():
+    model, average = nn.Linear(3, 2), nn.Linear(3, 2)
+    sgd = Noting(model.parameters(), lr=0.1, momentum=0.9)
+    with distribute(model, sgd, method=LocalSGD()) as optimizer:
+        train(model, optimizer)
+        with optimizer.consensus() as common:
+            common.load_state_dict(average.state_dict())
+        train(model, optimizer)
+        saved, weights = optimizer.state_dict(), model.weight.clone()
+        train(model, optimizer)
+        model.load_state_dict(average.state_dict())
+        optimizer.load_state_dict(saved)
+        assert torch.equal(model.weight, weights)
+        train(model, optimizer)
+
+
+def test_a_job_that_is_started_anew_has_keys_of_its_own_in_the_same_store():
+    store = torch.distributed.HashStore()
+    with ThreadPoolExecutor(3) as pool:
+        for attempt in range(3):
+            # Rank 0 comes first or last, and finds the questions of the last attempt.
+            ranks = range(3) if attempt else range(2, -1, -1)
+            coming = {rank: pool.submit(store_of_start, store, rank, 3, 30.0) for rank in ranks}
+            stores = {rank: found.result() for rank, found in coming.items()}
+            assert not stores[2].check(["word"])
+            stores[0].set("word", f"{attempt}")
+            assert {found.get("word") for found in stores.values()} == {b"%d" % attempt}
+    with pytest.raises(torch.distributed.DistError):
+        store_of_start(torch.distributed.HashStore(), 0, 2, 0.05)
+
+
+def save_at_every_step(out: Path) -> None:
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(3, 2000), nn.Linear(2000, 1000), nn.Linear(1000, 2))
+    sgd = torch.optim.SGD(model.parameters(), lr=1e-4)
+    method = StreamingDiLoCo(local_steps=4, fragments=2, overlap=1)
+    with distribute(model, sgd, method=method, timeout=60, all_reduce="gloo") as optimizer:
+        for _ in range(9):
+            train(model, optimizer, 1)
+            saved = optimizer.state_dict()
+        optimizer.load_state_dict(saved)
+        train(model, optimizer)
+
+
+def test_a_job_whose_means_gloo_carries_can_be_saved_at_any_step(tmp_path: Path):
+    assert_fine(run_ranks(save_at_every_step, 2, tmp_path))
+
+
+def die_as_all_leave(out: Path) -> None:
+    rank, _ = rank_and_size()
+    settle = RankHost.settle
+
+    def settling(self: RankHost, what: str) -> None:
+        if rank == 1 and what == "the end":
+            os.kill(os.getpid(), signal.SIGKILL)
+        settle(self, what)
+
+    RankHost.settle = settling
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=LocalSGD(), timeout=60) as optimizer:
+        train(model, optimizer)
+
+
+def test_a_rank_that_dies_as_all_leave_is_missed(tmp_path: Path):
+    left, died = run_ranks(die_as_all_leave, 2, tmp_path)
+    assert died.returncode == -signal.SIGKILL
+    assert left.returncode == 1
+    assert "RunError: rank 1 is gone" in left.output
+
+
+def interrupt_as_others_train(out: Path) -> None:
+    rank, _ = rank_and_size()
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    if rank == 0:
+        signal.setitimer(signal.ITIMER_REAL, 1.0)
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+    try:
+        with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
+            train(model, optimizer)
+            if rank == 1:
+                while 0 not in optimizer.host.departed:
+                    train(model, optimizer, 1)
+    except KeyboardInterrupt:
+        train(model, sgd)
+
+
+def test_an_interrupt_while_the_block_is_left_gives_the_optimizer_back(tmp_path: Path):
+    assert_fine(run_ranks(interrupt_as_others_train, 2, tmp_path))
+
+
+def die_before_telling(kind: type, host: int) -> None:
+    """Have this rank be killed before it tells another that, when all it has said is heard."""
+    tell = RankHost.tell
+
+    def telling(self: RankHost, to: int, message: object) -> None:
+        if isinstance(message, kind) and to == host:
+            self.transport.wait_outbox(1, 10)
+            time.sleep(0.5)
+            os.kill(os.getpid(), signal.SIGKILL)
+        tell(self, to, message)
+
+    RankHost.tell = telling
+
+
+def fail_to_save(optimizer: DistributedOptimizer) -> None:
+    """Rank 2 is gone; whoever notices it first waits for the other before it goes on."""
+    with pytest.raises(RunError, match=r"state_dict\(\) needs all ranks, and rank 2 is gone"):
+        optimizer.state_dict()
+    with optimizer.consensus():
+        pass
+
+
+def notice_late() -> None:
+    """Have this rank learn half a second after the others who is gone."""
+    on_lost = RankHost._on_lost
+
+    def late(self: RankHost, host: int, graceful: bool) -> None:
+        told = functools.partial(on_lost, self, host, graceful)
+        threading.Timer(0.5, self.transport.call_soon, [told]).start()
+
+    RankHost._on_lost = late
+
+
+def lose_one_that_can_be_spared(out: Path) -> None:
+    """Rank 2 dies when some have its copy for the common model, and others not."""
+    rank, _ = rank_and_size()
+    torch.manual_seed(rank)
+    model = nn.Linear(3, 2)
+    if rank == 2:
+        die_before_telling(Copy, 1)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
+        train(model, optimizer)
+        with optimizer.consensus() as common:
+            torch.save(common.state_dict(), out / f"common-{rank}.pt")
+        fail_to_save(optimizer)
+        train(model, optimizer)
+    torch.save(model.state_dict(), out / f"end-{rank}.pt")
+
+
+def test_ranks_that_are_left_have_one_model_and_go_on_though_they_cannot_save(tmp_path: Path):
+    *left, died = run_ranks(lose_one_that_can_be_spared, 3, tmp_path)
+    assert died.returncode == -signal.SIGKILL
+    assert_fine(left)
+    for when in ("common", "end"):
+        one, other = (torch.load(tmp_path / f"{when}-{rank}.pt") for rank in range(2))
+        assert torch.equal(one["weight"], other["weight"]), when
+
+
+@pytest.mark.usefixtures("alone")
+def test_what_leaves_the_block_by_an_error_keeps_what_the_optimizer_remembers():
+    def half_trained() -> tuple[nn.Module, torch.optim.Optimizer]:
+        torch.manual_seed(0)
+        model = nn.Linear(3, 2)
+        return model, torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+    model, sgd = half_trained()
+    with contextlib.suppress(KeyboardInterrupt), distribute(model, sgd, method=SGD()) as optimizer:
+        train(model, optimizer)
+        raise KeyboardInterrupt
+    alone, own = half_trained()
+    train(alone, own)
+    for module, optimizer in ((model, sgd), (alone, own)):
+        train(module, optimizer)
+    assert torch.equal(model.weight, alone.weight)
+
+
+@pytest.mark.usefixtures("alone")
+def test_a_second_interrupt_leaves_no_rank_connected_and_no_optimizer_locked(monkeypatch):
+    def interrupt(nodes: object) -> NoReturn:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Memories, "of", interrupt)
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with contextlib.suppress(KeyboardInterrupt), distribute(model, sgd, method=SGD()) as optimizer:
+        train(model, optimizer)
+        raise KeyboardInterrupt
+    assert sgd.state_dict()["param_groups"]
+    assert not optimizer.host.transport.call_soon(lambda: None), "its thread has ended"
+
+
+def save_when_another_has_left(out: Path) -> None:
+    rank, _ = rank_and_size()
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
+        train(model, optimizer)
+        if rank == 0:
+            optimizer.host.wait(lambda: optimizer.host.has_left(1) or None, "rank 1 to leave")
+            with pytest.raises(RunError, match="needs all ranks, and rank 1 has left its loop"):
+                optimizer.state_dict()
+            train(model, optimizer)
+
+
+def test_a_save_that_comes_too_late_does_not_keep_the_ranks_from_ending(tmp_path: Path):
+    assert_fine(run_ranks(save_when_another_has_left, 2, tmp_path))
+
+
+def leave_long_before_the_other(out: Path) -> None:
+    rank, _ = rank_and_size()
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
+        host = optimizer.host
+        train(model, optimizer)
+        if rank == 0:
+            host.wait(lambda: host.has_left(1) or None, "rank 1 to leave")
+            time.sleep(1)
+            train(model, optimizer)
+        else:
+            leave = host.leave_loop
+
+            def leave_with_little_patience() -> None:
+                host.timeout = 0.1
+                leave()
+                host.timeout = 60
+
+            host.leave_loop = leave_with_little_patience
+
+
+def test_who_is_through_waits_for_the_others_however_long_they_take(tmp_path: Path):
+    assert_fine(run_ranks(leave_long_before_the_other, 2, tmp_path))
+
+
+def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
+    rank, _ = rank_and_size()
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
+        host = optimizer.host
+        train(model, optimizer)
+        if rank == 0:
+            host.timeout = 3
+        else:
+            for _ in range(50):
+                train(model, optimizer)
+                time.sleep(0.08)
+            told = [word for word in host.heard[0] if isinstance(word, Counts)]
+            assert len(told) == 1, "what it answered meanwhile was told, too"
+        with optimizer.consensus():
+            host.timeout = 60
+
+
+def test_consensus_waits_for_the_slowest_and_keeps_silent_meanwhile(tmp_path: Path):
+    assert_fine(run_ranks(come_to_a_common_moment_long_after_the_other, 2, tmp_path))
+
+
+def lose_one_while_saving(out: Path) -> None:
+    """Rank 2 dies when rank 0 has heard from it that all is quiet, and rank 1 has not."""
+    rank, _ = rank_and_size()
+    model = nn.Linear(3, 2)
+    if rank == 2:
+        die_before_telling(Counts, 1)
+    if rank == 1:
+        notice_late()  # When it hears already what rank 0 says in its next pause.
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
+        train(model, optimizer)
+        if rank == 2:
+            time.sleep(1)  # So that the others wait for it alone.
+        fail_to_save(optimizer)
+        train(model, optimizer)
+
+
+def test_no_rank_waits_in_a_save_that_another_has_given_up(tmp_path: Path):
+    *left, _ = run_ranks(lose_one_while_saving, 3, tmp_path)
+    assert_fine(left)
+
+
+@pytest.mark.usefixtures("alone")
+def test_who_has_given_up_a_save_is_not_awaited_though_the_one_it_missed_has_spoken(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    with (
+        distribute(model, sgd, method=SGD(), timeout=5) as optimizer,
+        monkeypatch.context() as as_if,
+    ):
+        sent = Sent(torch.zeros(3, dtype=torch.int64), torch.zeros(3, dtype=torch.int64))
+        as_if.setattr(optimizer.host, "size", 3)
+        as_if.setattr(optimizer.host, "heard", {1: [sent], 2: [Paused()]})
+        with pytest.raises(
+            RankGone, match=r"state_dict\(\) needs all ranks, and rank 2 misses one"
+        ):
+            optimizer.host.words_of_all(Sent, "state_dict()")
+
+
+def fail(*_: object, **__: object) -> None:
+    raise RuntimeError("CUDA error: device-side assert triggered")
+
+
+@pytest.mark.usefixtures("alone")
+def test_the_user_s_own_error_ends_all_though_nothing_can_be_copied(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    before = threading.active_count()
+    optimizer = distribute(model, sgd, method=SGD())
+    train(model, optimizer)
+    with monkeypatch.context() as patch:
+        patch.setattr(torch.Tensor, "clone", fail)
+        optimizer.__exit__(ValueError, ValueError("of the user's"), None)
+    assert threading.active_count() == before
+    sgd.step()
+
+
+@pytest.mark.usefixtures("alone")
+def test_an_error_while_the_block_is_left_keeps_what_the_optimizer_remembers(
+    monkeypatch: pytest.MonkeyPatch,
+):
+    model = nn.Linear(3, 2)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    monkeypatch.setattr(RankHost, "hang_up", fail)
+    with pytest.raises(RuntimeError), distribute(model, sgd, method=SGD()) as optimizer:
+        train(model, optimizer)
+    assert sgd.state[model.weight]["momentum_buffer"].any()

@@ -1,0 +1,38 @@
+"""A folder in which the commands of README.md and docs/ run as they stand, in less time."""
+
+from pathlib import Path
+
+import pytest
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+
+from offbeat.experiments import config
+from offbeat.hogwild import SparseSVM, perceptron
+from offbeat.problems import Digits
+
+EXAMPLES = Path(__file__).parents[2] / "examples"
+SAMPLES = 3000
+"""Of runs that are given none. What they come to is nobody's question here."""
+BATCH_SIZE = 64
+"""Of the digits: runs that are given their samples take fewer steps for them."""
+ROWS = 1000
+"""Of a sparse problem that is given none."""
+
+
+def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a folder the current one, with the examples in it."""
+    here = folder / "examples"
+    here.mkdir()
+    for example in EXAMPLES.glob("*.*"):
+        (here / example.name).symlink_to(example)
+    digits = (EXAMPLES / "digits.yaml").read_text()
+    (here / "digits.yaml").unlink()
+    (here / "digits.yaml").write_text(digits.replace("samples: 30000", f"samples: {SAMPLES}"))
+    monkeypatch.setattr(config, "DEFAULT_SAMPLES", SAMPLES)
+    monkeypatch.setitem(Digits.__init__.__kwdefaults__ or {}, "batch_size", BATCH_SIZE)
+    monkeypatch.setitem(SparseSVM.__init__.__kwdefaults__ or {}, "rows", ROWS)
+    monkeypatch.setattr(perceptron, "TESTED", 0.8)  # The rest is for training.
+    # To arrange a picture takes longer than to draw it.
+    monkeypatch.setattr(ConstrainedLayoutEngine, "execute", lambda self, figure: None)
+    # Processes that share the work take seconds to start, and give the same.
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: {0})
+    monkeypatch.chdir(folder)

@@ -1,0 +1,30 @@
+"""Cores: what a process may use is less than what the machine has."""
+
+from pathlib import Path
+
+import pytest
+
+from offbeat.system import cores
+
+
+@pytest.mark.parametrize(
+    ("quota", "found"),
+    [
+        ({"cpu.max": "250000 100000\n"}, 2),
+        ({"cpu.max": "50000 100000\n"}, 1),
+        ({"cpu.max": "6400000 100000\n"}, 8),
+        ({"cpu.max": "max 100000\n"}, 8),
+        ({"cpu/cpu.cfs_quota_us": "400000\n", "cpu/cpu.cfs_period_us": "100000\n"}, 4),
+        ({"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100000\n"}, 8),
+    ],
+)
+def test_a_container_s_quota_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quota: dict[str, str], found: int
+) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda process: range(8))
+    monkeypatch.setattr(cores, "_CGROUP", tmp_path)
+    assert cores.cores_here() == 8
+    (tmp_path / "cpu").mkdir()
+    for name, text in quota.items():
+        (tmp_path / name).write_text(text)
+    assert cores.cores_here() == found

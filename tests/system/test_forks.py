@@ -1,0 +1,328 @@
+"""The server of forks."""
+
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from multiprocessing import forkserver, reduction
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from offbeat.cli import main
+from offbeat.methods import ADPSGD
+from offbeat.runtime.coordination.processes import run_processes
+from offbeat.system import forks
+from offbeat.system.forks import GUARD, server_of_forks
+from offbeat.system.interrupts import interrupted_by_sigterm
+from offbeat.testing import small_experiment
+
+SERVED = """
+import os
+from offbeat.system.forks import server_of_forks
+
+if __name__ == "__main__":
+    process = server_of_forks(["queue"]).Process(target=print, args=("forked",))
+    process.start()
+    process.join()
+    print(process.exitcode, os.environ.get("PYTHONSAFEPATH"))
+"""
+
+FORKED = """
+import os, sys, threading, time
+import torch
+from offbeat.runtime import forks
+
+def begun(what, device="cpu"):
+    forks.fork_server_of_forks(device)
+    pid = forks.forkserver._forkserver._forkserver_pid
+    if sys.stdout is not None:
+        print(what, pid is not None, flush=True)
+
+def say():
+    text = f"{hasattr(forks, 'marked')} {torch.ones(1000, 1000).sum().item()} {os.getppid()}"
+    with open("said", "w") as file:
+        file.write(text)
+    print(end="")
+
+if __name__ == "__main__":
+    begun("a GPU", "cuda")
+    ended = threading.Event()
+    thread = threading.Thread(target=ended.wait)
+    thread.start()
+    begun("a thread")
+    ended.set()
+    thread.join()
+    while forks.threads_here() > forks._IMPORTED[0]:
+        time.sleep(0.01)  # Joined in Python, it may still end in the system.
+    with open("opened", "w"):
+        begun("a file")
+    child = os.fork()
+    if child == 0:
+        torch.set_num_threads(2)
+        torch.ones(1000, 1000).sum()
+        begun("arithmetic")
+        os._exit(0)
+    os.waitpid(child, 0)
+    forks.marked = True
+    if sys.stdout is not None:
+        sys.stdout.write("buffered ")
+    begun("nothing")
+    # The server has no thread of this one's pool, and does not await any.
+    torch.set_num_threads(2)
+    torch.ones(1000, 1000).sum()
+    process = forks.server_of_forks().Process(target=say)
+    process.start()
+    process.join()
+    with open("listener", "w") as file:
+        file.write(forks.forkserver._forkserver._forkserver_address)
+    os.kill(os.getpid(), 9)
+"""
+
+
+CHANGING = ("PYTHONSAFEPATH", "PYTHONUNBUFFERED")
+"""Variables that whoever runs the tests may have set."""
+
+
+def run_script(folder: Path, text: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    (folder / "scripts").mkdir()
+    script = folder / "scripts" / "script.py"
+    script.write_text(text)
+    return subprocess.run(
+        [sys.executable, script],
+        cwd=folder,
+        env={k: v for k, v in os.environ.items() if k not in CHANGING} | variables,
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+
+def test_modules_of_the_current_folder_are_not_taken_for_python_s(tmp_path: Path) -> None:
+    (tmp_path / "queue.py").write_text("raise RuntimeError('the wrong queue')")
+    # In place of torch, which has no part in this.
+    (tmp_path / "empty").mkdir()
+    (tmp_path / "empty" / "torch.py").touch()
+    path = os.pathsep.join([str(tmp_path / "empty"), *filter(None, sys.path)])
+    ended = run_script(tmp_path, SERVED, PYTHONPATH=path)
+    assert ended.stderr == ""
+    assert ended.stdout == "forked\n0 None\n"
+
+
+def assert_forked(folder: Path) -> None:
+    """The process that was started said so, and the server of forks ends with its socket."""
+    forked, total, server = (folder / "said").read_text().split()
+    assert (forked, total) == ("True", "1000000.0")
+    deadline = time.monotonic() + 10
+    while Path(f"/proc/{server}").exists():
+        assert time.monotonic() < deadline, "the server outlives who forked it"
+        time.sleep(0.01)
+    assert not Path((folder / "listener").read_text()).parent.exists()
+
+
+def test_the_server_is_a_fork_of_who_imported_everything_and_has_begun_nothing(
+    tmp_path: Path,
+) -> None:
+    ended = run_script(tmp_path, FORKED)
+    assert ended.stderr == ""
+    assert ended.stdout.splitlines() == [
+        "a GPU False",
+        "a thread False",
+        "a file False",
+        "arithmetic False",
+        "buffered nothing True",
+    ]
+    assert_forked(tmp_path)
+
+
+def test_the_server_ends_though_there_are_no_standard_streams(tmp_path: Path) -> None:
+    (tmp_path / "script.py").write_text(FORKED)
+    command = f"exec {sys.executable} script.py <&- >&- 2>&-"
+    assert subprocess.run(["sh", "-c", command], cwd=tmp_path, timeout=60).returncode == -9
+    assert_forked(tmp_path)
+
+
+INHERITED = """
+import os
+reading, writing = os.pipe()
+from offbeat.runtime import forks
+
+def closerange(first, last):
+    raise TimeoutError(f"{last - first} calls")
+
+if __name__ == "__main__":
+    os.closerange = closerange
+    forks.fork_server_of_forks("cpu")
+    print(forks.forkserver._forkserver._forkserver_pid is not None)
+    os.close(writing)
+    print(os.read(reading, 1))
+"""
+
+
+def test_files_are_closed_one_by_one_however_many_there_may_be(tmp_path: Path) -> None:
+    ended = run_script(tmp_path, INHERITED)
+    assert ended.stderr == ""
+    assert ended.stdout == "True\nb''\n"
+
+
+ARGUMENTS = """
+import os
+from offbeat.runtime import forks
+
+said, saying = os.pipe()
+code = f"import os, sys; os.write({saying}, repr(sys.argv[1:]).encode())"
+os.waitpid(forks._fork("python", ["python", "-B", "-c", code, "run", "--help"], [saying]), 0)
+os.close(saying)
+print(os.read(said, 100).decode())
+"""
+
+
+def test_a_fork_tells_its_code_from_arguments_as_python_does(tmp_path: Path) -> None:
+    """3.13.16 and 3.14.8 pass some: those of the program."""
+    ended = run_script(tmp_path, ARGUMENTS)
+    assert ended.stderr == ""
+    assert ended.stdout == "['run', '--help']\n"
+
+
+PROBLEM = """
+from dataclasses import dataclass
+from offbeat.problems import LeastSquares
+
+with open("imports", "a") as file:
+    print("imported", file=file)
+
+@dataclass(frozen=True)
+class Mine(LeastSquares):
+    pass
+"""
+
+
+def test_a_run_imports_everything_once(tmp_path: Path) -> None:
+    (tmp_path / "mine.py").write_text(PROBLEM)
+    command = [sys.executable, "-m", "offbeat", "run", "--method", "AsyncSGD"]
+    options = ["--problem", "mine.Mine", "--budget.samples", "64", "--out", "out"]
+    ended = subprocess.run(
+        [*command, *options], cwd=tmp_path, capture_output=True, text=True, timeout=120
+    )
+    assert ended.returncode == 0, ended.stderr
+    assert (tmp_path / "imports").read_text() == "imported\n"
+
+
+def carry_out_anew(with_thread: bool, found: Connection) -> None:
+    """Call `main` as a program does that has not done so before."""
+    ended = threading.Event()
+    if with_thread:
+        threading.Thread(target=ended.wait).start()
+    del sys.modules["offbeat.cli.commands.single_run"]
+    code = main(["run", "--nothing"])
+    found.send((code, sys.modules["offbeat.cli.main"].is_alone()))
+    ended.set()
+
+
+@pytest.mark.parametrize("with_thread", [False, True])
+def test_a_program_with_threads_of_its_own_is_not_alone(with_thread: bool):
+    context = server_of_forks()
+    found, end = context.Pipe(duplex=False)
+    process = context.Process(target=carry_out_anew, args=(with_thread, end))
+    process.start()
+    end.close()
+    assert found.recv() == (2, not with_thread)
+    process.join()
+
+
+def fork_while_signalled(found: Connection) -> None:
+    """A server of forks; the signal that ends this process comes in the midst of it."""
+    os.register_at_fork(before=lambda: signal.raise_signal(signal.SIGTERM))
+    try:
+        with interrupted_by_sigterm(), forks._forked_not_executed():
+            server_of_forks()
+        found.send("lost")
+    except KeyboardInterrupt:
+        found.send("interrupted")
+    forks.end_server()
+
+
+def test_no_signal_is_lost_in_a_fork():
+    found, end = server_of_forks().Pipe(duplex=False)
+    process = server_of_forks().Process(target=fork_while_signalled, args=(end,))
+    process.start()
+    end.close()
+    assert found.recv() == "interrupted"
+    process.join()
+
+
+UNGUARDED = """
+import offbeat
+from offbeat.methods import AsyncSGD
+from offbeat.system.parallel import shared
+from offbeat.util.errors import RunError
+
+try:
+    offbeat.run(AsyncSGD(), budget=offbeat.Budget(samples=100))
+except RunError as error:
+    print(error)
+with shared(2) as share:
+    print(list(share(int, ["1", "2"])))
+"""
+
+
+def test_a_program_that_is_not_guarded_is_told_so_in_one_line(tmp_path: Path) -> None:
+    ended = run_script(tmp_path, UNGUARDED)
+    assert re.fullmatch(rf"node \d did not start: {re.escape(GUARD)}\n", ended.stdout)
+    assert ended.stderr.count("Traceback") == 1
+    assert ended.stderr.endswith(f"WorkerKilled: {GUARD}\n")
+
+
+def test_what_the_server_says_is_read_before_the_connection_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As Python 3.14's does, which dies of a connection that was reset."""
+    address = str(tmp_path / "server")
+    monkeypatch.setattr(forkserver._forkserver, "_forkserver_address", address)
+    accepted: list[socket.socket] = []
+
+    def challenge() -> None:
+        accepted.append(listener.accept()[0])
+        accepted[0].sendall(b"#CHALLENGE#")
+        accepted[0].shutdown(socket.SHUT_WR)
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(address)
+        listener.listen()
+        server = threading.Thread(target=challenge)
+        server.start()
+        forks.await_server()
+        server.join()
+    with accepted[0] as connection:
+        assert connection.recv(1) == b""
+
+
+def test_it_outlives_an_interrupt_in_the_midst_of_a_request(monkeypatch: pytest.MonkeyPatch):
+    server_of_forks()
+    before, send = forkserver._forkserver._forkserver_pid, reduction.sendfds
+
+    def interrupted(*arguments: Any) -> None:
+        signal.raise_signal(signal.SIGINT)
+        send(*arguments)
+
+    planned = small_experiment(ADPSGD(), workers=2)
+    with monkeypatch.context() as patch:
+        patch.setattr(reduction, "sendfds", interrupted)
+        assert run_processes(planned).stop == "interrupted"
+    assert run_processes(planned).stop == "samples"
+    assert forkserver._forkserver._forkserver_pid == before
+
+
+def test_what_openmp_keeps_of_a_process_that_ended_at_once_is_removed():
+    # The name that LLVM's gives it, to the process that conda's torch runs in.
+    kept = Path(f"/dev/shm/__KMP_REGISTERED_LIB_{2**22 + 1}_{os.getuid()}")
+    kept.touch()
+    forks.tidy_after(2**22 + 1)
+    forks.tidy_after(2**22 + 1)
+    assert not kept.exists()

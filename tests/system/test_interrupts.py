@@ -1,0 +1,118 @@
+"""SIGTERM, by which a cluster takes its machine back: a command ends as after Ctrl-C."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from offbeat.experiments.runs import load_run
+from offbeat.runtime.recording.checkpoint import latest_checkpoint
+from offbeat.system.interrupts import heed_sigterm, interrupted_by_sigterm
+from tests.support.commands import Command
+
+
+def to_it_alone(job: Command) -> None:
+    os.kill(job.pid, signal.SIGTERM)
+
+
+def to_all_of_them_twice(job: Command) -> None:
+    job.send(signal.SIGTERM)
+    time.sleep(0.02)
+    job.send(signal.SIGTERM)
+
+
+def as_by_a_closed_terminal(job: Command) -> None:
+    job.send(signal.SIGHUP)
+
+
+@pytest.mark.parametrize(
+    ("method", "terminate"),
+    [
+        ("AllReduceSGD", to_it_alone),
+        ("AsyncSGD", to_all_of_them_twice),
+        ("SGD", as_by_a_closed_terminal),
+    ],
+)
+def test_a_run_that_is_terminated_keeps_what_was_learnt(
+    method: str, terminate: Callable[[Command], None], tmp_path: Path
+):
+    options = ["--method", method, "--budget.seconds", "60", "--checkpoint", "0.2"]
+    job = Command("run", *options, "--out", "run", cwd=tmp_path)
+    job.come_to("run/checkpoints/[0-9]*")
+    terminate(job)
+    code, output, errors = job.finish()
+    assert code == 130, errors
+    assert "interrupted" in output
+    run = load_run(tmp_path / "run")
+    assert (run.stop, run.error) == ("interrupted", None)
+    last, _ = latest_checkpoint(tmp_path / "run")
+    assert 0 < last.samples <= run.metrics[-1].samples
+
+
+def test_a_terminal_may_be_closed_under_a_run_that_ignores_it(tmp_path: Path):
+    ours, theirs = os.openpty()
+    options = "--method SGD --budget.samples 24000 --out run"
+    command = f"trap '' HUP; exec {sys.executable} -m offbeat simulate {options}"
+    environment = os.environ | {"TERM": "xterm"}
+    with subprocess.Popen(
+        ["sh", "-c", command], cwd=tmp_path, env=environment, stdout=theirs, stderr=theirs
+    ) as job:
+        os.close(theirs)
+        shown = b""
+        while b"SGD" not in shown:  # Its progress.
+            shown += os.read(ours, 1000)
+        os.close(ours)
+        assert job.wait(60) == 1, "its last lines could not be written"
+    assert load_run(tmp_path / "run").stop == "samples"
+
+
+def test_a_run_that_has_not_begun_leaves_nothing(port: int, tmp_path: Path):
+    # It awaits another machine.
+    options = ["--method", "AllReduceSGD", "--join", f"127.0.0.1:{port}", "--out", "run"]
+    secret = os.environ | {"OFFBEAT_SECRET": "a secret that nobody else has"}
+    job = Command("run", *options, cwd=tmp_path, env=secret)
+    job.come_to("run")
+    job.send(signal.SIGTERM)
+    assert job.finish() == (130, "", "offbeat: interrupted\n")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_sweep_that_is_terminated_says_what_is_done(tmp_path: Path):
+    options = ["--method", "SGD", "--over", "seed=0,1,2", "--budget.samples", "1000000"]
+    job = Command("sweep", *options, "--jobs", "2", "--out", "out", cwd=tmp_path)
+    job.come_to("out/sweep.yaml")
+    time.sleep(1)  # Its processes begin; a cell takes half a minute.
+    job.send(signal.SIGTERM)
+    code, _, errors = job.finish()
+    assert code == 130
+    assert errors.startswith("offbeat: interrupted: 0 of 3 cells are done")
+    assert errors.count("\n") == 1
+
+
+def test_a_comparison_in_which_no_method_is_done_leaves_nothing(tmp_path: Path):
+    job = Command("compare", "SGD", "--budget.samples", "1000000", "--out", "out", cwd=tmp_path)
+    job.come_to("out")
+    time.sleep(1)
+    job.send(signal.SIGINT)
+    assert job.finish() == (130, "", "offbeat: interrupted\n")
+    assert not list(tmp_path.iterdir())
+
+
+def test_the_first_is_an_interrupt_or_what_is_heeded_and_others_are_nothing():
+    before = signal.getsignal(signal.SIGTERM)
+    heard: list[str] = []
+    with pytest.raises(KeyboardInterrupt), interrupted_by_sigterm():
+        signal.raise_signal(signal.SIGTERM)
+    with interrupted_by_sigterm():
+        heed_sigterm(lambda: heard.append("heeded"))
+        signal.raise_signal(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)
+    assert heard == ["heeded"]
+    assert signal.getsignal(signal.SIGTERM) == before

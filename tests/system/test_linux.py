@@ -1,0 +1,43 @@
+"""What Python lacks of the system where it was built for an older C library."""
+
+import errno
+import fcntl
+import os
+import signal
+import subprocess
+
+import pytest
+
+from offbeat.cluster import Fault
+from offbeat.methods import ADPSGD
+from offbeat.runtime.coordination.processes import run_processes
+from offbeat.runtime.launch import spawning
+from offbeat.system import linux
+from tests.runtime.coordination.test_processes import experiment
+
+
+def test_numbers_are_those_that_python_has_here():
+    for name in ("F_ADD_SEALS", "F_GET_SEALS", "F_SEAL_SEAL", "F_SEAL_SHRINK", "F_SEAL_GROW"):
+        assert getattr(linux, name) == getattr(fcntl, name)
+
+
+def test_a_process_is_killed_and_seen_to_end_by_its_descriptor():
+    with subprocess.Popen(["sleep", "60"]) as process:
+        descriptor = linux.pidfd_open(process.pid)
+        linux.pidfd_send_signal(descriptor, signal.SIGKILL)
+        assert process.wait(10) == -signal.SIGKILL
+    with pytest.raises(ProcessLookupError):
+        linux.pidfd_send_signal(descriptor, signal.SIGKILL)
+    os.close(descriptor)
+    with pytest.raises(ProcessLookupError):
+        linux.pidfd_open(process.pid)
+
+
+def test_without_such_descriptors_processes_are_killed_by_number(monkeypatch: pytest.MonkeyPatch):
+    def refuse(process: int) -> int:
+        raise OSError(errno.ENOSYS, "Function not implemented")
+
+    monkeypatch.setattr(spawning, "pidfd_open", refuse)
+    run = run_processes(experiment(ADPSGD(), 3, faults=(Fault(kind="crash", rank=1, at=0.05),)))
+    assert run.error is None
+    assert any("node 1 (worker) was killed by SIGKILL" in note for note in run.notes)

@@ -1,0 +1,157 @@
+import math
+from collections.abc import Generator
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from offbeat.tensors import vectors
+
+SIZES = st.sampled_from([0, 1, 7, 8, 9, 31, 1000, 4097, 70_001, (1 << 18) + 1])
+FACTORS = st.sampled_from([0.5, 1 / 3, -1.0, 1.0, 1e-3, 0.7])
+WAYS = ("compiled", "torch")
+
+
+@pytest.fixture(params=WAYS)
+def way(request, monkeypatch) -> str:
+    if request.param == "torch":
+        monkeypatch.setattr(vectors, "_vectors", None)
+        monkeypatch.setattr(vectors, "_mix", None)
+    elif vectors._vectors is None:
+        pytest.skip("installed without a C compiler")
+    return request.param
+
+
+@pytest.fixture
+def one_thread() -> Generator[None]:
+    """As worker processes have it that share a machine: torch would not be faster with more."""
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)
+
+
+def drawn(seed: int, *shape: int, dtype=torch.float32) -> torch.Tensor:
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed)).to(dtype)
+
+
+def same(found: torch.Tensor, expected: torch.Tensor) -> bool:
+    """Equal to the bit, and of one kind."""
+    return found.dtype == expected.dtype and torch.equal(found, expected)
+
+
+@given(SIZES, FACTORS)
+def test_small_vectors_get_the_bits_that_torch_gives(size, factor):
+    x, add, third = (drawn(seed, size) for seed in range(3))
+    assert same(vectors.scaled(x, factor), x * factor)
+    assert same(vectors.mean_of([x, add]), (x + add) / 2)
+    assert same(vectors.mean_of([x, add, third]), (x + add + third) / 3)
+    expected = torch.add(add, x, alpha=factor)
+    vectors.mix(x, factor, add)
+    assert same(x, expected)
+
+
+@given(SIZES, st.booleans(), st.sampled_from([0.0, 0.9]), st.sampled_from([0.0, 1e-3]), FACTORS)
+def test_a_small_step_of_sgd_has_the_bits_of_torchs(size, fused, momentum, decay, rate):
+    if vectors._mix is None:
+        pytest.skip("without a C compiler, or a processor that rounds once")
+    x, gradient, velocity = (drawn(seed, size) for seed in range(3))
+    parameter = torch.nn.Parameter(x.clone())
+    parameter.grad = gradient
+    settings = {"lr": abs(rate), "momentum": momentum, "weight_decay": decay, "fused": fused}
+    optimizer = torch.optim.SGD([parameter], nesterov=momentum > 0, **settings)
+    if momentum:
+        optimizer.state[parameter]["momentum_buffer"] = velocity.clone()
+    optimizer.step()
+    kept = velocity if momentum else None
+    assert vectors.descend(x, gradient, kept, optimizer.param_groups[0]) == (size <= 1 << 18)
+    if size <= 1 << 18:
+        assert same(x, parameter.detach())
+        if momentum:
+            assert same(velocity, optimizer.state[parameter]["momentum_buffer"])
+
+
+@pytest.mark.usefixtures("one_thread")
+@pytest.mark.parametrize("offset", [0, 1, 3])
+def test_large_vectors_get_them_too_wherever_they_lie(way, offset):
+    size = (1 << 18) + 7  # Beyond what is small.
+    x, y, out = (drawn(seed, size + offset)[offset:] for seed in range(3))
+    mean, beyond = (x + y) / 2, out.new_full((3,), 7.0)
+    memory = torch.cat([out, beyond])
+    out = memory[:size]
+    assert vectors.scaled(x, 1 / 3, out) is out
+    assert same(out, x * (1 / 3))
+    assert vectors.join([x[:1000], x[1000:1001], x[1001:]], size, out) is out
+    assert same(out, x)
+    assert same(vectors.mean_of([x, y]), mean)
+    vectors.mean_of([x, y], y)
+    assert same(y, mean)
+    assert same(memory[size:], beyond)
+    expected = torch.add(y, out, alpha=0.3)
+    vectors.mix(out, 0.3, y)
+    assert same(out, expected)
+
+
+def test_what_is_no_small_vector_is_computed_too(way):
+    strided, double = drawn(0, 20)[::2], drawn(1, 10, dtype=torch.float64)
+    assert same(vectors.scaled(strided, 0.3), strided * 0.3)
+    assert same(vectors.scaled(double, 0.3), double * 0.3)
+    assert same(vectors.mean_of([strided, strided * 3]), strided * 2)
+    x = drawn(2, 10)
+    vectors.mix(x, 0.0, torch.tensor([4.0]))
+    assert same(x, torch.full((10,), 4.0))
+
+
+def test_a_mean_is_written_to_the_memory_that_is_given(way):
+    out, terms = torch.empty(5), [drawn(seed, 5) for seed in range(4)]
+    assert vectors.mean_of(terms, out) is out
+    assert same(out, (terms[0] + terms[1] + terms[2] + terms[3]) / 4)
+    # Also to that of a term.
+    expected = (terms[0] + terms[1]) / 2
+    vectors.mean_of(terms[:2], terms[1])
+    assert same(terms[1], expected)
+
+
+def test_tensors_of_every_layout_are_joined(way):
+    dense = drawn(0, 2, 3)
+    image = drawn(1, 2, 3, 4, 4).to(memory_format=torch.channels_last)
+    sparse = torch.eye(3).to_sparse()
+    for tensors in ([dense, image], [dense, sparse], [image], [dense], [sparse], [dense, dense]):
+        size = sum(tensor.numel() for tensor in tensors)
+        expected = torch.cat([tensor.to_dense().reshape(-1) for tensor in tensors])
+        found = vectors.join(tensors, size)
+        assert same(found, expected)
+        # It is new memory, whose owner may write to it.
+        found.zero_()
+        assert dense.abs().min() > 0
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("odd", [math.nan, math.inf, -math.inf])
+def test_one_number_that_is_not_finite_is_found(way, dtype, odd):
+    values = drawn(0, 1003, dtype=dtype)
+    values[0] = torch.finfo(dtype).max
+    values[1] = torch.finfo(dtype).max
+    assert vectors.are_finite(values)
+    for at in (0, 500, 1002):
+        wrong = values.clone()
+        wrong[at] = odd
+        assert not vectors.are_finite(wrong)
+        assert not vectors.are_finite(torch.stack([values, wrong], 1)[:, 1])
+
+
+def test_a_compiled_function_refuses_what_it_cannot_read():
+    compiled = pytest.importorskip("offbeat.tensors._vectors")
+    x = torch.ones(4)
+    with pytest.raises(TypeError, match="1 arguments, not"):
+        compiled.mix(x)
+    with pytest.raises(TypeError):
+        compiled.mix(x, "half", x)
+    with pytest.raises(AttributeError):
+        compiled.scale(None, 1.0, x)
+    assert not compiled.mix(x, 1.0, torch.ones(3))
+    assert not compiled.join([x], torch.ones(3))
+    assert not compiled.join([x], torch.ones(5))
+    assert not compiled.mean([x], x)
+    assert same(x, torch.ones(4))

@@ -1,0 +1,607 @@
+"""Lanes: small frames in shared memory, in order with those of the socket, and never lost."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import random
+import resource
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from offbeat.system.forks import server_of_forks
+from offbeat.tensors.parameters import COPIED
+from offbeat.transport.shm import queues
+from offbeat.transport.shm.buffers import sealed_file
+from offbeat.transport.shm.queues import WAKE, LaneFile, Lanes
+from offbeat.transport.wire.framing import FrameError, Kind, header
+from tests.transport.test_acceptor import member, run
+from tests.transport.test_transport import PATIENCE, Host, hosts
+
+__all__ = ["hosts", "run"]
+
+pytestmark = pytest.mark.skipif(not queues.AVAILABLE, reason="no C compiler built the lanes")
+
+CELLS = 8
+"""Frames that a lane holds."""
+SMALL, LARGE = 1000, COPIED
+"""Numbers of a tensor that goes on a lane, and of one that does not."""
+
+
+def both_ends() -> tuple[queues.Lane, queues.Lane]:
+    file = LaneFile()
+    return queues.Lane(file.fd), queues.Lane(file.fd)
+
+
+def content(lane: queues.Lane) -> list[bytes] | None:
+    parts = lane.take()
+    return None if parts is None else [bytes(part) for part in parts]
+
+
+parts = st.lists(st.binary(max_size=300), min_size=1, max_size=16)
+
+
+@settings(deadline=None)
+@given(st.lists(st.one_of(parts, st.none()), max_size=60))
+def test_frames_come_out_as_they_went_in(steps: list[list[bytes] | None]):
+    writer, reader = both_ends()
+    under_way: list[list[bytes]] = []
+    for frame in steps:
+        if frame is None:
+            assert reader.ready == bool(under_way)
+            assert content(reader) == (under_way.pop(0) if under_way else None)
+        elif writer.write(frame, 0):
+            under_way.append(frame)
+        else:
+            assert len(under_way) == CELLS
+    for frame in under_way:
+        assert content(reader) == frame
+    assert reader.take() is None
+
+
+def test_tensors_and_views_of_bytes_are_written_by_value():
+    writer, reader = both_ends()
+    x, packed = torch.arange(5.0), bytearray(b"abc")
+    assert writer.write((b"", memoryview(packed), packed, x), 0)
+    x.zero_()
+    packed[:] = b"xyz"
+    empty, first, second, numbers = reader.take() or []
+    assert (bytes(empty), bytes(first), bytes(second)) == (b"", b"abc", b"abc")
+    received = torch.frombuffer(numbers, dtype=torch.float32)
+    assert received.tolist() == [0, 1, 2, 3, 4]
+    assert received.data_ptr() % 64 == 0
+    received.add_(1)  # It is the receiver's own.
+    assert received.tolist() == [1, 2, 3, 4, 5]
+
+
+def test_what_is_still_referred_to_is_not_written_over():
+    writer, reader = both_ends()
+    for k in range(CELLS):
+        assert writer.write([bytes([k]) * SMALL, b"more"], 0)
+    assert not writer.write([b"one too many"], 0)
+    kept = [reader.take() for _ in range(CELLS)]
+    assert not writer.write([b"one too many"], 0)
+    view = (kept[3] or [])[0][10:20]
+    del kept[3]
+    assert not writer.write([b"one too many"], 0)
+    assert bytes(view) == bytes([3]) * 10
+    del view
+    assert writer.write([b"now there is room"], 0)
+    assert not writer.write([b"one too many"], 0)
+    assert [bytes((frame or [])[0][:1]) for frame in kept] == [
+        bytes([k]) for k in (0, 1, 2, 4, 5, 6, 7)
+    ]
+    assert content(reader) == [b"now there is room"]
+
+
+@pytest.mark.parametrize("frame", [[], [bytes(2 * COPIED)], [b""] * 17, [bytes(COPIED)] * 2])
+def test_what_is_nothing_too_long_or_in_too_many_parts_has_no_room(frame: list[bytes]):
+    writer, reader = both_ends()
+    assert not writer.write(frame, 0)
+    assert reader.take() is None
+
+
+@pytest.mark.parametrize("part", [None, 5, "text", object()])
+def test_only_bytes_and_tensors_can_be_written(part: object):
+    writer, reader = both_ends()
+    for frame in ([part], [b"before", part], part):
+        with pytest.raises((TypeError, AttributeError)):
+            writer.write(frame, 0)  # pyright: ignore[reportArgumentType]
+    assert reader.take() is None
+
+
+def test_a_frame_waits_for_those_that_went_over_the_socket_before_it():
+    writer, reader = both_ends()
+    assert writer.write([b"second"], 1)
+    assert not reader.ready
+    assert reader.take() is None
+    assert queues.fall_asleep([reader])
+    reader.passed = 1
+    assert not queues.fall_asleep([reader])
+    assert queues.ready([reader])
+    assert content(reader) == [b"second"]
+
+
+def test_who_writes_learns_once_that_the_receiver_sleeps():
+    writer, reader = both_ends()
+    assert writer.write([b"a"], 0) == 1
+    assert not queues.fall_asleep([reader])
+    reader.take()
+    assert queues.fall_asleep([reader])
+    assert writer.write([b"b"], 0) == WAKE
+    assert writer.write([b"c"], 0) == 1
+    content(reader), content(reader)
+    assert queues.fall_asleep([reader])
+    queues.wake_up([reader])
+    assert writer.write([b"d"], 0) == 1
+
+
+def test_watching_ends_with_a_frame_or_in_time():
+    writer, reader = both_ends()
+    _, other = both_ends()
+    began = time.monotonic()
+    assert not queues.watch([reader, other], 0.02)
+    assert time.monotonic() - began >= 0.02
+    timer = threading.Timer(0.05, writer.write, [[b"x"], 0])
+    timer.start()
+    assert queues.watch([other, reader], PATIENCE)
+    timer.join()
+
+
+@pytest.mark.parametrize("argument", [None, (), [None], [1, 2]])
+def test_only_lists_of_lanes_can_be_watched(argument: object):
+    for function in (
+        queues.ready,
+        queues.fall_asleep,
+        queues.wake_up,
+        lambda a: queues.watch(a, 0.0),
+    ):
+        with pytest.raises(TypeError, match="a list of lanes"):
+            function(argument)  # pyright: ignore[reportArgumentType]
+
+
+def test_two_processes_never_miss_a_frame():
+    """Each answers the other at once, asleep or awake; a missed wake would last for ever."""
+    there, back = LaneFile(), LaneFile()
+    ours, theirs = socket.socketpair()
+    child = os.fork()
+    if child == 0:
+        _answer(queues.Lane(there.fd), queues.Lane(back.fd), theirs)
+    answers, questions = queues.Lane(back.fd), queues.Lane(there.fd)
+    try:
+        ours.settimeout(PATIENCE)
+        pauses = random.Random(1)
+        for k in range(3000):
+            question = k.to_bytes(4, "little") * pauses.randrange(1, 5000)
+            if questions.write([question], 0) == WAKE:
+                ours.send(b"!")
+            if pauses.random() < 0.1:
+                time.sleep(pauses.random() * 1e-4)
+            while not answers.ready:
+                if queues.fall_asleep([answers]):
+                    ours.recv(1)
+                queues.wake_up([answers])
+            assert content(answers) == [question]
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        ours.close()
+        theirs.close()
+
+
+def _answer(questions: queues.Lane, answers: queues.Lane, bell: socket.socket) -> None:
+    while True:
+        while (parts := questions.take()) is None:
+            if queues.fall_asleep([questions]):
+                bell.recv(1)
+            queues.wake_up([questions])
+        if answers.write(parts, 0) == WAKE:
+            bell.send(b"!")
+
+
+def test_a_forked_child_has_a_copy_of_what_its_parent_reads():
+    writer, reader = both_ends()
+    assert writer.write([b"kept" * SMALL], 0)
+    assert writer.write([b"done"], 0)
+    kept, done = (reader.take() or [])[0], reader.take()
+    address = torch.frombuffer(kept, dtype=torch.uint8).data_ptr()
+    ours, theirs = socket.socketpair()
+    child = os.fork()
+    if child == 0:
+        theirs.recv(1)
+        right = kept == b"kept" * SMALL
+        kept[:4] = b"mine"
+        del kept, done
+        theirs.send(b"yes" if right else b"no")
+        signal.pause()
+    try:
+        # What the parent lets go, and what it gets in the same place, is nothing to the child.
+        del done
+        for _ in range(2 * CELLS):
+            assert writer.write([b"other" * SMALL], 0)
+            assert content(reader) == [b"other" * SMALL]
+        ours.settimeout(PATIENCE)
+        ours.send(b"1")
+        assert ours.recv(3) == b"yes"
+        assert kept == b"kept" * SMALL
+        assert torch.frombuffer(kept, dtype=torch.uint8).data_ptr() == address
+        del kept
+        # Its cell is a lane's again, in both processes that have it mapped.
+        for k in range(CELLS):
+            assert writer.write([bytes([k]) * SMALL], 0)
+        assert [content(reader) for _ in range(CELLS)] == [
+            [bytes([k]) * SMALL] for k in range(CELLS)
+        ]
+    finally:
+        os.kill(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+        ours.close()
+        theirs.close()
+
+
+def test_what_a_thread_writes_while_its_process_forks_is_not_lost():
+    writer, reader = both_ends()
+    assert writer.write([torch.zeros(COPIED // 4)], 0)
+    received = torch.frombuffer((reader.take() or [])[0], dtype=torch.float32)
+    counts: list[int] = []
+    done = threading.Event()
+
+    def count() -> None:
+        while not done.is_set():
+            received.add_(1)
+            counts.append(1)
+
+    thread = threading.Thread(target=count)
+    thread.start()
+    try:
+        for _ in range(20):
+            if (child := os.fork()) == 0:
+                os._exit(0)
+            os.waitpid(child, 0)
+    finally:
+        done.set()
+        thread.join()
+    assert received.unique().tolist() == [len(counts)]
+
+
+# As part of a connection
+
+
+def sends_on_lanes(host: Host, to: int) -> bool:
+    return host.transport._mesh.peers[to].lanes.outgoing is not None
+
+
+def open_lane(sender: Host, to: int) -> None:
+    """The first small frame brings a lane for the others."""
+    sender.transport.send(to, b"head", torch.zeros(1))
+    deadline = time.monotonic() + PATIENCE
+    while not sends_on_lanes(sender, to):
+        assert time.monotonic() < deadline
+        time.sleep(0.001)
+
+
+def send_numbers(host: Host, to: int, numbers: range) -> None:
+    for k in numbers:
+        host.transport.send(to, b"head", torch.full((SMALL,), float(k)))
+
+
+def numbers(host: Host, source: int) -> list[float]:
+    """The first number of each frame from there."""
+    return [struct.unpack_from("f", frame, 4)[0] for frame in host.frames(source)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_frames_of_all_sizes_keep_their_order(hosts, seed: int) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+    chosen = random.Random(seed)
+    sent = [b"head" + bytes(4)]
+    for k in range(600):
+        size = chosen.choice([0, 1, SMALL, SMALL, SMALL, LARGE // 4, LARGE // 4 + 20_000])
+        x = torch.full((size,), float(k))
+        a.transport.send(1, b"%d" % k, x)
+        sent.append(b"%d" % k + x.numpy().tobytes())
+        if chosen.random() < 0.02:
+            time.sleep(0.001)
+    b.wait(lambda: len(b.frames(0)) == len(sent))
+    assert b.frames(0) == sent
+    assert sends_on_lanes(a, 1)
+    assert not sends_on_lanes(b, 0)
+    # Some had to go over the socket, and were told apart.
+    assert 0 < a.transport._mesh.peers[1].lanes.sent < len(sent)
+
+
+def test_what_a_killed_process_has_written_arrives(tmp_path: Path) -> None:
+    host = Host(1, f"unix:{tmp_path}/1")
+    try:
+        process = server_of_forks().Process(target=_write_and_die, args=(str(tmp_path),))
+        process.start()
+        host.transport.connect({0: f"unix:{tmp_path}/0"}, PATIENCE)
+        host.wait(lambda: bool(host.lost()))
+        process.join(PATIENCE)
+        assert host.lost() == [(0, False)]
+        assert numbers(host, 0) == [0, *range(20)]
+    finally:
+        host.transport.abort()
+
+
+def _write_and_die(folder: str) -> None:
+    host = Host(0, f"unix:{folder}/0")
+    host.transport.connect({1: f"unix:{folder}/1"}, PATIENCE)
+    open_lane(host, 1)
+    send_numbers(host, 1, range(20))
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_a_goodbye_comes_after_what_was_sent_before_it(hosts) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+    send_numbers(a, 1, range(50))
+    assert a.transport.close(PATIENCE)
+    b.wait(lambda: bool(b.lost()))
+    assert numbers(b, 0) == [0, *range(50)]
+    assert b.lost() == [(0, True)]
+
+
+def test_one_that_does_not_read_gets_the_rest_over_the_socket(hosts) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+    held, may_go_on = threading.Event(), threading.Event()
+    assert b.transport.call_soon(lambda: held.set() or may_go_on.wait(PATIENCE))
+    assert held.wait(PATIENCE)
+    send_numbers(a, 1, range(100))
+    assert a.transport._mesh.peers[1].lanes.sent == 1 + 100 - CELLS
+    may_go_on.set()
+    b.wait(lambda: len(b.frames(0)) == 101)
+    assert numbers(b, 0) == [0, *range(100)]
+
+
+def test_an_interrupted_send_leaves_the_others_in_order(hosts, monkeypatch) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr("offbeat.transport.peer.compose", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            a.transport.send(1, b"head", torch.zeros(LARGE))
+    send_numbers(a, 1, range(5))
+    b.wait(lambda: len(b.frames(0)) == 6)
+    assert numbers(b, 0) == [0, *range(5)]
+
+
+def test_a_send_that_is_interrupted_half_way_ends_the_connection(hosts, monkeypatch) -> None:
+    """The receiver cannot know how much is missing: it would wait for that for ever."""
+    a, b = hosts(2)
+    open_lane(a, 1)
+
+    def interrupted(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr("offbeat.transport.wire.send_queue.Outbox.send", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            a.transport.send(1, b"head", torch.zeros(LARGE))
+    b.wait(lambda: b.lost() == [(0, False)])
+    a.wait(lambda: a.lost() == [(1, False)])
+
+
+def test_a_broken_frame_is_told_though_there_is_one_on_the_lane(hosts, monkeypatch) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+    b.wait(lambda: len(b.frames(0)) == 1)
+
+    def step(*_: object) -> None:
+        send_numbers(a, 1, range(1))
+        raise FrameError("no frame at all")
+
+    monkeypatch.setattr(b.transport._mesh.peers[0]._reader, "step", step)
+    a.transport.send(1, b"over the socket", torch.zeros(LARGE))
+    b.wait(lambda: b.lost() == [(0, False)])
+    assert "no frame at all" in str(b.errors[0])
+
+
+def test_a_word_opens_a_lane_but_no_large_frame_and_nothing_from_another_machine(hosts) -> None:
+    a, b = hosts(2)
+    a.transport.send(1, b"head", torch.zeros(LARGE))
+    b.wait(lambda: len(b.frames(0)) == 1)
+    assert b.transport._mesh.peers[0].lanes.incoming is None
+    a.transport.send(1, b"a word")
+    b.wait(lambda: len(b.frames(0)) == 2)
+    assert b.transport._mesh.peers[0].lanes.incoming is not None
+    for host in (a, b):
+        host.transport.abort()
+    a, b = hosts(2, tcp=True)
+    a.transport.send(1, b"head", torch.ones(SMALL))
+    b.wait(lambda: len(b.frames(0)) == 1)
+    assert b.transport._mesh.peers[0].lanes.incoming is None
+
+
+def test_who_says_little_is_given_no_lane(hosts) -> None:
+    a, b = hosts(2, terse=(0,))
+    for host, to in ((a, 1), (b, 0)):
+        host.transport.send(to, b"a word")
+    a.wait(lambda: len(a.frames(1)) == 1)
+    b.wait(lambda: len(b.frames(0)) == 1)
+    assert a.transport._mesh.peers[1].lanes.incoming is not None
+    assert b.transport._mesh.peers[0].lanes.incoming is None
+
+
+def test_no_longer_frames_than_are_accepted_otherwise(hosts) -> None:
+    a, b = hosts(2, max_frame_bytes=COPIED)
+    a.transport.send(1, b"head", torch.ones(SMALL))
+    b.wait(lambda: len(b.frames(0)) == 1)
+    assert b.transport._mesh.peers[0].lanes.incoming is None
+    with pytest.raises(ValueError, match="the limit is"):
+        a.transport.send(1, b"head", torch.zeros(COPIED // 4))
+
+
+def test_without_memory_all_goes_over_the_socket(hosts, monkeypatch) -> None:
+    a, b = hosts(2)
+
+    def none_left(*_: object) -> int:
+        raise OSError(24, "Too many open files")
+
+    monkeypatch.setattr(queues, "sealed_file", none_left)
+    send_numbers(a, 1, range(3))
+    b.wait(lambda: len(b.frames(0)) == 3)
+    assert b.transport._mesh.peers[0].lanes.incoming is None
+
+
+def test_who_may_open_no_file_more_sends_all_over_the_socket(hosts, monkeypatch) -> None:
+    a, b = hosts(2)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    make = queues.sealed_file
+
+    def the_last(name: str, size: int) -> int:
+        """The receiver makes the lane's file, and the sender cannot be given it: none is free."""
+        made = make(name, size)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (made, limits[1]))
+        return made
+
+    monkeypatch.setattr(queues, "sealed_file", the_last)
+    gc.collect()  # Files that earlier tests have left in cycles would be closed in the midst.
+    try:
+        send_numbers(a, 1, range(3))
+        b.wait(lambda: len(b.frames(0)) == 3)
+        b.transport.send(0, b"an answer")
+        a.wait(lambda: a.frames(1) == [b"an answer"])
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+    assert b.transport._mesh.peers[0].lanes.incoming is not None
+    assert not sends_on_lanes(a, 1)
+    send_numbers(a, 1, range(3, 6))
+    b.wait(lambda: len(b.frames(0)) == 6)
+    assert numbers(b, 0) == [*range(6)]
+
+
+def test_without_a_compiler_all_goes_over_the_socket(tmp_path: Path) -> None:
+    script = """
+import importlib.util, sys, threading
+sys.path.insert(0, sys.argv[2])
+found = importlib.util.find_spec
+importlib.util.find_spec = lambda name: None if name.endswith("_lanes") else found(name)
+sys.modules["offbeat.runtime._numbers"] = None
+import torch
+import offbeat
+from offbeat.methods import DPSGD
+from offbeat.runtime import lanes
+from tests.transport.shm.test_queues import Host, numbers, send_numbers
+assert not lanes.AVAILABLE
+a, b = (Host(k, f"unix:{sys.argv[1]}/{k}") for k in (0, 1))
+addresses = {0: a.transport.address, 1: b.transport.address}
+other = threading.Thread(target=b.transport.connect, args=(addresses, 30.0))
+other.start()
+a.transport.connect(addresses, 30.0)
+other.join()
+send_numbers(a, 1, range(20))
+b.wait(lambda: numbers(b, 0) == [*range(20)])
+a.transport.close()
+b.transport.close()
+run = offbeat.simulate(DPSGD(), offbeat.problems.Digits(), budget=offbeat.Budget(samples=1000))
+assert run.error is None
+"""
+    command = [sys.executable, "-c", script, str(tmp_path), str(Path(__file__).parents[3])]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
+def lanes_mapped() -> int:
+    return Path("/proc/self/maps").read_text().count("offbeat-lane")
+
+
+def test_nothing_stays_mapped_or_open(hosts) -> None:
+    a, b = hosts(2)
+    gc.collect()
+    files, before = len(os.listdir("/proc/self/fd")), lanes_mapped()
+    open_lane(a, 1)
+    open_lane(b, 0)
+    assert lanes_mapped() == before + 4
+    assert len(os.listdir("/proc/self/fd")) == files
+    a.transport.abort()
+    b.wait(lambda: b.lost() == [(0, False)])
+    b.transport.abort()
+    assert lanes_mapped() == before
+
+
+# What is none
+
+
+def test_what_is_no_lane_is_refused_and_closed(monkeypatch) -> None:
+    for fd in (
+        sealed_file("too small", 4096),
+        os.memfd_create("unsealed", os.MFD_ALLOW_SEALING),
+        os.open("/dev/null", os.O_RDWR),
+    ):
+        with pytest.raises(FrameError, match="no lane"):
+            Lanes().accept(fd)
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            os.fstat(fd)
+    pair, file = Lanes(), LaneFile()
+    pair.accept(os.dup(file.fd))
+    with pytest.raises(FrameError, match="no lane"):
+        pair.accept(os.dup(file.fd))
+    # Who was installed without a compiler lets the offer pass.
+    monkeypatch.setattr(queues, "AVAILABLE", False)
+    other = Lanes()
+    other.accept(os.dup(file.fd))
+    assert other.outgoing is None
+
+
+@pytest.mark.parametrize("run", ["unix"], indirect=True)
+def test_a_member_that_hands_over_no_lane_is_dropped(run) -> None:
+    with member(run[0]) as inside:
+        inside.sendall(header(Kind.LANE, 7, 0))
+        run[0].wait(lambda: run[0].lost == [7])
+    assert "without its descriptor" in run[0].errors[0]
+
+
+@settings(deadline=None, max_examples=300)
+@given(st.integers(0, 2**32 - 1), st.integers(1, 64), st.booleans())
+def test_whatever_is_scribbled_into_a_lane_gives_a_frame_or_an_error(
+    seed: int, count: int, whole: bool
+) -> None:
+    pair = Lanes()
+    file = pair.offer()
+    writer = queues.Lane(file.fd)
+    for _ in range(3):
+        assert writer.write([b"frame" * 100, b"part"], 0)
+    scribbled = random.Random(seed)
+    for _ in range(count):
+        size = 4096 if whole else 256
+        os.pwrite(
+            file.fd, scribbled.randbytes(scribbled.choice([1, 4, 8])), scribbled.randrange(size)
+        )
+    with contextlib.suppress(FrameError):
+        for _ in range(10):
+            for part in pair.take() or ():
+                assert part.nbytes <= queues.ROOM
+                part[:] = bytes(part)
+
+
+def test_a_frame_that_is_none_ends_the_connection(hosts, monkeypatch) -> None:
+    a, b = hosts(2)
+    open_lane(a, 1)
+    b.wait(lambda: len(b.frames(0)) == 1)
+
+    def take(pair: Lanes) -> None:
+        raise FrameError("a frame in shared memory that is none")
+
+    monkeypatch.setattr(Lanes, "take", take)
+    send_numbers(a, 1, range(1))
+    b.wait(lambda: b.lost() == [(0, False)])
+    assert "drops the connection to host 0: a frame in shared" in str(b.errors[0])

@@ -1,0 +1,90 @@
+"""The outbox: what a socket takes is what was sent, however much it takes at a time."""
+
+import errno
+import os
+import random
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from offbeat.transport.wire.framing import HEADER, Kind, header
+from offbeat.transport.wire.send_queue import JOINED, Outbox
+
+
+class Socket:
+    """Takes some bytes of what it is given, or says that it cannot take any."""
+
+    def __init__(self, seed: int) -> None:
+        self._random = random.Random(seed)
+        self.taken = b""
+
+    def sendmsg(self, views: Sequence[memoryview], ancillary: Sequence[object], flags: int) -> int:
+        assert flags == socket.MSG_NOSIGNAL
+        assert not ancillary
+        offered = b"".join(views)
+        if self._random.random() < 0.3:
+            raise BlockingIOError
+        count = self._random.choice([len(offered), self._random.randint(1, len(offered))])
+        self.taken += offered[:count]
+        return count
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_frames_come_out_whole_and_in_order(seed: int) -> None:
+    drawn = random.Random(seed)
+    sock, outbox = Socket(seed), Outbox(host=3)
+    expected = b""
+    for _ in range(50):
+        sizes = [drawn.choice([0, 1, 100, JOINED, 3 * JOINED]) for _ in range(drawn.randint(0, 3))]
+        content = [drawn.randbytes(size) for size in sizes]
+        expected += header(Kind.DATA, 3, sum(sizes)) + b"".join(content)
+        before = len(sock.taken)
+        how = drawn.choice(["append", "send", "send", "write"])
+        if how == "send":
+            assert outbox.send(sock, Kind.DATA, content) == len(sock.taken) - before
+        else:
+            outbox.append(Kind.DATA, content)
+            if how == "write":
+                assert outbox.write(sock) == len(sock.taken) - before
+        assert outbox.nbytes == len(expected) - len(sock.taken)
+        assert bool(outbox) == (outbox.nbytes > 0)
+    while outbox:
+        outbox.write(sock)
+    assert sock.taken == expected
+    assert outbox.nbytes == 0
+
+
+def test_what_is_sent_when_nothing_waits_is_not_queued() -> None:
+    class Taker:
+        def sendmsg(self, views, ancillary, flags) -> int:
+            return sum(map(len, views))
+
+    outbox = Outbox(host=0)
+    assert outbox.send(Taker(), Kind.BEAT, ()) == HEADER.size
+    assert not outbox
+
+
+def test_a_descriptor_waits_while_too_many_are_on_their_way(tmp_path: Path) -> None:
+    class Lender:
+        refusals = 2
+        taken = 0
+
+        def sendmsg(self, views, ancillary, flags) -> int:
+            if ancillary and self.refusals:
+                self.refusals -= 1
+                raise OSError(errno.ETOOMANYREFS, os.strerror(errno.ETOOMANYREFS))
+            self.taken += sum(map(len, views))
+            return sum(map(len, views))
+
+    with (tmp_path / "lane").open("w") as file:
+        outbox, sock = Outbox(host=0), Lender()
+        outbox.append(Kind.DATA, [b"before"])
+        outbox.append_file(Kind.LANE, SimpleNamespace(fd=file.fileno()))
+        everything = outbox.nbytes
+        for written, stalled in ((HEADER.size + 6, True), (0, True), (HEADER.size, False)):
+            assert outbox.write(sock) == written
+            assert outbox.stalled == stalled
+    assert sock.taken == everything
