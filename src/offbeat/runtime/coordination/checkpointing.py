@@ -103,7 +103,7 @@ class Keeper:
         elif later != self._round and self._order - self._begun + 1 < MOST_ORDERS:
             self._pause(later)
         else:
-            self._refused("some worker is in the middle of a round for good")
+            self._refused("a worker is blocked in the middle of a round")
             self.cancel()
 
     def _pause(self, at_round: int | dict[int, int]) -> None:
@@ -152,7 +152,7 @@ class Keeper:
             self.cancel()
 
     def _refuse(self, why: str) -> None:
-        self._note(f"no checkpoint: {why}")
+        self._note(f"checkpoint skipped: {why}")
 
     def forget(self) -> int | None:
         """All are given states from which they go on; by which order they are held until then."""

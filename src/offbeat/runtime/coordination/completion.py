@@ -1,4 +1,4 @@
-"""Completion: whether a real run is over, for its budget is spent or nobody goes on."""
+"""Detection of the end of a real run: exhausted budget, failure or deadlock."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ class Completion:
         live = self._roster.live()
         if self._has_workers(live):
             raise RunError(
-                f"deadlock at {self._course.seconds:.3g} s: every role waits and no message is on "
-                f"its way: {waits(live)}"
+                f"deadlock at {self._course.seconds:.3g} s: all roles are blocked and no message "
+                f"is in flight: {waits(live)}"
             )
         if not self._faults.has_joins:
             raise RunError("no worker is left: " + "; ".join(self._course.notes))

@@ -1,4 +1,4 @@
-"""Coordinator: assembles, watches and ends one real run."""
+"""The coordinator, which starts, monitors and stops one real run."""
 
 from __future__ import annotations
 
@@ -151,10 +151,8 @@ class Coordinator:
         """The nodes that took part when it was over."""
         if resume is not None:
             self.evaluations.go_back(resume)
-            self.course.note(
-                f"resumed from {resume.path}, {resume.seconds:.2f} s after the beginning"
-            )
-            self.course.notes += [f"node {rank} (worker) came back there" for rank in departed]
+            self.course.note(f"resumed from {resume.path} at {resume.seconds:.2f} s")
+            self.course.notes += [f"node {rank} (worker) rejoined on resume" for rank in departed]
 
     def run(self) -> Run:
         """Carry the run out; leaves no process and no file but the run directory's behind.
@@ -356,7 +354,7 @@ class Coordinator:
             if seat.snapshots is None:
                 if seat.failed is not None:
                     self.course.note(f"{seat.names}: {seat.failed}")
-                self.departures.lose_at_the_end(seat, "brought no results home")
+                self.departures.lose_at_the_end(seat, "returned no results")
         return True
 
     def _dismiss(self, error: str | None) -> None:
@@ -373,7 +371,9 @@ class Coordinator:
         missing = self.placement.dismiss(over, PATIENCE, listen)
         if missing and self.course.began:
             nodes = ", ".join(f"node {rank}" for rank in missing)
-            self.course.note(f"the journals of {nodes} have not arrived: there can be no replay")
+            self.course.note(
+                f"the journals of {nodes} were not received, so the run cannot be replayed"
+            )
         if self.journals is not None:
             outdated = [seat for seat in self.roster.seats if seat.outdated]
             self.journals.forget_nodes(rank for seat in outdated for rank in seat.ranks)

@@ -1,4 +1,4 @@
-"""Departures: what follows when a member of a real run is gone, or has to be given up."""
+"""Handling of processes that exit, disconnect or stop sending heartbeats."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class Departures:
         if seat.snapshots is None:
             self.lose(seat, how)
         else:
-            self._course.note(f"{seat.names} {how} at the end, when all was written down")
+            self._course.note(f"{seat.names} {how} after the final checkpoint was saved")
 
     def lose(self, seat: Seat, how: str) -> None:
         """A member takes no further part."""
@@ -78,10 +78,10 @@ class Departures:
             RunError: they cannot.
         """
         for seat in self._roster.silent(patience):
-            text = f"{seat.names} has given no sign of life for {patience:.0f} s"
+            text = f"{seat.names} sent no heartbeat for {patience:.0f} s"
             if not self._arrivals.can_lose(seat):
                 others = waits(other for other in self._roster.live() if other is not seat)
-                raise RunError(f"{text}; the others: {others or 'none'}")
+                raise RunError(f"{text}; other nodes: {others or 'none'}")
             self._course.note(text)
             self._placement.kill(seat)
             seat.unplugged = time.monotonic()  # Its machine may be gone, and say nothing of it.

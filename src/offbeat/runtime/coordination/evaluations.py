@@ -1,4 +1,4 @@
-"""Evaluations: the model of a real run, judged from time to time by its coordinator."""
+"""Periodic evaluation of the model during a real run."""
 
 from __future__ import annotations
 

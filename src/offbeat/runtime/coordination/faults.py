@@ -1,4 +1,4 @@
-"""Faults: those of a cluster's plan, brought about in a real run."""
+"""Injection of a cluster's scheduled faults into a real run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Arrivals: processes that come while a run goes on, in place of lost ones or as late workers."""
+"""Admission of replacement processes and late workers during a run."""
 
 from __future__ import annotations
 
@@ -105,17 +105,17 @@ class Arrivals:
     def _miss(self, seat: Seat, why: str) -> None:
         """Do without a process that does not come, or have another come."""
         if not self.is_needed(seat):
-            self._note(f"{seat.names} (worker) was lost as it joined: {why}")
+            self._note(f"{seat.names} (worker) failed while joining: {why}")
             self._give_up(seat)
             self.go_on_without(seat)
             return
         if seat.failed is None and seat.ended is not None:
             seat.gone = seat.ended
             if self.can_replace(seat):
-                self._note(f"{seat.names} {seat.gone} before it had come back")
+                self._note(f"{seat.names} {seat.gone} while restarting")
                 self.replace(seat)
                 return
-        raise RunError(f"{seat.names} did not come back: {why}")
+        raise RunError(f"{seat.names} could not be restarted: {why}")
 
     def go_on_without(self, seat: Seat) -> None:
         """Nobody comes in the place of who is lost; whoever waits for it now is told."""
@@ -143,8 +143,8 @@ class Arrivals:
             return False
         if self._replaced >= MOST:
             raise RunError(
-                f"{seat.names} {seat.gone}: {MOST} processes have been replaced since the last "
-                "checkpoint, and no more are"
+                f"{seat.names} {seat.gone}: reached the limit of {MOST} restarts since the last "
+                "checkpoint"
             )
         return True
 
@@ -164,7 +164,7 @@ class Arrivals:
 
             def go_back() -> None:
                 since = 0.0 if checkpoint is None else checkpoint.seconds
-                self._note(f"all went back to where they were at {since:.2f} s")
+                self._note(f"all nodes rolled back to {since:.2f} s")
                 self._evaluations.go_back(checkpoint)
 
             tickets = 0 if checkpoint is None else checkpoint.tickets
@@ -173,7 +173,7 @@ class Arrivals:
         try:
             self._placement.add(again)
         except RunError as error:
-            hint = "go on from the last checkpoint by `offbeat run --resume`"
+            hint = "resume from the last checkpoint with `offbeat run --resume`"
             raise RunError(f"{error}: {hint}") from None
 
     def _last_checkpoint(self) -> Checkpoint | None:

@@ -1,4 +1,4 @@
-"""Refusals: what a real run cannot do, said before anything is started."""
+"""Validation of a real run before any process starts."""
 
 from __future__ import annotations
 
@@ -27,22 +27,21 @@ def require_possible(
     """
     if experiment.method.shares_parameters and not alone:
         raise ValueError(
-            f"the workers of {type(experiment.method).__name__} share memory, and so all run on "
-            "one machine: leave --join and --nodes out, and start no ranks"
+            f"the workers of {type(experiment.method).__name__} share memory and must run on one "
+            "machine: run without --join, --nodes or torchrun"
         )
     if experiment.cluster.outages:
         raise ValueError(
-            "cluster.outages part nodes of a simulated network; a real run cannot bring them "
-            "about so far: drop them, or use `simulate`"
+            "cluster.outages is only supported in the simulator: remove it, or use `simulate`"
         )
     if experiment.cluster.all_reduce in BACKENDS and encrypted:
         raise ValueError(
-            f"{experiment.cluster.all_reduce} sends what it carries as it is: leave --tls out, or "
+            f"{experiment.cluster.all_reduce} does not encrypt its traffic: remove --tls, or "
             "choose another cluster.all_reduce"
         )
     require_carried(experiment.cluster.all_reduce, experiment.device)
     require_sendable(experiment)
     if checkpoint_every is not None and directory is None:
-        raise ValueError("checkpoints need a directory to be written to")
+        raise ValueError("checkpointing requires a run directory")
     if resume is not None:
         resume.require_same(experiment)

@@ -1,4 +1,4 @@
-"""Reassembly: the processes of a run go on from states that all are given, new ones among them.
+"""Restoring all processes to a consistent state after a restart or a join.
 
 A process that is lost, and that the method cannot do without, comes back this way: all go back to
 the last checkpoint. A worker that joins late comes this way: all go on from where they are.
@@ -71,7 +71,7 @@ class Reassembly:
     def missing(self) -> list[tuple[Seat, str]]:
         """Newcomers that will not come, and why."""
         is_over = time.monotonic() > self._deadline
-        late = f"it did not within {self._patience:.0f} s" if is_over else None
+        late = f"timed out after {self._patience:.0f} s" if is_over else None
         return [
             (seat, why)
             for seat in self.newcomers
@@ -86,7 +86,7 @@ class Reassembly:
         """
         late = any(self._is_late(seat) for seat in self.newcomers)
         if not late and time.monotonic() > self._deadline:
-            raise RunError(f"the others could not go on within {self._patience:.0f} s")
+            raise RunError(f"the remaining processes did not resume within {self._patience:.0f} s")
         if not self._told:
             if not late and self._are_quiet():
                 self._tell()

@@ -1,4 +1,4 @@
-"""Outcome: the run that its processes have brought home."""
+"""Assembly of a `Run` from the results of its processes."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def outcome(
     ends = [seat.trace.until for seat in seats if seat.trace is not None]
     if cuts := [end for end in ends if end is not None]:
         trace.cut(min(cuts))
-        kept.append(f"the trace ends at {min(cuts) / 1e9:,.0f} s, before it would be too large")
+        kept.append(f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size")
     try:
         vector = evaluations.measure(seconds, nodes, statuses)
     except ModelLost as lost:
@@ -55,9 +55,11 @@ def outcome(
         vector, survivors = evaluations.last_model(), []
         if evaluations.metrics:
             since = evaluations.metrics[-1].seconds
-            kept += [f"the model is that of {since:.2f} s; no later one is left"]
+            kept += [f"returning the last available model, from {since:.2f} s"]
     if error is None and stop == "seconds" and evaluations.has_lost_all:
-        error = "; ".join(["nothing is left of what was computed, and time is up", *notes])
+        error = "; ".join(
+            ["the time budget ran out after a rollback discarded all progress", *notes]
+        )
         stop = "error"
     if error is None and (error := divergence(evaluations.metrics)) is not None:
         stop = "error"

@@ -1,4 +1,4 @@
-"""Course: where one real run stands, for its coordinator and whoever helps it."""
+"""The run state shared by the components of the coordinator."""
 
 from __future__ import annotations
 

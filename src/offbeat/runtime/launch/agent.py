@@ -1,4 +1,4 @@
-"""Agent: starts and watches the processes that another machine's coordinator gives to this one."""
+"""The agent that starts and monitors local processes for a remote coordinator."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class Agent:
                         self.spawner.end(FAREWELL if self.over else 0.0, self._idle)
                     # By now the coordinator sends nothing that its signs of life would wait behind.
                     self.line.hurry(SILENCE if self.over is None else PATIENCE_SECONDS)
-                    with noticed("journals are on their way to the coordinator"):
+                    with noticed("sending journals to the coordinator"):
                         self._send_journals()
         finally:
             shutil.rmtree(self.scratch, ignore_errors=True)
@@ -121,7 +121,9 @@ class Agent:
                 self._report(host, how)
             for _, word in self.line.hear(0.05):
                 if word is None:
-                    raise RunError(f"the coordinator at {self.joining.coordinator} is gone")
+                    raise RunError(
+                        f"lost the connection to the coordinator at {self.joining.coordinator}"
+                    )
                 self._heed(word)
         return self.over
 
@@ -129,7 +131,7 @@ class Agent:
         """Reach the coordinator, which may not be there yet."""
         where, lifeline = self.joining.coordinator, self.joining.lifeline
         deadline = time.monotonic() + self.joining.patience
-        with noticed(f"no answer from the coordinator at {where}"):
+        with noticed(f"no response from the coordinator at {where}"):
             while True:
                 try:
                     patience = max(0.1, deadline - time.monotonic())
@@ -137,7 +139,7 @@ class Agent:
                     return
                 except ConnectionError as error:
                     if lifeline is not None and _has_ended(lifeline):
-                        raise RunError(f"the run at {where} has ended before it began") from None
+                        raise RunError(f"the run at {where} ended during startup") from None
                     if time.monotonic() > deadline or isinstance(error, HandshakeError):
                         # Before it are numbers of hosts, which mean nothing to a user.
                         reason = str(error).partition(f"{where}: ")[2] or error
@@ -146,7 +148,7 @@ class Agent:
 
     def _heed(self, word: Any) -> None:
         if isinstance(word, control.Refused):
-            raise RunError(f"refused by the coordinator: {word.text}")
+            raise RunError(f"rejected by the coordinator: {word.text}")
         if isinstance(word, control.Over):
             self.over = word
         elif isinstance(word, control.Kill) and word.host in self.spawner:
@@ -158,7 +160,7 @@ class Agent:
         if not self.hosts and self.joining.lifeline is None and not self.joining.hosts:
             # Whoever has started it by hand hears nothing more until the end.
             ran = ", ".join(map(str, word.hosts))
-            say(f"takes part with process {ran} of the run at {self.joining.coordinator}")
+            say(f"joined the run at {self.joining.coordinator} with process {ran}")
         self.hosts = tuple(sorted({*self.hosts, *word.hosts}))
         self._starts |= dict.fromkeys(word.hosts, word.start)
         ip = _own_ip(self.joining.coordinator)

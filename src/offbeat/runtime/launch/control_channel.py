@@ -1,4 +1,4 @@
-"""Line: the words that a coordinator or an agent sends, and an inbox of those that it hears."""
+"""The channel on which the coordinator and agents exchange control messages."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ class Line:
 
     @property
     def _there(self) -> Transport:
-        assert self._transport is not None, "it has not been entered"
+        assert self._transport is not None, "the control channel is not open"
         return self._transport
 
     def _on_frame(self, host: int, parts: list[memoryview]) -> None:
@@ -142,7 +142,7 @@ class Line:
         try:
             return [decode(content, device="cpu")]
         except EncodingError as error:
-            self._note(f"host {host} said what cannot be understood: {error}")
+            self._note(f"invalid control message from process {host}: {error}")
             return []
 
 

@@ -1,4 +1,4 @@
-"""Rendezvous: how the ranks of a job that torchrun started find each other."""
+"""Address and metadata exchange between the ranks of a `distribute` job."""
 
 from __future__ import annotations
 
@@ -108,8 +108,8 @@ def reachable(
         boots = {machines[r].partition("/")[0] for r in (rank, other)}
         if len(boots) > 1 and chosen[other].startswith(("tcp:127.", "tcp:[::1]")):
             raise RunError(
-                f"rank {other} is on another machine than rank {rank} and listens on loopback, "
-                f"where MASTER_ADDR leads there; set MASTER_ADDR to an address of rank 0's "
-                "machine that all machines reach"
+                f"rank {other} listens on loopback, which rank {rank} cannot reach from another "
+                "machine; set MASTER_ADDR to an address of rank 0's machine that all machines "
+                "can reach"
             )
     return chosen

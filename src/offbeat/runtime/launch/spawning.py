@@ -1,4 +1,4 @@
-"""Spawning: the processes that one machine gives to a run; started, watched and ended here."""
+"""Starting, monitoring and stopping the local processes of a run."""
 
 from __future__ import annotations
 
@@ -126,8 +126,8 @@ class Spawner:
         """
         if multiprocessing.current_process().daemon:
             raise RunError(
-                "this process is a daemon of multiprocessing, which may start no others: start the "
-                "run in one with daemon=False, or simulate it"
+                "a daemonic process cannot start workers: start the run from a process with "
+                "daemon=False, or use `simulate`"
             )
         context = server_of_forks(self._experiment.problem.imports)
         if self._parcel is None:
@@ -208,5 +208,5 @@ def _how(code: int) -> str:
     if code == UNGUARDED:
         return GUARD
     if code == LOST_CODE:
-        return f"ended with exit code {code}, or with the process that forks the others, which knew"
-    return f"ended with exit code {code}"
+        return f"exited with code {code}, or the fork server died before reporting its exit code"
+    return f"exited with code {code}"

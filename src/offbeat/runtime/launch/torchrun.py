@@ -1,4 +1,4 @@
-"""Torchrun: where a job's ranks, started by torchrun or a cluster's own launcher, find each other.
+"""Rank discovery for jobs started by torchrun or a compatible launcher.
 
 Whoever starts the ranks sets RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The store that these
 lead to serves for nothing but what ranks need to know before they are connected.
@@ -96,14 +96,14 @@ class Rank:
 def awaited(rank: int, what: str) -> Generator[None]:
     """Say from time to time what a rank awaits, and turn what the store raises into a RunError."""
     try:
-        with noticed(f"rank {rank} awaits {what}"):
+        with noticed(f"rank {rank} is waiting for {what}"):
             yield
     except RuntimeError as error:
         line = str(error).strip().partition("\n")[0]
         raise RunError(
-            f"{what} did not come: a rank has ended, was never started or cannot be reached at "
-            f"MASTER_ADDR {os.environ['MASTER_ADDR']}, MASTER_PORT {os.environ['MASTER_PORT']} "
-            f"({line})"
+            f"rendezvous failed while waiting for {what}: a rank exited, was never started or "
+            f"cannot be reached at MASTER_ADDR {os.environ['MASTER_ADDR']}, MASTER_PORT "
+            f"{os.environ['MASTER_PORT']} ({line})"
         ) from error
 
 
@@ -151,7 +151,7 @@ def require_alone() -> None:
     has = ", ".join(f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ)
     missing = ", ".join(name for name in VARIABLES if name not in os.environ)
     raise RunError(
-        f"this is one of several ranks by {has}, but {missing} is not set: set all four, as "
+        f"the environment has {has}, but {missing} is not set: set all four variables, as "
         "torchrun does, or none"
     )
 
@@ -161,8 +161,8 @@ def _number(name: str, least: int, below: float = math.inf) -> int:
     number = int(text) if text.isascii() and text.isdigit() else -1
     if least <= number < below:
         return number
-    up_to = "" if below == math.inf else f", and below {below:g}"
-    raise RunError(f"{name} is {text!r}; it must be a whole number from {least} on{up_to}")
+    up_to = "" if below == math.inf else f" and < {below:g}"
+    raise RunError(f"{name} is {text!r}; it must be an integer >= {least}{up_to}")
 
 
 def _resolved(name: str, patience: float = 0.0) -> str:
@@ -171,7 +171,7 @@ def _resolved(name: str, patience: float = 0.0) -> str:
         try:
             return str(socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)[0][4][0])
         except UnicodeError as error:
-            raise RunError(f"MASTER_ADDR {name!r} can be no name") from error
+            raise RunError(f"MASTER_ADDR {name!r} is not a valid hostname") from error
         except OSError as error:
             if time.monotonic() >= deadline:
                 raise RunError(
@@ -196,7 +196,9 @@ def meet(timeout: float) -> Rank:
         return Rank(rank=rank, size=size, store=HashStore())
     # Asked here what would be waited for in vain, or be told in dozens of lines.
     _number("MASTER_PORT", 1, 1 << 16)
-    with noticed(f"rank {rank} awaits that MASTER_ADDR {os.environ['MASTER_ADDR']!r} is known"):
+    with noticed(
+        f"rank {rank} is waiting for MASTER_ADDR {os.environ['MASTER_ADDR']!r} to resolve"
+    ):
         _resolved(os.environ["MASTER_ADDR"], min(timeout, NAMING))
     with awaited(rank, "the ranks of the job"):
         store, *_ = next(rendezvous("env://", timeout=timedelta(seconds=timeout)))

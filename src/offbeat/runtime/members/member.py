@@ -1,4 +1,4 @@
-"""Seats: the processes of a run as its coordinator sees them, and what they report together."""
+"""The coordinator's record of each process, and queries over those records."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..worker import control
 from ..worker.delay_injection import Punctuality
 
 DEPARTED = "departed before the checkpoint"
-TO_COME = "is yet to come"
+TO_COME = "has not joined yet"
 
 
 @dataclass(kw_only=True, eq=False)
@@ -176,7 +176,8 @@ def silent(live: Sequence[Seat], patience: float, speaking: Collection[int] = ()
 def latenesses(seats: Iterable[Seat]) -> list[str]:
     """Whose gradients could not keep to the times that were to be injected."""
     return [
-        f"worker {rank}: {kept.late:,} of {kept.gradients:,} gradients took longer than injected"
+        f"worker {rank}: {kept.late:,} of {kept.gradients:,} gradients took longer than the "
+        "injected compute time"
         for seat in seats
         for rank, kept in sorted(seat.punctuality.items())
         if kept.late

@@ -1,4 +1,4 @@
-"""Roster: who takes part in a real run, and the words between them and its coordinator."""
+"""The membership table of a real run, updated from control messages."""
 
 from __future__ import annotations
 

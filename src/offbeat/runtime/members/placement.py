@@ -1,4 +1,4 @@
-"""Placement: starts the processes of a run, here or by agents, and tells them where they stand."""
+"""Placement of processes on machines, and distribution of their addresses and states."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Gathering:
     tls: TLS | None = None
     complete: bool = False
     hopeless: Callable[[], str | None] = lambda: None
-    advice: str = "see what the others have said, or give them longer by --patience"
+    advice: str = "check the output of the other machines, or increase --patience"
 
 
 class Placement:
@@ -148,11 +148,11 @@ class Placement:
             return False
         nodes = ", ".join(seat.names for seat in self.hosting.unplaced)
         if (why := gathering.hopeless()) is not None:
-            raise RunError(f"nobody comes for {nodes}: {why}")
+            raise RunError(f"no machine joined to run {nodes}: {why}")
         if time.monotonic() > self._began + gathering.patience:
-            late = f"nobody came for {nodes} within {gathering.patience:g} s"
+            late = f"no machine joined to run {nodes} within {gathering.patience:g} s"
             if (refused := self.hosting.refused) is not None:
-                raise RunError(f"{late} but who was refused: {refused}")
+                raise RunError(f"{late}; a machine was rejected: {refused}")
             raise RunError(f"{late}: {gathering.advice}")
         return True
 
@@ -216,7 +216,7 @@ class Placement:
         for agent in hosting.agents:
             self.line.send(agent, over)
         hosting.heard = time.monotonic()
-        with noticed("other machines have yet to finish") if hosting.agents else nullcontext():
+        with noticed("waiting for other machines to finish") if hosting.agents else nullcontext():
             while hosting.agents and time.monotonic() < hosting.heard + patience and meanwhile():
                 pass
         if self._journals is None:

@@ -1,4 +1,4 @@
-"""Hosting: which machines start the processes of a run that its coordinator's own does not."""
+"""Assignment of processes to the agents on remote machines."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ class Hosting:
             return [(word.host, word.how)]
         elif word is None:
             seats = self.agents.pop(agent, [])
-            return [(s.host, "was on a machine that is gone") for s in seats if s.ended is None]
+            return [
+                (s.host, "was on a machine that disconnected") for s in seats if s.ended is None
+            ]
         return []
 
     def _write(self, path: Path, part: control.Journal) -> None:
@@ -110,7 +112,9 @@ class Hosting:
         """
         assert seat.agent is not None
         if seat.agent not in self.agents:
-            raise RunError(f"{seat.names} was on a machine that is gone, and no other can start it")
+            raise RunError(
+                f"{seat.names} was on a machine that disconnected and cannot be restarted elsewhere"
+            )
         others = [other for other in self.agents[seat.agent] if other.host != seat.host]
         self.agents[seat.agent] = [*others, seat]
         self._assign(seat.agent, (seat.host,), seat.start)
@@ -132,16 +136,17 @@ class Hosting:
             name = apart[0]
             return (
                 f"the experiments differ: {name} is {shown(self._settings, name)} at the "
-                f"coordinator and {shown(theirs, name)} here; give the same options everywhere"
+                f"coordinator and {shown(theirs, name)} here; use the same options on every "
+                "machine"
             )
         for package, version in versions().items():
             found = offer.versions.get(package)
             if package in ("offbeat", "torch") and found != version:
                 return (
                     f"the versions differ: {package} is {version} at the coordinator and {found} "
-                    "here; install the same everywhere"
+                    "here; install the same version on every machine"
                 )
         wanted = set(offer.hosts) - {seat.host for seat in self.unplaced}
         if wanted or not self.unplaced:
-            return "every node has a place already: the run has begun, or is about to"
+            return "all nodes are already assigned: the run has started or is about to start"
         return None

@@ -1,4 +1,4 @@
-"""Replicas: parameters that all workers hold alike, kept once where they are on one machine.
+"""One shared copy of replicated parameters for workers on the same machine.
 
 Each of them steps a part, and has an optimizer's state of that part only. Whoever reads a worker's
 state from outside, as checkpoints do, gets it whole.

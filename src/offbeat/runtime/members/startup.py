@@ -32,7 +32,7 @@ def assemble(
         RunError: one does not come in time, fails, or has another model.
     """
     placement.begin(tickets)
-    with noticed("other machines are awaited"):
+    with noticed("waiting for other machines to join"):
         while placement.awaits_machines():
             _listen(roster)
     patience = timeouts.to_start(world)
@@ -46,12 +46,12 @@ def assemble(
     for seat in live:
         known = {} if resume is None else {rank: resume.node(rank) for rank in seat.ranks}
         placement.introduce(seat, known)
-    _await(roster, lambda seat: seat.placed, patience, "find each other")
+    _await(roster, lambda seat: seat.placed, patience, "connect")
 
 
 def _await(roster: Roster, done: Callable[[Seat], bool], patience: float, what: str) -> None:
     deadline = time.monotonic() + patience
-    with noticed(f"processes have yet to {what}"):
+    with noticed(f"waiting for processes to {what}"):
         while not all(done(seat) for seat in roster.live()):
             _listen(roster)
             if time.monotonic() > deadline:

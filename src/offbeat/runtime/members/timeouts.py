@@ -1,4 +1,4 @@
-"""Deadlines: how long the processes of a run may take to begin, more where they have more to do."""
+"""Startup timeouts, scaled by data loading time and model size."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Checkpoint: the directory from which a real run goes on after its processes have ended.
+"""The on-disk checkpoint format of real runs.
 
-    DIR/checkpoints/<samples>/node-<rank>.safetensors   a node, as `capture` writes it
-                              experiment.yaml           for --config
-                              checkpoint.json           the rest; written last
+    DIR/checkpoints/<samples>/node-<rank>.safetensors   node state, as written by `capture`
+                              experiment.yaml           usable with --config
+                              checkpoint.json           metadata and checksums; written last
 
-It has its name only once it is whole and on the disk. The last two are kept.
+A checkpoint is renamed into place once it is complete and synced. The latest two are kept.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _States = dict[int, bytes]
 
 
 class CheckpointError(ValueError):
-    """A checkpoint that cannot be written, read, or gone on from. The text is one line."""
+    """A checkpoint cannot be written, read or resumed."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -108,8 +108,8 @@ class Checkpoint:
         for name in differing(theirs, ours):
             if any(within(name, fixed) for fixed in _FIXED):
                 raise CheckpointError(
-                    f"the checkpoint {self.path} is of another experiment: {name} is "
-                    f"{shown(theirs, name)} there and {shown(ours, name)} here"
+                    f"the checkpoint {self.path} is from a different experiment: {name} is "
+                    f"{shown(theirs, name)} in the checkpoint and {shown(ours, name)} in this run"
                 )
 
 
@@ -187,7 +187,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
             path=path,
         )
     except (*_DAMAGE, yaml.YAMLError) as error:
-        raise CheckpointError(f"{path / 'checkpoint.json'} is damaged: {_line(error)}") from error
+        raise CheckpointError(f"{path / 'checkpoint.json'} is corrupt: {_line(error)}") from error
     return found
 
 
@@ -207,11 +207,12 @@ def latest_checkpoint(directory: Path) -> tuple[Checkpoint, list[str]]:
         try:
             return load_checkpoint(directory / "checkpoints" / str(samples)), notes
         except CheckpointError as error:
-            notes.append(f"{error}; the checkpoint before it is taken")
+            notes.append(f"{error}; using the previous checkpoint")
     if notes:
-        raise CheckpointError(notes[0].rpartition(";")[0] + ", and there is no other")
+        raise CheckpointError(notes[0].rpartition(";")[0] + "; no other valid checkpoint exists")
     raise CheckpointError(
-        f"{directory} has no checkpoint to resume from; --checkpoint SECONDS has a run write them"
+        f"{directory} has no checkpoint to resume from; enable checkpoints with --checkpoint "
+        "SECONDS"
     )
 
 
@@ -257,16 +258,16 @@ def _listed(path: Path) -> dict[str, Any]:
         version, sums = summary["format"], summary["files"]
         whole = all(isinstance(s["bytes"] + s["crc32"], int) for s in sums.values())
     except FileNotFoundError:
-        raise CheckpointError(f"{path} has no checkpoint.json: it is no checkpoint") from None
+        raise CheckpointError(f"{path} is not a checkpoint: checkpoint.json is missing") from None
     except (OSError, *_DAMAGE) as error:
-        raise CheckpointError(f"{file} is damaged: {_line(error)}") from error
+        raise CheckpointError(f"{file} is corrupt: {_line(error)}") from error
     if version != FORMAT or not whole:
         raise CheckpointError(
-            f"{path} was written by another version of offbeat: it has format {version}, and this "
-            f"one reads {FORMAT}"
+            f"{path} was written by another version of offbeat: unsupported checkpoint format "
+            f"version {version}; expected {FORMAT}"
         )
     if summary.get("crc32") != _sum(summary):
-        raise CheckpointError(f"{file} is damaged: its contents have changed")
+        raise CheckpointError(f"{file} is corrupt: checksum mismatch")
     return summary
 
 
@@ -275,17 +276,17 @@ def _content(path: Path, summary: Mapping[str, Any], name: str) -> bytes:
     file = path / Path(name).name
     expected = summary["files"].get(name)
     if expected is None:
-        raise CheckpointError(f"{path / 'checkpoint.json'} is damaged: it lists no {name}")
+        raise CheckpointError(f"{path / 'checkpoint.json'} is corrupt: it does not list {name}")
     try:
         content = file.read_bytes()
     except OSError as error:
         raise CheckpointError(f"{file} cannot be read: {error.strerror}") from error
     if len(content) != expected["bytes"]:
         raise CheckpointError(
-            f"{file} is damaged: it has {len(content):,} bytes, and had {expected['bytes']:,}"
+            f"{file} is corrupt: found {len(content):,} bytes, expected {expected['bytes']:,}"
         )
     if zlib.crc32(content) != expected["crc32"]:
-        raise CheckpointError(f"{file} is damaged: its contents have changed")
+        raise CheckpointError(f"{file} is corrupt: checksum mismatch")
     return content
 
 

@@ -25,7 +25,7 @@ _GROWTH = 1 << 20
 
 
 class JournalError(RunError, ValueError):
-    """A file that is no journal, or one that the run being replayed does not follow."""
+    """A journal is invalid or does not match the run being replayed."""
 
 
 class Entry(NamedTuple):
@@ -92,7 +92,7 @@ def read_journal(path: Path) -> list[Entry]:
     data = _contents(path)
     (count,) = _COUNT.unpack_from(data, len(MAGIC))
     if len(data) < _START + count * _ENTRY.size:
-        raise JournalError(f"{path} is cut short: {count} entries do not fit {len(data)} bytes")
+        raise JournalError(f"{path} is truncated: {count} entries do not fit in {len(data)} bytes")
     return list(_entries(data, count))
 
 
@@ -112,7 +112,7 @@ def _contents(path: Path) -> bytes:
     except OSError as error:
         raise JournalError(f"journal {path} cannot be read: {error.strerror}") from error
     if len(data) < _START or not data.startswith(MAGIC):
-        raise JournalError(f"{path} is no journal of a run")
+        raise JournalError(f"{path} is not a journal file")
     return data
 
 

@@ -60,7 +60,7 @@ class Reader:
     def mismatch(self, entry: Entry, why: str) -> JournalError:
         """What to raise if the next entry is not what the replay has come to."""
         return JournalError(
-            f"the replay departs from the journal of node {self.rank} at entry {self.position}: "
-            f"{why}, the journal has {entry.cause.kind.name.lower()}; was it made by the same "
-            "version, with the same experiment?"
+            f"the replay diverges from the journal of node {self.rank} at entry {self.position}: "
+            f"{why}, but the journal has {entry.cause.kind.name.lower()}; replay with the offbeat "
+            "version and experiment that recorded it"
         )

@@ -1,4 +1,4 @@
-"""Replay: a real run again, step by step, in one process, to the bit."""
+"""Bitwise-identical replay of a real run in one process."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from .replay_executor import Follower
 
 
 def replay_run(experiment: Experiment, journals: Path) -> Run:
-    """Run a recorded real run again in this process; its final model has the same bits.
+    """Replay a recorded run in this process, producing a bitwise-identical final model.
 
     Raises:
-        JournalError: a journal is missing, damaged, or of another experiment, or nobody who was
-            there at the end holds a model.
+        JournalError: a journal is missing, corrupt or from a different experiment, or no
+            surviving node holds a model.
     """
     world = World(experiment)
     evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
@@ -52,15 +52,15 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         held = [Snapshot.of(node) for node in replay.survivors]
         row, vector = world.measure(held, seconds, samples, replay.steps, replay.bytes_sent)
     except ModelLost as lost:
-        raise JournalError(f"no model was left at the end of that run: {lost}") from lost
+        raise JournalError(f"the recorded run ended without a model: {lost}") from lost
     finally:
         replay.scheduler.close()
         torch.set_num_threads(threads)
     notes = [*world.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
     if replay.restored:
         notes.append(
-            "the journals begin at a checkpoint, or where a worker joined: samples, steps and "
-            "bytes count from there"
+            "the journals start at a checkpoint or a worker join: samples, steps and bytes are "
+            "counted from that point"
         )
     return Run(
         experiment=experiment,

@@ -1,4 +1,4 @@
-"""Follower: steps recorded nodes in one process, as their journals say."""
+"""The executor that steps nodes in the order recorded in their journals."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ class Follower(Executor):
         """
         for rank, path in self._missing.items():
             if self._survived[rank] or not self._was_lost(rank):
-                raise JournalError(f"{path} is missing; only real runs leave journals")
+                raise JournalError(f"{path} is missing; only real runs record journals")
         moved = True
         while moved:
             moved = False
@@ -137,9 +137,9 @@ class Follower(Executor):
         for reader in self.readers.values():
             if reader.head is not None and not self._is_gone(reader.rank):
                 raise JournalError(
-                    f"the journal of node {reader.rank} cannot be followed beyond entry "
+                    f"the journal of node {reader.rank} cannot be replayed past entry "
                     f"{reader.position} of {len(reader.entries)}: a message from node "
-                    f"{reader.head.cause.source} never comes"
+                    f"{reader.head.cause.source} is missing"
                 )
 
     @property
@@ -161,7 +161,7 @@ class Follower(Executor):
             return self._go_on(reader)
         except RoleError as error:
             if reader.head is not None:
-                raise JournalError(f"{error}; in the run it went on") from error
+                raise JournalError(f"{error}; the recorded run did not fail here") from error
             self.failures[reader.rank] = error
             return True
 
@@ -297,7 +297,7 @@ class Follower(Executor):
         """Over when the journal says so."""
 
     def meet(self, task: Task, meet: Meet) -> None:
-        raise JournalError("a recorded run carries collectives out as messages")
+        raise JournalError("analytically modelled collectives cannot be replayed")
 
     def next_round(self, task: Task) -> bool:
         reader = self.readers[task.node.rank]

@@ -1,4 +1,4 @@
-"""Post: messages under way in the simulator, from their sending to their receiver's mailbox."""
+"""Simulated message delivery, from the sender to the receiver's mailbox."""
 
 from __future__ import annotations
 

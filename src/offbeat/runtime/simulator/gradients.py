@@ -1,4 +1,4 @@
-"""Gradients: those under way in a simulated run, and how long each of them takes."""
+"""Pending gradients and their simulated compute times."""
 
 from __future__ import annotations
 

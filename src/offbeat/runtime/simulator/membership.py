@@ -1,4 +1,4 @@
-"""Membership: who is there in a simulated run: crashes, departures, arrivals, slow-downs."""
+"""Simulated crashes, departures, joins and slowdowns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Meetings: collectives that the simulator prices instead of passing their messages."""
+"""Collectives whose cost is modelled analytically, without simulating their messages."""
 
 from __future__ import annotations
 
@@ -102,7 +102,9 @@ class Meetings:
         mean = self.algorithm.mean(values)
         hosts = [self.post.hosts[rank] for rank in group]
         network = self.post.network
-        assert isinstance(network, UniformNetwork), "prices are for lines that are all alike"
+        assert isinstance(network, UniformNetwork), (
+            "analytically modelled collectives require identical links"
+        )
         price = self.algorithm.price(network, hosts, [entered for _, _, entered in members], mean)
         self.post.bytes_sent += sum(price.sent)
         kind = self.trace.kind("all_reduce")

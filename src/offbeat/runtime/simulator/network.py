@@ -1,4 +1,4 @@
-"""Modelled network: lines between hosts whose two sides each carry one transfer at a time.
+"""The network model: each host's egress and ingress carry one transfer at a time.
 
 A side is what one transfer occupies: a host's outgoing or incoming side, or a backbone's direction.
 Messages between nodes of one host arrive at once. Times are integer nanoseconds.

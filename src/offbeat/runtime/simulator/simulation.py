@@ -1,4 +1,4 @@
-"""Simulated: one process carries every node under virtual time, repeatable to the bit."""
+"""Deterministic simulation of all nodes in one process, in virtual time."""
 
 from __future__ import annotations
 
@@ -213,8 +213,8 @@ class Simulation(Executor):
         more = "" if len(waiting) <= 8 else f"; and {len(waiting) - 8} more"
         since = max(self._waiting_since.values(), default=self.clock.now)
         return (
-            f"deadlock at {since / SECOND:.6g} s: every role waits and no message is "
-            f"on its way: {waits}{more}"
+            f"deadlock at {since / SECOND:.6g} s: all roles are blocked and no message is in "
+            f"flight: {waits}{more}"
         )
 
     def _live_workers(self) -> list[int]:
@@ -243,7 +243,7 @@ class Simulation(Executor):
             resolved={"evaluator": self.gradients.evaluator},
         )
         for rank in sorted(self.departed):
-            run.notes.append(f"node {rank} departed; the others went on")
+            run.notes.append(f"node {rank} departed; the remaining nodes continued")
         return run
 
     @property
@@ -370,8 +370,8 @@ class Simulation(Executor):
         self._wakes += 1
         if self._wakes > MOST_WAKES:
             raise RunError(
-                f"{type(self.method).__name__} has slept {MOST_WAKES:,} times since it last asked "
-                "for a gradient, so its budget of samples is never spent; give budget.seconds"
+                f"{type(self.method).__name__} has slept {MOST_WAKES:,} times without requesting "
+                "a gradient, so the sample budget will never be reached; set budget.seconds"
             )
         self.scheduler.resume(task)
         self.scheduler.drain()

@@ -1,4 +1,4 @@
-"""Queues: transfers of the simulated network that wait until their lines are free."""
+"""Queues of simulated transfers that are waiting for a free link."""
 
 from __future__ import annotations
 
