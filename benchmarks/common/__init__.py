@@ -1,1 +1,1 @@
-"""What the parts of `real.py` share: processes that take turns, networks, figures, runs of ours."""
+"""Shared benchmark code: process groups, workloads, measurement and reporting."""

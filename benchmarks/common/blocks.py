@@ -1,4 +1,4 @@
-"""Blocks: steps of a contestant between steps of its processes alone, and which of them count.
+"""Interleave distributed and local steps in blocks, and exclude disturbed blocks.
 
 On a shared machine a core may for seconds take half as long again. Who waits for another process
 takes the slower one's time then, and who trains alone does not, so that every contestant would seem
@@ -78,8 +78,8 @@ def counted(lives: Iterable[Life]) -> str:
     known = list(lives)
     left, every = (sum(map(len, found)) for found in (map(_quiet, known), known))
     return (
-        f"{left} of {every} blocks count; in the others a core took more than {SLOW:g} times as "
-        f"long for a step alone as at its best, or a cache line {NEAR_NS:g} ns from core to core"
+        f"{left} of {every} blocks kept; in the others a local step took more than {SLOW:g} times "
+        f"its best time, or core-to-core latency exceeded {NEAR_NS:g} ns"
     )
 
 

@@ -1,4 +1,4 @@
-"""A contest of methods: each at the learning rate that suits it best, then all of them for real.
+"""Tune each method's learning rate, then compare the methods in real runs.
 
 Rates are of one grid, and are tried in the simulator, of the same cluster, on the validation part
 and under seeds that do not count later. All-reduce sets the goal, so its rate is that by which it
@@ -67,8 +67,8 @@ def tune(
             {rate: simulated(tuning, dict.fromkeys(methods, rate), others) for rate in rates}
         )
         for name, rate in chosen.items():
-            edge = ", an end of the grid" if at_edge(rate, rates, continuous=False) else ""
-            print(f"{name}: rate {rate:g}{edge}", flush=True)
+            edge = ", at the edge of the grid" if at_edge(rate, rates, continuous=False) else ""
+            print(f"{name}: learning rate {rate:g}{edge}", flush=True)
         runs = simulated(experiment, chosen, seeds)
     for name, of_method in runs.items():
         for run in of_method:
@@ -117,4 +117,4 @@ def print_notes(name: str, runs: Sequence[Run]) -> None:
     """The first of what a method's runs have to say."""
     notes = [note for run in runs for note in run.notes]
     if notes:
-        print(f"note: {name}: {notes[0]}; {len(notes)} such notes of {len(runs)} runs")
+        print(f"note: {name}: {notes[0]}; {len(notes)} such notes in {len(runs)} runs")

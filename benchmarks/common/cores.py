@@ -1,4 +1,4 @@
-"""Two cores that write to the same memory: what a cache line's way takes, and what that costs.
+"""Measure the latency of a cache line transfer between two cores.
 
 A virtual machine's cores move. While they share a cache a line goes from one to the other in some
 50 ns, and else it may take four times as long, and what two processes share with it.
@@ -57,8 +57,8 @@ class Trials:
     def __str__(self) -> str:
         every = sum(map(len, self.taken.values()))
         return (
-            f"a cache line took {self.transfer:.0f} ns from core to core; {self.aside} of {every} "
-            f"figures do not count, as it took more than {NEAR_NS:g} ns"
+            f"core-to-core latency was {self.transfer:.0f} ns; {self.aside} of {every} "
+            f"measurements were excluded because it exceeded {NEAR_NS:g} ns"
         )
 
 

@@ -1,4 +1,4 @@
-"""Figures: one number for each round, their median, and what it is compared with."""
+"""Per-round measurements, their medians and their ratios to baselines."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Goals: how long each method takes to where all-reduce ends.
+"""The time each method takes to reach the final result of all-reduce SGD.
 
 The goal is 99 % of the accuracy with which all-reduce ends, under the same seed. What is compared
 is the time to it divided by all-reduce's own; a run that never gets there is infinitely slow.
@@ -82,8 +82,8 @@ def table(
 ) -> str:
     """Markdown."""
     lines = [
-        "| method | rate | test accuracy | seconds to the goal | simulated | ratio, median "
-        "(least to greatest) | simulated |",
+        "| method | learning rate | test accuracy | seconds to target | simulated | ratio, "
+        "median (min to max) | simulated |",
         "|---|---|---|---|---|---|---|",
     ]
     for name, rate in rates.items():

@@ -1,4 +1,4 @@
-"""Contestants: processes that are started once and then take turns, a burst of steps at a time."""
+"""Persistent process groups that take turns running bursts of steps."""
 
 from __future__ import annotations
 
@@ -143,11 +143,11 @@ class Group:
         answers: list[Any] = []
         for pipe in self._pipes:
             if not pipe.poll(START_TIMEOUT):
-                raise RuntimeError(f"{self.name} says nothing for {START_TIMEOUT:.0f} s")
+                raise RuntimeError(f"{self.name} did not respond within {START_TIMEOUT:.0f} s")
             try:
                 answer = pipe.recv()
             except EOFError:
-                raise RuntimeError(f"{self.name}: a process has ended") from None
+                raise RuntimeError(f"{self.name}: a process exited") from None
             if isinstance(answer, str):
                 raise RuntimeError(f"{self.name}: {answer}")
             answers.append(answer)

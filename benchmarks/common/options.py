@@ -1,4 +1,4 @@
-"""Options that several scripts have: what is refused, before anything is measured."""
+"""Command-line options shared by the benchmark scripts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-QUICK = "little of it: whether it works at all"
+QUICK = "run a short smoke test"
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
@@ -16,7 +16,7 @@ def parser(description: str | None) -> argparse.ArgumentParser:
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     made.add_argument("--quick", action="store_true", help=QUICK)
-    made.add_argument("--out", type=out_file, help="a file for all figures, as JSON")
+    made.add_argument("--out", type=out_file, help="write all results to this JSON file")
     return made
 
 
@@ -27,7 +27,9 @@ def rounds(text: str) -> int:
         argparse.ArgumentTypeError: it is no number, or less than 1.
     """
     if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of rounds; give at least 1")
+        raise argparse.ArgumentTypeError(
+            f"invalid number of rounds {text!r}; expected an integer of at least 1"
+        )
     return int(text)
 
 
@@ -39,7 +41,9 @@ def out_file(text: str) -> Path:
     """
     path = Path(text)
     if not path.parent.is_dir():
-        raise argparse.ArgumentTypeError(f"{text}: there is no folder {path.parent}; make it first")
+        raise argparse.ArgumentTypeError(
+            f"{text}: directory {path.parent} does not exist; create it first"
+        )
     return path
 
 

@@ -1,4 +1,4 @@
-"""offbeat, by the same two ways that its users have: `offbeat.run`, and a loop of one's own."""
+"""Benchmark drivers for `offbeat.run` and `offbeat.distribute`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run by `offbeat.run` that takes turns: all its processes are stopped between them."""
+"""An `offbeat.run` job whose processes are suspended between measurements."""
 
 from __future__ import annotations
 
@@ -203,9 +203,9 @@ class Running:
             if self._pipe.poll(LOOK_SECONDS):
                 with contextlib.suppress(EOFError):
                     raise RuntimeError(f"{self.name}: {self._pipe.recv()}")
-                raise RuntimeError(f"{self.name}: its process has ended")
+                raise RuntimeError(f"{self.name}: the process exited")
             if time.monotonic() > deadline:
-                raise RuntimeError(f"{self.name} takes no steps for {START_TIMEOUT:.0f} s")
+                raise RuntimeError(f"{self.name} made no progress for {START_TIMEOUT:.0f} s")
 
     def _signal(self, number: signal.Signals) -> None:
         for process in (self._process.pid, *self._clocks):
@@ -219,6 +219,6 @@ def _live(method: Method, problem: RandomData, workers: int, pipe: Any) -> None:
     die_with_parent()
     try:
         run = ours.run_for(method, problem, workers=workers, seconds=DAY_SECONDS)
-        pipe.send(f"it has ended: {run.stop}")
+        pipe.send(f"the run stopped: {run.stop}")
     except Exception as error:
         pipe.send(f"{type(error).__name__}: {error}")

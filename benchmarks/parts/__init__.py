@@ -1,1 +1,1 @@
-"""The parts of `real.py`: each measures one thing, and returns its figures."""
+"""The individual benchmarks that `real.py` runs."""

@@ -1,4 +1,4 @@
-"""The mean of 100 MB over two processes: gloo's all_reduce against a method's.
+"""All-reduce of 100 MB across two processes: gloo compared with `node.all_reduce`.
 
 A method gives `node.all_reduce` either a gradient as it comes, in the pieces that autograd made,
 or a vector, for which the pieces have been copied into one.
@@ -41,7 +41,7 @@ def measure(*, rounds: int, quick: bool) -> list[Part]:
     network, steps = ("small_matrix", 5) if quick else ("matrix", 12)
     problem = RandomData(network=network, batch_size=1, samples=64)
     count = sum(parameter.numel() for parameter in problem.model().parameters())
-    part = Part(name="mean", title=f"The mean of {count * 4 / 1e6:.0f} MB over 2 processes, ms")
+    part = Part(name="mean", title=f"All-reduce of {count * 4 / 1e6:.0f} MB across 2 processes, ms")
     with (
         Group(gloo.all_reduce, count) as rival,
         Group(floor.copy, count, size=1) as copies,

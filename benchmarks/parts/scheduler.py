@@ -1,4 +1,4 @@
-"""What a step costs beside its gradient: the scheduler, and an empty message there and back.
+"""Per-step scheduler overhead and message round-trip latency.
 
 One host with its transport, journal and node lock, a worker that asks for gradients, and gradients
 that cost nothing; then two processes that send each other messages with nothing in them.
@@ -69,7 +69,7 @@ def measure(*, rounds: int, quick: bool) -> list[Part]:
 
 
 def _steps(rounds: int, steps: int) -> Part:
-    part = Part(name="scheduler", title="A step of a real run beside its gradient, us")
+    part = Part(name="scheduler", title="Step time of a real run, excluding the gradient, us")
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         folder = Path(name)
         idle_host, idle = _stepping(Idle(), folder, folder, steps)
@@ -145,7 +145,7 @@ def _stepping(
 
 
 def _round_trips(rounds: int, quick: bool) -> Part:
-    part = Part(name="round trip", title="There and back between two processes, us")
+    part = Part(name="round trip", title="Round-trip latency between two processes, us")
     problem = RandomData(network="small_mlp", samples=64)
     with Group(unix_socket) as bare:
         for _ in range(rounds):

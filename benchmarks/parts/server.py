@@ -53,7 +53,7 @@ def _exchanges(rounds: int, quick: bool) -> Part:
                 run = ours.run(method, problem, workers=1, steps=steps)
                 part.add(name, 1e3 * statistics.median(ours.gap_seconds(run)))
     part.notes.append(
-        "from the end of a gradient to the beginning of the next; AsyncSGD has its server step too"
+        "time between consecutive gradients; AsyncSGD includes the server's optimizer step"
     )
     part.compare("push and pull / copy", part.median("push and pull") / part.median("a copy"), 4)
     return part
@@ -73,7 +73,7 @@ def _updates(rounds: int, quick: bool) -> Part:
                 for name, problem in SMALL.items()
             }
         else:
-            part.notes.append("ray is not installed: left out")
+            part.notes.append("ray is not installed: skipped")
         for _ in range(rounds):
             for name, problem in SMALL.items():
                 if name in rivals:

@@ -1,4 +1,4 @@
-"""Synchronous steps: what communication adds to a step, against DDP and decent-dp.
+"""Communication overhead of synchronous steps, compared with DDP and decent-dp.
 
 Every contestant's processes hold a second model, which each of them trains alone in a plain loop,
 both at the same time. In a turn these steps and the contestant's alternate, some of each. What
@@ -63,7 +63,7 @@ def measure(*, rounds: int, quick: bool) -> list[Part]:
 
 def _measure(network: str, rounds: int, quick: bool) -> Part:
     problem = RandomData(network=network)
-    title = f"What communication adds to a step of {TITLES[network]}, 2 processes, ms"
+    title = f"Communication overhead per step of {TITLES[network]}, 2 processes, ms"
     part = Part(name=f"steps of {network}", title=title)
     steps = 3 if quick else STEPS[network]
     shuffled = random.Random(0)
@@ -84,7 +84,7 @@ def _measure(network: str, rounds: int, quick: bool) -> Part:
         part.rounds[name] = [block.added for block in quiet(lives[name])]
     part.notes.append(counted(chain(*lives.values())))
     if not any(name.startswith("decent-dp") for name in lives):
-        part.notes.append("decent-dp is not installed: left out")
+        part.notes.append("decent-dp is not installed: skipped")
     _compare(part)
     return part
 

@@ -1,4 +1,4 @@
-"""Causes: what answered a suspension, as journals keep it."""
+"""The events that resume a suspended coroutine, as recorded in journals."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Executor: what a scheduler leaves to its runtime."""
+"""The interface between the scheduler and a runtime."""
 
 from __future__ import annotations
 

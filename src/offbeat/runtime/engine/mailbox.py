@@ -1,4 +1,4 @@
-"""Mailbox: what has arrived at a node and no role has taken."""
+"""A node's queue of received, unread messages."""
 
 from __future__ import annotations
 

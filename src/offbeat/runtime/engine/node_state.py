@@ -1,4 +1,4 @@
-"""Capture: all that decides how a node goes on from between two rounds, and a node made of it."""
+"""Capture and restore the complete state of a node between two rounds."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from .tasks import Finished, Task
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class NodeState:
-    """A node between two rounds. Its tensors are the node's own, not copies."""
+    """The state of a node between two rounds. Tensors are shared with the node, not copied."""
 
     rank: int
     parameters: dict[str, Tensor]
-    """By name, as a module's state_dict has them."""
+    """Parameters by name, as in a module's `state_dict`."""
     versions: tuple[int, ...]
     round: int
     requests: int
@@ -35,44 +35,47 @@ class NodeState:
     mixes: int
     mixes_at_snapshot: int
     random: Any
-    """Of `random.Random.getstate`."""
+    """The result of `random.Random.getstate`."""
     states: tuple[Any, ...]
-    """What the method keeps by `node.state`."""
+    """The objects that the method created with `node.state`."""
     optimizer: OptimizerState | None
     """None before the first step."""
     outer: dict[str, OuterState]
     collectives: tuple[tuple[tuple[int, ...], int | None, int], ...]
-    """Members, key and number of the next one."""
+    """The members, key and next sequence number of each series of collectives."""
     departed: tuple[int, ...]
     first_round: dict[int, int]
     unread: tuple[tuple[int, int, Any], ...]
-    """Messages that no role has taken: sender, number from that sender, message."""
+    """Unread messages, as (sender, per-sender sequence number, message)."""
     received: dict[int, int]
-    """Messages so far, by sender."""
+    """The number of messages received from each sender."""
 
     def snapshot(self, *, is_server: bool) -> Snapshot:
-        """What the node holds, for evaluation."""
+        """Return the node's parameters and method state for evaluation."""
         flat = torch.cat([tensor.reshape(-1) for tensor in self.parameters.values()]).cpu()
         return Snapshot(self.rank, is_server, flat, {type(held): held for held in self.states})
 
 
 def capture(scheduler: Scheduler, rank: int) -> bytes:
-    """What decides how that node goes on, as `restore` reads it; nothing of it may run meanwhile.
+    """Serialize a node's state. None of its roles may run during the call.
 
-    A worker has to be held between two rounds, or to await the first gradient of a round that the
-    budget refuses: then that round begins anew. A server, and what runs beside a worker, has to
-    await the first message of a round of its own.
+    A worker must be paused between two rounds, or be waiting for a round's first gradient after
+    the budget ran out, in which case that round restarts on resume. Servers and background roles
+    must be waiting for the first message of a round.
 
     Raises:
-        CaptureError: a role is in the middle of something.
-        EncodingError: the method keeps what cannot be written.
+        CaptureError: If a role is in the middle of a round.
+        EncodingError: If the method's state cannot be serialized.
     """
     node, mailbox = scheduler.nodes[rank], scheduler.mailboxes[rank]
     unread = [(s, n, message) for q in mailbox.by_type.values() for s, message, n in q]
     again = sum(_begins_anew(scheduler, t, unread=bool(unread)) for t in scheduler.tasks[rank])
     for kind, held in node.states.items():
         if type(held) is not kind:
-            raise CaptureError(f"node {rank} keeps a {type(held).__name__} as its {kind.__name__}")
+            raise CaptureError(
+                f"node {rank} stores a {type(held).__name__} as its {kind.__name__} state; the "
+                "types must match"
+            )
     node.recount()
     views = node.layout.views(node.parameters)
     state = NodeState(
@@ -103,31 +106,32 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
 def read_state(
     data: bytes | memoryview, types: Iterable[type] = (), device: str | torch.device = "cuda"
 ) -> NodeState:
-    """The state that `capture` wrote.
+    """Deserialize a node state, such as a checkpoint's `node-*.safetensors` file.
 
     Args:
-        types: classes of states and messages that are defined inside functions.
-        device: of the node that is to have it; see `decode`.
+        data: The bytes returned by `capture`.
+        types: State and message classes that are defined inside functions.
+        device: The device of the node that will load the state; see `decode`.
 
     Raises:
-        EncodingError: the bytes are no such state, or of classes that are not here or differ.
-        CaptureError: they are something else.
+        EncodingError: If the data is corrupt, or refers to missing or changed classes.
+        CaptureError: If the data holds something other than a node state.
     """
     state = decode(data, types, device)
     if not isinstance(state, NodeState):
-        raise CaptureError(f"this is a {type(state).__name__}, and no state of a node")
+        raise CaptureError(f"expected a node state, got {type(state).__name__}")
     return state
 
 
 def restore(scheduler: Scheduler, state: NodeState) -> None:
-    """Let the node of that rank, whose roles have not begun, go on from there.
+    """Load `state` into the node of the same rank, before its roles start.
 
     Raises:
-        CaptureError: it is another node's, the node's parameters have other names, shapes or
-            numbers, or it has other optimizers.
+        CaptureError: If the scheduler has no such node, or the node's parameter names, shapes,
+            dtype or optimizers do not match.
     """
     if state.rank not in scheduler.nodes:
-        raise CaptureError(f"this is the state of node {state.rank}, which is elsewhere")
+        raise CaptureError(f"the state belongs to node {state.rank}, which is not in this process")
     node, mailbox = scheduler.nodes[state.rank], scheduler.mailboxes[state.rank]
     _require_layout(node, state.parameters)
     for view, (_, saved) in zip(
@@ -178,7 +182,9 @@ def _begins_anew(scheduler: Scheduler, task: Task, *, unread: bool) -> bool:
         open_ends = unread or any(not other.is_role for other in scheduler.tasks[node.rank])
         if task.fresh or not (scheduler.method.synchronous or open_ends):
             return True
-    raise CaptureError(f"{task.describe()} in the middle of a round, and cannot be captured there")
+    raise CaptureError(
+        f"{task.describe()} in the middle of a round, where its state cannot be saved"
+    )
 
 
 def _result(value: Any) -> Any:
@@ -198,7 +204,7 @@ def _require_layout(node: Node, parameters: Mapping[str, Tensor]) -> None:
             )
         if (kind := parameters[name].dtype) != node.parameters.dtype:
             raise CaptureError(
-                f"the models differ: parameter {name} of node {node.rank} is of "
+                f"the models differ: parameter {name} of node {node.rank} has dtype "
                 f"{node.parameters.dtype} here and {kind} in the checkpoint"
             )
     if list(ours) != list(theirs):

@@ -1,4 +1,4 @@
-"""Scheduler: steps the roles of any number of nodes and keeps their mailboxes.
+"""The scheduler, which steps the roles of any number of nodes and owns their mailboxes.
 
 What differs between runtimes (time, network, where gradients are computed) lies behind
 `Executor`. The scheduler itself never waits.
@@ -258,9 +258,9 @@ class Scheduler:
         """Count what a role does without ever being suspended, nor reading a message."""
         if spins >= MOST_SPINS:
             raise RoleError(
-                f"{type(self.method).__name__} on node {task.node.rank} ({task.name}) repeats for "
-                "ever without awaiting anything that takes time; await node.gradient(), "
-                "node.recv(...) or node.sleep(...) in it, and read the messages that cancel"
+                f"{type(self.method).__name__} on node {task.node.rank} ({task.name}) loops "
+                "forever without suspending; await node.gradient(), node.recv(...) or "
+                "node.sleep(...) in it, and receive any messages that cancel its gradients"
             )
         return spins + 1
 
@@ -288,8 +288,13 @@ class Scheduler:
         if isinstance(raised, PeerLost):
             lost = "server" if raised.peer in task.node.servers else "worker"
             raise RoleError(
-                f"{where} cannot go on: {lost} {raised.peer} {self.executor.absence(raised.peer)}"
-                + ("" if self.method.survives_loss else f", and {method} does not survive a loss")
+                f"{where} cannot continue: {lost} {raised.peer} "
+                f"{self.executor.absence(raised.peer)}"
+                + (
+                    ""
+                    if self.method.survives_loss
+                    else f", and {method} does not tolerate node failure"
+                )
             ) from raised
         last = self._culprit(raised)
         raise RoleError(
@@ -307,5 +312,5 @@ class Scheduler:
         method = type(self.method).__name__
         raise RoleError(
             f"{method} on node {task.node.rank} ({task.name}) awaited {request!r}; a role may "
-            "await only what its node offers: gradient, recv, all_reduce, barrier, sleep, start"
+            "await only node operations: gradient, recv, all_reduce, barrier, sleep, start"
         )

@@ -1,4 +1,4 @@
-"""What a host tells of itself and of its nodes while a run goes on."""
+"""Status reports and node snapshots of a running process."""
 
 from __future__ import annotations
 

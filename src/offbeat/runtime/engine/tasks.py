@@ -1,4 +1,4 @@
-"""Tasks: the coroutines of a node."""
+"""The coroutines of a node, as scheduled tasks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Task(Suspension[Any]):
         return (type(None), ())
 
     def __str__(self) -> str:
-        return f"what it started as {self.name}"
+        return f"background task {self.name}"
 
     def close(self) -> None:
         # A role that catches everything, its own end too, says so with a RuntimeError.
@@ -56,7 +56,7 @@ class Task(Suspension[Any]):
             self.coroutine.close()
 
     def describe(self) -> str:
-        return f"node {self.node.rank} ({self.name}) awaits {self.waiting}"
+        return f"node {self.node.rank} ({self.name}) is waiting for {self.waiting}"
 
 
 @dataclass(frozen=True, eq=False)

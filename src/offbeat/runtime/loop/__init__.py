@@ -1,4 +1,4 @@
-"""The user's own training loop: `optimizer.step()` hands over `.grad` and resumes the worker."""
+"""Distributed training inside your own PyTorch training loop."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ...core.method import Method
 from .optimizer import DistributedOptimizer as DistributedOptimizer
 
 TIMEOUT = 1800.0
-"""Seconds to wait for the others before giving up: as PyTorch's process groups on CPUs."""
+"""The default timeout in seconds, the same as for PyTorch's CPU process groups."""
 
 
 def distribute(
@@ -28,41 +28,49 @@ def distribute(
     timeout: float = TIMEOUT,
     all_reduce: AllReduce = "ring",
 ) -> DistributedOptimizer:
-    """Train `model` by a method among the ranks of this job, inside the user's own loop.
+    """Wrap an optimizer so that your training loop runs `method` across all ranks.
 
-    with offbeat.distribute(model, optimizer, method=ADPSGD()) as optimizer:
-        for x, y in loader:
-            loss = loss_fn(model(x), y)
-            loss.backward()
-            optimizer.step()
-            optimizer.zero_grad()
+    Call this on every rank and use the result as a context manager::
 
-    Ranks find each other as torchrun tells them to (RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT);
-    without these the process is the only one. All begin at rank 0's parameters, frozen ones and
-    buffers too. Servers live on the workers' ranks. After the block the model holds the common
-    parameters, and the optimizer remembers what was learnt. With batch norm call
-    `offbeat.reestimate_statistics(model, batches)` before the model is evaluated, for its
-    statistics are still the rank's own.
+        with offbeat.distribute(model, optimizer, method=ADPSGD()) as optimizer:
+            for x, y in loader:
+                loss = loss_fn(model(x), y)
+                loss.backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    Ranks connect using the environment variables that torchrun sets (RANK, WORLD_SIZE, MASTER_ADDR
+    and MASTER_PORT). Without them, the process runs as a single rank. Rank 0 broadcasts its
+    parameters, including frozen ones, and its buffers at the start. Parameter servers run inside
+    the worker processes.
+
+    After the block, `model` holds the consensus parameters and the original optimizer holds the
+    updated optimizer state. Batch norm statistics remain local to each rank, so call
+    `offbeat.reestimate_statistics(model, batches)` before evaluating such a model.
 
     Args:
-        model: those of its parameters that require gradients become views of the worker's, or of a
-            copy where they can change during a gradient. They are to be read only.
-        optimizer: of all of these; it becomes the inner optimizer. What an earlier call returned
-            stands for the one it was given.
-        method: what happens at each step.
-        scaler: the GradScaler that will step the optimizer, so that its scale is lowered also
-            when a synchronous method skips a step because another rank's gradients overflowed.
-        clip_norm: largest norm of a rank's gradient.
-        seed: of the method's own random choices.
-        record: a folder for journals and gradients, for `replay`.
-        timeout: seconds to wait for others, to come or to step, before giving up.
-        all_reduce: how means over all ranks are made; on GPUs "nccl" spares them the way through
-            main memory.
+        model: The module to train. Its trainable parameters become views of the worker's
+            parameters, or of a snapshot if the method updates them during a gradient computation.
+            Do not modify them inside the block.
+        optimizer: An optimizer over all trainable parameters, used as the method's inner
+            optimizer. The result of an earlier `distribute` call is unwrapped.
+        method: The training method, such as `ADPSGD()`.
+        scaler: The `GradScaler` that will step the optimizer. Pass it so that the scale is also
+            reduced when a synchronous method skips a step because another rank overflowed.
+        clip_norm: If given, clip each rank's gradient to this L2 norm.
+        seed: The seed for the method's random choices. Must be the same on all ranks.
+        record: A directory in which to record journals and gradients for `replay_loop`.
+        timeout: Seconds to wait for other ranks to connect or to take a step.
+        all_reduce: The all-reduce algorithm or backend. On GPUs, "nccl" avoids copies through
+            CPU memory.
+
+    Returns:
+        A `DistributedOptimizer` to use in place of `optimizer` inside the block.
 
     Raises:
-        ValueError: what was passed cannot work.
-        RunError: models, methods, optimizers or seeds of ranks differ, the others did not come, or
-            only some of torchrun's variables are set, or to what makes no sense.
+        ValueError: If an argument is invalid or unsupported.
+        RunError: If the model, method, optimizer or seed differs between ranks, a rank does not
+            connect in time, or the torchrun variables are incomplete or invalid.
     """
     if isinstance(optimizer, DistributedOptimizer):
         optimizer = optimizer.inner  # `with distribute(...) as optimizer` has given it its name.

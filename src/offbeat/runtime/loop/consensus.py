@@ -1,4 +1,4 @@
-"""Consensus: the model that all ranks of a user's loop stand for together."""
+"""Compute the consensus model of all ranks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def common_model(host: RankHost, what: str) -> Tensor:
     for rank in host.all_others:
         with host.bearing_loss():
             for _ in range(host.placement.count(rank)):
-                said = host.await_word(Copy, rank, f"rank {rank}'s copy for {what}")
+                said = host.await_word(Copy, rank, f"rank {rank}'s parameters in {what}")
                 held = decode(as_bytes(said.states), types, "cpu")
                 states = {type(state): state for state in held}
                 is_server = said.rank >= host.size
@@ -44,6 +44,8 @@ def _everybodys(nodes: Collection[int], host: RankHost, what: str) -> set[int]:
         host.tell_others(Copied(torch.tensor(sorted(nodes))))
         for rank in host.all_others:
             with host.bearing_loss():
-                said = host.await_word(Copied, rank, f"what copies rank {rank} has for {what}")
+                said = host.await_word(
+                    Copied, rank, f"rank {rank}'s list of received models in {what}"
+                )
                 common &= set(said.nodes.tolist())
     return common

@@ -1,4 +1,4 @@
-"""Terms: what the ranks of a user's loop must have alike."""
+"""Check that all ranks use the same model, method and optimizer."""
 
 from __future__ import annotations
 
@@ -67,7 +67,9 @@ class Terms:
         for what in ("method", "optimizer", "seed", "all_reduce"):
             theirs, ours = getattr(first, what), getattr(self, what)
             if theirs != ours:
-                raise RunError(f"the {what}s differ: {theirs} on rank 0 and {ours} on {here}")
+                raise RunError(
+                    f"{what} differs between ranks: {theirs} on rank 0 and {ours} on {here}"
+                )
         groups = len(first.settings), len(self.settings)
         if groups[0] != groups[1]:
             raise RunError(
@@ -79,7 +81,8 @@ class Terms:
                 if theirs[name] != ours.get(name):
                     raise RunError(
                         f"the optimizers differ: {name} is {theirs[name]} on rank 0 and "
-                        f"{ours.get(name)} on {here}, and {self.method} has all ranks step alike"
+                        f"{ours.get(name)} on {here}; {self.method} requires the same "
+                        "hyperparameters on all ranks"
                     )
 
 

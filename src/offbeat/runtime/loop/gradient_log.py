@@ -1,4 +1,4 @@
-"""Gradient log: what a user's loop handed over, kept so that the job can be replayed."""
+"""Record and replay the gradients of a `distribute` job."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .trained_parameters import Trained
 
 
 class GradientLog:
-    """What a rank's loop began with and handed over, raw, for replay: vectors (d,) in order."""
+    """Writes a rank's initial parameters, raw gradients and hyperparameter changes."""
 
     def __init__(self, folder: Path, rank: int) -> None:
         self._folder = folder
@@ -66,13 +66,16 @@ def replay_loop(
     seed: int = 0,
     all_reduce: AllReduce = "ring",
 ) -> Tensor:
-    """Run a job recorded by `distribute(..., record=directory)` again in this process.
+    """Replay a job recorded by `distribute(..., record=directory)` in this process.
 
-    `model` and `optimizer` are made as the job made them; `method`, `workers`, `seed` and
-    `all_reduce` are the job's. Returns the common model (d,), equal to the job's to the bit.
+    Construct `model` and `optimizer` as the job did, and pass the job's `method`, `workers`,
+    `seed` and `all_reduce`.
+
+    Returns:
+        The consensus parameters as a flat tensor, bitwise identical to the job's.
 
     Raises:
-        JournalError: a journal is missing, damaged, or of another job.
+        JournalError: If a journal is missing, corrupt or from another job.
     """
     folder = Path(directory)
     trained = Trained(model, optimizer)

@@ -1,4 +1,4 @@
-"""Gradients: what backward has left in the user's module, as it is handed over."""
+"""Collect, unscale and clip the gradients of the user's module."""
 
 from __future__ import annotations
 

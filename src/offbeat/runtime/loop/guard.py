@@ -1,4 +1,4 @@
-"""Guard: sees that nothing but the workers changes what they train, while a block lasts."""
+"""Detect unsupported changes to the model or optimizer inside a `distribute` block."""
 
 from __future__ import annotations
 
@@ -48,26 +48,27 @@ class Guard:
         name, parameter = self._named[self._number]
         if not self._buffer.has(self._number):
             raise ValueError(
-                f"parameter {name} was moved or converted inside the block, and so is not trained; "
-                "call model.to(...) before distribute()"
+                f"parameter {name} was moved or converted inside the distribute() block and is no "
+                "longer trained; call model.to(...) before distribute()"
             )
         if parameter._version != self._version:
             raise ValueError(
-                f"parameter {name} was written to inside the block, which its method would undo "
-                "or the other ranks not learn of; load a model before distribute(), or before "
-                "load_state_dict() of the optimizer, and change parameters by nothing else"
+                f"parameter {name} was modified in place inside the distribute() block, so the "
+                "change would be overwritten or not reach other ranks; load model weights before "
+                "distribute() or before optimizer.load_state_dict(), and update them only with "
+                "optimizer.step()"
             )
 
 
 def _refuse_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:
     raise RunError(
-        "this optimizer's step() would change this rank's copy only; call step() of the one that "
-        "distribute() returned"
+        "step() on the wrapped optimizer would update only this rank; call step() on the "
+        "optimizer that distribute() returned"
     )
 
 
 def _refuse_state(optimizer: Optimizer, *state: Any) -> None:
     raise RunError(
-        "this optimizer's state is with the workers until the block ends; call state_dict() and "
-        "load_state_dict() of the one that distribute() returned"
+        "the wrapped optimizer's state is unavailable until the block ends; call state_dict() "
+        "and load_state_dict() on the optimizer that distribute() returned"
     )

@@ -1,4 +1,4 @@
-"""Settings: the hyper-parameters of the user's optimizer, followed as a scheduler changes them."""
+"""Propagate hyperparameter changes, such as a scheduler's, to the inner optimizers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from .state_dict import as_bytes, as_tensor
 from .trained_parameters import Watched, changed_settings, settings_of
 
 NO_NEW_GROUPS = (
-    "parameter groups cannot be added inside the block; add them before distribute(), or leave "
-    "the block and call it again"
+    "parameter groups cannot be added inside the distribute() block; add them first, or exit the "
+    "block and call distribute() again"
 )
 
 

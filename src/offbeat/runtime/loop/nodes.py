@@ -1,4 +1,4 @@
-"""Team: the nodes of a job whose model and optimizer are the user's own."""
+"""Build worker and server nodes from the user's model and optimizer."""
 
 from __future__ import annotations
 

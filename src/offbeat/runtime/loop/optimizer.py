@@ -1,4 +1,4 @@
-"""DistributedOptimizer: `step()` hands over `.grad` and resumes the worker."""
+"""The optimizer returned by `distribute`."""
 
 from __future__ import annotations
 
@@ -46,13 +46,18 @@ from .trained_parameters import Trained, overwrite
 
 
 class DistributedOptimizer(Optimizer):
-    """An optimizer whose `step` is one step of a method among the ranks of the job.
+    """An optimizer whose `step` runs one step of a distributed training method.
 
-    It shares its parameter groups with the user's optimizer, so learning-rate schedulers work on
-    either. Use it as a context manager: leaving the block tells the others, serves them until
-    they have left too, and loads the common model into the module.
+    Create it with `offbeat.distribute` and use it as a context manager. On exit, the rank keeps
+    serving the other ranks until they finish, then loads the consensus model into the module.
 
-    From then on this process keeps the memory that it frees, for its next tensors (`memory.py`).
+    `param_groups` is shared with the wrapped optimizer, so a learning rate scheduler can be
+    attached to either. Creating this optimizer also configures the process's allocator to retain
+    freed memory for reuse.
+
+    Attributes:
+        rank: The rank of this process.
+        world_size: The number of ranks in the job.
     """
 
     _step_supports_amp_scaling = True
@@ -140,7 +145,7 @@ class DistributedOptimizer(Optimizer):
 
     @property
     def node(self) -> Node:
-        """This rank's worker."""
+        """The worker node of this rank."""
         return self.host.scheduler.nodes[self.rank]
 
     def _go(self) -> None:
@@ -151,11 +156,18 @@ class DistributedOptimizer(Optimizer):
     # Stepping
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Hand over the gradients in `.grad`; returns when the worker asks for the next.
+        """Pass the gradients in `.grad` to the method and block until it needs the next ones.
+
+        Args:
+            closure: An optional callable that computes the gradients and returns the loss.
+
+        Returns:
+            The result of `closure`, or None.
 
         Raises:
-            RunError: the method cannot go on, here or because of another rank.
-            ValueError: parameters were frozen, or parameter groups added.
+            RunError: If the method cannot continue because of a failure on this or another rank.
+            ValueError: If parameters were frozen, unfrozen, moved or modified inside the block, or
+                a parameter group was added.
         """
         if not is_observed(self):
             return self._step(closure)
@@ -206,27 +218,27 @@ class DistributedOptimizer(Optimizer):
 
     @property
     def inner(self) -> Optimizer:
-        """The user's own optimizer, once the block has ended.
+        """The wrapped optimizer, available after the `with` block.
 
         Raises:
-            ValueError: it has not.
+            ValueError: If the block has not ended.
         """
         if not self._ended:
-            raise ValueError("this optimizer is distributed already; leave its with block first")
+            raise ValueError("this optimizer is already distributed; exit its with block first")
         return self._user
 
     def _require_going_on(self, what: str) -> None:
         if self._has_left:
             raise RunError(
-                f"{what} after the with block has ended: call distribute() again to go on "
-                "together, or use its `inner` optimizer to go on alone"
+                f"{what} was called after the with block ended; call distribute() again to "
+                "continue distributed training, or use optimizer.inner to train locally"
             )
         if self._ended or self._current is None:
-            raise RunError(f"{what} after an error, which has ended this rank's part")
+            raise RunError(f"{what} was called after an error stopped training on this rank")
         if self._shows_common:
             raise RunError(
-                f"{what} inside consensus(), where the module has the common model; leave that "
-                "block first"
+                f"{what} cannot be called inside consensus(), while the module holds the "
+                "consensus model; exit that block first"
             )
 
     def _skipped(self) -> bool:
@@ -273,15 +285,16 @@ class DistributedOptimizer(Optimizer):
     # Saving
 
     def state_dict(self) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """This rank's part of the job, for `torch.save`: parameters, optimizers, states, counts.
+        """Return this rank's training state, for `torch.save`.
 
-        A collective: every rank calls it after the same number of steps, and keeps its own part.
-        The module's buffers and frozen parameters are in the module's own state_dict. After the
-        block it is the state of the user's optimizer.
+        This is a collective: every rank must call it after the same number of steps and save its
+        own result. It contains the trainable parameters, optimizer state, method state and
+        counters. Save `model.state_dict()` too for buffers and frozen parameters. After the `with`
+        block, this returns the state dict of the wrapped optimizer.
 
         Raises:
-            RunError: a rank has left its loop, is gone, or does not come. If the method survives
-                that loss the loop may go on all the same.
+            RunError: If a rank has exited its loop, failed or timed out. Training can continue
+                after an exit or failure if the method tolerates node failure.
         """
         if self._has_left:
             return self._user.state_dict()
@@ -290,21 +303,21 @@ class DistributedOptimizer(Optimizer):
             return packed(self.host, self._settings.now, self._user, self._gradients.scaled_steps)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Go on where `state_dict` was called; the module gets the parameters of that moment.
+        """Resume from a saved state and load its parameters into the module.
 
-        A collective: every rank calls it, with its own part.
+        This is a collective: every rank must call it with the state dict that it saved.
 
         Raises:
-            ValueError: the part is of another rank, save, method, model, optimizer or number of
-                ranks, or damaged; this rank is as it was.
-            RunError: a rank has left its loop, or does not come.
+            ValueError: If the state dict is corrupt, or its rank, checkpoint, method, model,
+                optimizer or world size does not match. This rank is left unchanged.
+            RunError: If a rank has exited its loop or timed out.
         """
         if self._has_left:
             self._user.load_state_dict(dict(state_dict))
             return
         self._require_going_on("load_state_dict()")
         if self._log is not None:
-            raise ValueError("a recorded job cannot be resumed; leave record out")
+            raise ValueError("a recorded job cannot be resumed; call distribute() without record")
         saved = unpacked(state_dict, self.host, self._user)
         restored = self.host.restored(self._new_nodes(), saved)
         with self._ending_on_error():
@@ -320,19 +333,22 @@ class DistributedOptimizer(Optimizer):
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
-            "a distributed optimizer is connected to other ranks and cannot be copied or pickled; "
-            "save what its state_dict() gives"
+            "a distributed optimizer is connected to other ranks and cannot be copied or "
+            "pickled; save its state_dict() instead"
         )
 
     # The common model
 
     @contextlib.contextmanager
     def consensus(self) -> Generator[nn.Module]:
-        """The module with the model that all ranks stand for; its own comes back after.
+        """Temporarily load the consensus model into the module, for evaluation or export.
 
-        A collective: every rank calls it after the same number of steps. Buffers do not travel:
-        batch norm's statistics are this rank's, of its own parameters, until
-        `offbeat.reestimate_statistics(model, batches)` estimates those of the common model.
+        This is a collective: every rank must enter it after the same number of steps. The local
+        parameters and buffers are restored on exit. Buffers are not synchronized; with batch norm,
+        call `offbeat.reestimate_statistics(model, batches)` inside the block.
+
+        Yields:
+            The module passed to `distribute`.
         """
         self._require_going_on("consensus()")
         module = self._trained.whole
@@ -371,8 +387,8 @@ class DistributedOptimizer(Optimizer):
         self._ended = True
         self.host.require_alive()
         self.host.leave_loop()
-        self.host.settle("the end")
-        self.buffer.load(common_model(self.host, "the end"))
+        self.host.settle("the final synchronization")
+        self.buffer.load(common_model(self.host, "the final synchronization"))
         found = memories(self.host)
         self.host.hang_up()
         self._give_back(found)

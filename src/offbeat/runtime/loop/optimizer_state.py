@@ -1,4 +1,4 @@
-"""Memories: what optimizers remember, told from rank to rank and given to the user's own."""
+"""Exchange optimizer state between ranks and copy it back to the user's optimizer."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def memories(host: RankHost) -> Memories:
         found.add(own)
         for rank in host.all_others:
             with host.bearing_loss():
-                found.add(_told_by(rank, host, f"what rank {rank}'s servers remember"))
+                found.add(_told_by(rank, host, f"the optimizer state of rank {rank}'s servers"))
     return found
 
 
@@ -98,7 +98,7 @@ def remember_alike(
         states = {name: optimizer.state[p] for name, p in named if p in optimizer.state}
         _tell(host, Memories(states), "its optimizer")
         return
-    found = _told_by(0, host, "what rank 0's optimizer remembers")
+    found = _told_by(0, host, "rank 0's optimizer state")
     for _, parameter in named:
         optimizer.state.pop(parameter, None)
     take_over(optimizer, named, found)
@@ -108,8 +108,8 @@ def _tell(host: RankHost, own: Memories, whose: str) -> None:
     parts, left_out = own.written()
     if left_out:
         print(
-            f"offbeat: rank {host.rank} cannot tell the others what {whose} remembers of "
-            f"{', '.join(left_out)}",
+            f"offbeat: rank {host.rank} cannot send {whose} state for {', '.join(left_out)} to "
+            "the other ranks: it is too large or not serializable",
             flush=True,
         )
     while parts:

@@ -1,4 +1,4 @@
-"""Joining: how a rank of a user's loop connects to the others, and begins as rank 0 does."""
+"""Connect the ranks of a `distribute` job and broadcast the initial model."""
 
 from __future__ import annotations
 
@@ -29,22 +29,23 @@ def require_possible(method: Method, ranks: int) -> None:
     name = type(method).__name__
     if method.chooses_samples:
         raise ValueError(
-            f"{name} chooses the samples of each gradient, which the user's "
-            "own loop does itself; use a method that leaves them to the loop"
+            f"{name} chooses the samples for each gradient, but with distribute() your loop loads "
+            "the data; use another method or run it with offbeat.run"
         )
     if method.unequal_rounds:
         raise ValueError(
-            f"{name} lets slow workers make fewer rounds than fast ones, and the ranks of a user's "
-            "own loop make equally many; run it with offbeat.run"
+            f"{name} lets slow workers run fewer rounds than fast ones, but distribute() runs the "
+            "same number on every rank; run it with offbeat.run"
         )
     if method.shares_parameters:
         raise ValueError(
-            f"{name} changes one vector in the memory of all workers, which a user's own loop "
-            "does not have; run it with offbeat.run"
+            f"{name} requires parameters in shared memory, which distribute() does not support; "
+            "run it with offbeat.run"
         )
     if method.server_count > ranks:
         raise ValueError(
-            f"{method.server_count} servers need as many ranks to live on; there are {ranks}"
+            f"{method.server_count} servers require at least {method.server_count} ranks, but the "
+            f"world size is {ranks}"
         )
 
 

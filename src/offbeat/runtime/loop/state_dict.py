@@ -1,4 +1,4 @@
-"""Saved: one rank's part of a job, as `state_dict` gives it and `load_state_dict` takes it."""
+"""The per-rank state dict format of `DistributedOptimizer`."""
 
 from __future__ import annotations
 
@@ -58,13 +58,15 @@ def unpacked(saved: Mapping[str, Any], host: RankHost, optimizer: Optimizer) -> 
     """
     if "offbeat" not in saved or "nodes" not in saved:
         raise ValueError(
-            "this is no state of a distributed job, but maybe of the optimizer inside; load what "
-            "state_dict() of the same optimizer gave"
+            "not a distributed state dict (it may be from the wrapped optimizer); load one saved "
+            "by the optimizer that distribute() returned"
         )
     if saved["offbeat"] != FORMAT:
-        raise ValueError(f"the state is of form {saved['offbeat']}, this version reads {FORMAT}")
+        raise ValueError(
+            f"unsupported state dict format version {saved['offbeat']}; expected {FORMAT}"
+        )
     if missing := _KEYS - saved.keys():
-        raise ValueError(f"the state is damaged: it has no {', '.join(sorted(missing))}")
+        raise ValueError(f"the state dict is corrupt: missing {', '.join(sorted(missing))}")
     for what, here in (
         ("method", type(host.scheduler.method).__qualname__),
         ("world_size", host.size),
@@ -73,18 +75,18 @@ def unpacked(saved: Mapping[str, Any], host: RankHost, optimizer: Optimizer) -> 
     ):
         if saved[what] != here:
             raise ValueError(
-                f"the state is of {what} {saved[what]}, and this is {what} {here}; every rank "
-                "loads the part that it saved, in a job like the one that saved it"
+                f"the state dict was saved with {what} {saved[what]}, but this process has {what} "
+                f"{here}; each rank must load its own state dict, with the same job configuration"
             )
     groups = len(optimizer.param_groups)
     if len(saved["param_groups"]) != groups:
         raise ValueError(
-            f"the state is of {len(saved['param_groups'])} parameter groups, the optimizer has "
-            f"{groups}"
+            f"the state dict has {len(saved['param_groups'])} parameter groups, but the optimizer "
+            f"has {groups}"
         )
     if saved["nodes"].keys() != host.scheduler.nodes.keys():
         raise ValueError(
-            f"the state is damaged: it is of nodes {sorted(saved['nodes'])}, this rank has "
+            f"the state dict is corrupt: it has nodes {sorted(saved['nodes'])}, but this rank has "
             f"{sorted(host.scheduler.nodes)}"
         )
     return {rank: as_bytes(state) for rank, state in saved["nodes"].items()}
@@ -102,8 +104,9 @@ def require_one_save(host: RankHost, saved: Mapping[str, Any]) -> None:
     for rank, other in host.words_of_all(Loading, "load_state_dict()").items():
         if other.save != own.save:
             raise ValueError(
-                f"rank {host.rank} loads what it saved after {own.steps} steps, and rank {rank} "
-                f"what it saved after {other.steps}, in another save; load parts of the same one"
+                f"the state dicts are from different checkpoints: rank {host.rank} saved after "
+                f"{own.steps} steps and rank {rank} after {other.steps}; load the same checkpoint "
+                "on all ranks"
             )
 
 

@@ -1,4 +1,4 @@
-"""What of the user's module and optimizer a method trains, and what may not change meanwhile."""
+"""Select and validate the trainable parameters of the user's module."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ class Trained(nn.Module):
         for name, parameter in self.named:
             if id(parameter) not in held:
                 raise ValueError(
-                    f"parameter {name} is not in the optimizer; distribute() needs an optimizer "
-                    "of all of the module's parameters, or requires_grad_(False) on the others"
+                    f"parameter {name} is not in the optimizer; add it, or freeze it with "
+                    "requires_grad_(False) before distribute()"
                 )
         own = {id(p) for _, p in self.named}
         for group in optimizer.param_groups:
@@ -83,15 +83,15 @@ class Trained(nn.Module):
                 if parameter.requires_grad and id(parameter) not in own:
                     shape = tuple(parameter.shape)
                     raise ValueError(
-                        f"the optimizer has a parameter of shape {shape} that is not in the model; "
-                        "give distribute() the module that holds all of its parameters"
+                        f"the optimizer has a parameter of shape {shape} that is not in the "
+                        "model; pass distribute() a module that contains all optimized parameters"
                     )
 
 
 def _frozen_inside(name: str, what: str) -> str:
     return (
-        f"parameter {name} was {what} inside the block; choose what is trained before "
-        "distribute(), or leave the block and call it again"
+        f"parameter {name} was {what} inside the distribute() block; set requires_grad first, or "
+        "exit the block and call distribute() again"
     )
 
 
@@ -116,16 +116,16 @@ def require_usable(optimizer: Optimizer) -> None:
         raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE[name]}")
     if isinstance(optimizer, Delayed):
         raise ValueError(
-            "optimizer Delayed cannot be distributed: here delays are real, and its queue would "
-            "not be of this job's gradients; give distribute() the optimizer inside"
+            "optimizer Delayed cannot be distributed: it simulates gradient delays, which are "
+            "real in a distributed job; pass distribute() the optimizer that it wraps"
         )
     for attribute, value in vars(optimizer).items():
         for inner in _values(value):
             if isinstance(inner, Optimizer):
                 raise ValueError(
-                    f"optimizer {name} steps by another one, {type(inner).__name__} in its "
-                    f"`{attribute}`, which distribute() cannot set on the tensors of its workers; "
-                    "write it as one optimizer that keeps what it remembers in self.state"
+                    f"optimizer {name} wraps another optimizer ({type(inner).__name__} in "
+                    f"`{attribute}`), which distribute() cannot rebind to the worker's tensors; "
+                    "use a single optimizer that stores its state in self.state"
                 )
     replaced = vars(optimizer).get("step")
     # A scheduler's is marked, and the class's but for a note of its call.
@@ -133,8 +133,8 @@ def require_usable(optimizer: Optimizer) -> None:
     own = of_scheduler and getattr(replaced, "__wrapped__", None) is type(optimizer).step
     if replaced is not None and not own:
         raise ValueError(
-            f"the step of this {name} has been replaced on the object, and would not run for the "
-            "optimizers that distribute() makes of it: replace it in a subclass"
+            f"step() was replaced on this {name} instance and would not run in the copies that "
+            "distribute() creates; override it in a subclass"
         )
 
 

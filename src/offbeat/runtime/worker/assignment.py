@@ -1,4 +1,4 @@
-"""Assignment: what a process of a real run is given when it is started."""
+"""The startup arguments of a worker process."""
 
 from __future__ import annotations
 

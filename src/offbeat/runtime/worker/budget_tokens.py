@@ -1,4 +1,4 @@
-"""Tickets: how many gradients the workers of a run may still ask for together."""
+"""Tokens that enforce the gradient budget shared by all workers of a run."""
 
 from __future__ import annotations
 

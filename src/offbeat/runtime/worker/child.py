@@ -1,4 +1,4 @@
-"""Child: what each process of a real run does, told by the run's coordinator."""
+"""A worker process, which computes gradients and follows the coordinator's commands."""
 
 from __future__ import annotations
 
@@ -210,7 +210,7 @@ class Child:
         if isinstance(error, RunError):
             self.tell(control.Failed(text=str(error)))
         else:
-            text = f"host {self.host.index}: {type(error).__name__}: {error}{place_of(error)}"
+            text = f"process {self.host.index}: {type(error).__name__}: {error}{place_of(error)}"
             self.tell(control.Failed(text=text))
 
     # What the coordinator says, in the transport's thread

@@ -75,6 +75,8 @@ def _live(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None
             lifeline.send_bytes(str(error).encode())
             child.tell(control.Failed(text=str(error)))
     except Exception as error:
-        child.tell(control.Failed(text=f"host {assignment.host}: {type(error).__name__}: {error}"))
+        child.tell(
+            control.Failed(text=f"process {assignment.host}: {type(error).__name__}: {error}")
+        )
     finally:
         child.host.abort()

@@ -1,4 +1,4 @@
-"""Control: what the coordinator of a run, its members and the agents on other machines say.
+"""Control messages between a run's coordinator, its members and remote agents.
 
     member -> coordinator   Ready, Placed, Report, Snapshots, Captured, Want, Failed, Done
     coordinator -> member   Meet, Start, Take, Pause, Capture, Proceed, Restore, Slow, Leave, Grant,

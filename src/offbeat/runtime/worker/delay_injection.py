@@ -1,4 +1,4 @@
-"""Pace: how long the gradients of a real run last, beyond what computing them takes."""
+"""Delay injection: slow a real run's gradients down to modelled compute times."""
 
 from __future__ import annotations
 

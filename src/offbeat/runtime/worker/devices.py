@@ -1,4 +1,4 @@
-"""Devices: which GPU a process computes on, and that all of its threads do the same there."""
+"""GPU selection and stream handling for the threads of a process."""
 
 from __future__ import annotations
 

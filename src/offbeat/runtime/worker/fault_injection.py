@@ -1,8 +1,7 @@
-"""Chaos: a process of a real run that kills itself at a chosen await.
+"""Fault injection: kill a process of a real run at a chosen await.
 
-A kill that comes from outside falls where the clock puts it, mostly into a gradient. A `Saboteur`
-is told of every await of the nodes on its host, so that it can be put at any of them: at the
-40th `recv` of node 2, say. From outside that is the end of the process, by SIGKILL.
+An external kill lands at an arbitrary point, usually during a gradient. A `Saboteur` observes
+every await of a node, so it can send SIGKILL at an exact point, such as node 2's 40th `recv`:
 
     OFFBEAT_CHAOS=2:recv:40 offbeat run --method ADPSGD --workers 4
 
@@ -25,25 +24,25 @@ from ...core.suspensions import GradientRequest, Meet, Receive, Sleep
 from ..engine.tasks import Task
 
 VARIABLE = "OFFBEAT_CHAOS"
-"""The environment variable that says where: rank, kind and number, as in `2:recv:40`."""
+"""The environment variable that selects the await, as `rank:kind:number`."""
 
 
 class Await(StrEnum):
-    """What a role awaits."""
+    """The kinds of operation that a role can await."""
 
     GRADIENT = "gradient"
     RECV = "recv"
     SLEEP = "sleep"
     ROUND = "round"
-    """Its next round: it has just begun, or has ended one."""
+    """The start of a round, including the first."""
     COLLECTIVE = "collective"
     """A part of an all-reduce or a barrier."""
     TASK = "task"
-    """What it has started beside itself."""
+    """A background task created with `node.start`."""
 
 
 def kind_of(suspension: Any) -> Await | None:
-    """What sort of await that is; None of what no node offers."""
+    """Return the kind of an awaited object, or None if it is not a node operation."""
     if isinstance(suspension, Receive):
         return Await.COLLECTIVE if suspension.message_type is Chunk else Await.RECV
     return _KINDS.get(type(suspension))
@@ -64,15 +63,16 @@ def kill_self() -> None:
 
 @dataclass(kw_only=True, eq=False)
 class Saboteur:
-    """Kills the process at the `number`-th await of that kind, of all roles of node `rank`.
+    """Kills the process when a node reaches a given await.
 
-    Its `watch` is given to the `Host` of a process. The await has begun and nothing has answered
-    it: what the role did before, sends among it, is done.
+    Pass `watch` to the process's `Host`. The kill happens after the await starts and before it
+    completes, so the role's earlier actions, including sends, have taken place.
 
     Args:
-        rank: of the node.
-        number: 1 is the first.
-        strike: what happens there; it ends this process if not given.
+        rank: The node to observe. Awaits are counted across all of its roles.
+        kind: The kind of await to count.
+        number: The await at which to kill, counting from 1.
+        strike: The action to take there. By default, sends SIGKILL to this process.
     """
 
     rank: int
@@ -89,18 +89,20 @@ class Saboteur:
 
     @classmethod
     def parse(cls, text: str) -> Saboteur:
-        """Read `rank:kind:number`.
+        """Parse `rank:kind:number`.
 
         Raises:
-            ValueError: in one line, if it is anything else.
+            ValueError: If `text` has any other format.
         """
         parts = text.split(":")
         kinds = [kind.value for kind in Await]
         if len(parts) != 3 or not (parts[0].isdecimal() and parts[2].isdecimal()):
-            raise ValueError(f"{VARIABLE} is {text!r}; it must be rank:kind:number, as 2:recv:40")
+            raise ValueError(
+                f"{VARIABLE} is {text!r}; it must be rank:kind:number, such as 2:recv:40"
+            )
         if parts[1] not in kinds:
             raise ValueError(
-                f"{VARIABLE} is {text!r}: no await is a {parts[1]!r}; it must be one of "
+                f"{VARIABLE} is {text!r}: unknown await kind {parts[1]!r}; it must be one of "
                 f"{', '.join(kinds)}"
             )
         return cls(rank=int(parts[0]), kind=Await(parts[1]), number=int(parts[2]))
@@ -109,7 +111,7 @@ class Saboteur:
         return f"{self.rank}:{self.kind}:{self.number}"
 
     def watch(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        """The same coroutine, seen at every await if it runs on that node."""
+        """Wrap `coroutine` to count its awaits if it runs on the observed node."""
         return Watched(coroutine, self._see) if node.rank == self.rank else coroutine
 
     def _see(self, suspension: Any) -> None:
@@ -120,7 +122,7 @@ class Saboteur:
 
 
 class Watched(Coroutine[Any, Any, Any]):
-    """A coroutine that shows what it awaits, before whoever steps it sees it."""
+    """A coroutine wrapper that reports each awaited object before the scheduler receives it."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any], see: Callable[[Any], None]) -> None:
         self._coroutine = coroutine

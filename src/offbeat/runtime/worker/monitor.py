@@ -215,7 +215,7 @@ class Monitor(Executor):
             source, to, sent = ENVELOPE.unpack_from(parts[0])
             message = unpack(parts, ENVELOPE.size)
         except (struct.error, ValueError, IndexError) as error:
-            self.fail(RunError(f"host {host} sent what is no message: {error}"))
+            self.fail(RunError(f"process {host} sent a malformed message: {error}"))
             return
         # Only the message refers to its memory now, and only who takes it to the message.
         del parts[:]

@@ -1,4 +1,4 @@
-"""Process groups: all-reduce whose vectors gloo or NCCL carry, in place of messages.
+"""All-reduce over gloo or NCCL process groups.
 
 A backend waits for ever for a member that is lost. So members first tell each other that they have
 come, and afterwards that they are done, by messages as ever: whoever awaits one that is lost hears
@@ -86,7 +86,7 @@ class Store(distributed.Store):  # pyright: ignore[reportPrivateImportUsage]
     def wait(self, keys: list[str], timeout: timedelta = CONNECTING) -> None:
         with self._changed:
             if not self._changed.wait_for(lambda: self.check(keys), timeout.total_seconds()):
-                raise RuntimeError(f"no member has said {keys[0]}")
+                raise RuntimeError(f"timed out waiting for process group key {keys[0]}")
 
 
 class ProcessGroup:

@@ -155,7 +155,7 @@ class RealRuntime(Monitor):
             self._drain()
 
     def meet(self, task: Task, meet: Meet) -> None:
-        raise RunError("a real run carries collectives out as messages")
+        raise RunError("modelled collectives are available only in the simulator")
 
     def next_round(self, task: Task) -> bool:
         if self.leaving or self.stopped:

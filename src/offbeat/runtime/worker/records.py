@@ -1,4 +1,4 @@
-"""Records: what a host writes down of its nodes, for trace, journals and coordinator."""
+"""The trace, journals and counters of one process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reductions: which way the means of one host's nodes and others' are made."""
+"""Selection of the all-reduce algorithm or backend for each group of nodes."""
 
 from __future__ import annotations
 

@@ -24,11 +24,11 @@ W = TypeVar("W")
 
 
 class RankGone(RunError):
-    """A rank from which something was awaited has ended."""
+    """A rank that this rank was waiting for has disconnected."""
 
 
 class RankLeft(RunError):
-    """A rank from which something was awaited has left its loop, and serves only."""
+    """A rank that this rank was waiting for has exited its training loop."""
 
 
 class Conversation(Host):
@@ -107,7 +107,7 @@ class Conversation(Host):
 
     def absence(self, rank: int) -> str:
         if self.has_left(rank):
-            return "has left its loop (every rank has to make as many steps)"
+            return "has exited its training loop (all ranks must take the same number of steps)"
         return super().absence(rank)
 
     @property
@@ -150,11 +150,11 @@ class Conversation(Host):
                 waited = time.monotonic() - began
                 if waited >= timeout:
                     raise RunError(
-                        f"rank {self.rank} awaited {what} for {timeout:g} s in vain; if the "
-                        "others are only slower, give distribute() a longer timeout"
+                        f"rank {self.rank} timed out after {timeout:g} s waiting for {what}; if "
+                        "the other ranks are just slow, pass a longer timeout to distribute()"
                     )
                 if waited >= notice:
-                    say(f"rank {self.rank} awaits {what}, {waited:.0f} s")
+                    say(f"rank {self.rank} has waited {waited:.0f} s for {what}")
                     notice *= 2
                 left = min(timeout, notice) - waited
                 self.changed.wait(left if moment is None else moment)
@@ -179,7 +179,10 @@ class Conversation(Host):
     def require_in_loop(self, rank: int, what: str) -> None:
         """Raise RankLeft if that rank has left its loop while this one's goes on."""
         if not self.over and self.has_left(rank):
-            raise RankLeft(f"rank {rank} left its loop; rank {self.rank} awaited {what}")
+            raise RankLeft(
+                f"rank {rank} exited its training loop while rank {self.rank} was waiting for "
+                f"{what}"
+            )
 
     def await_word(self, kind: type[W], rank: int, what: str) -> W:
         """The next word of that kind from a rank.
@@ -195,7 +198,9 @@ class Conversation(Host):
             if word is None:
                 self.require_in_loop(rank, what)
             if word is None and rank in self.departed:
-                raise RankGone(f"rank {rank} is gone; rank {self.rank} awaited {what}")
+                raise RankGone(
+                    f"rank {rank} disconnected while rank {self.rank} was waiting for {what}"
+                )
             return word
 
         return self.wait(found, what)
@@ -218,7 +223,9 @@ class Conversation(Host):
                     words[rank] = word
                 elif not is_last and self._has_said(Paused, rank):
                     # It goes on already, for it missed somebody whose word may be here.
-                    raise RankGone(f"{what} needs all ranks, and rank {rank} misses one")
+                    raise RankGone(
+                        f"{what} requires all ranks, but rank {rank} reports a missing rank"
+                    )
             self.require_all(what, having=words)
             return words.get(awaited)
 
@@ -235,9 +242,11 @@ class Conversation(Host):
         left = [rank for rank in awaited if self.has_left(rank)]
         for rank in awaited:
             if rank in self.departed and rank not in left:
-                raise RankGone(f"{what} needs all ranks, and rank {rank} is gone")
+                raise RankGone(f"{what} requires all ranks, but rank {rank} has disconnected")
         for rank in left:
-            raise RankLeft(f"{what} needs all ranks, and rank {rank} has left its loop")
+            raise RankLeft(
+                f"{what} requires all ranks, but rank {rank} has exited its training loop"
+            )
 
     def bearing_loss(self) -> contextlib.AbstractContextManager[None]:
         """A rank may be gone, if the method goes on without it."""

@@ -1,4 +1,4 @@
-"""Words: what the ranks of a user's loop tell each other, beside nodes and journals."""
+"""Control messages between the ranks of a `distribute` job. They are not journaled."""
 
 from __future__ import annotations
 

@@ -162,13 +162,13 @@ class RankHost(Conversation):
         self.tell_others(Overflow(step, found))
         anywhere = found
         for rank in self.others:
-            what = f"rank {rank}'s word on whether its scaled gradients overflowed"
+            what = f"rank {rank}'s gradient overflow flag"
             with contextlib.suppress(RankGone, RankLeft):  # Its absence is the method's affair.
                 said = self.await_word(Overflow, rank, what)
                 if said.step != step:
                     raise RunError(
-                        f"rank {rank} is at its scaled step {said.step} and rank {self.rank} at "
-                        f"{step}: use the GradScaler on all ranks alike"
+                        f"rank {rank} is at scaled step {said.step}, but rank {self.rank} is at "
+                        f"{step}; use GradScaler the same way on all ranks"
                     )
                 anywhere = anywhere or said.found
         return anywhere
@@ -247,7 +247,7 @@ class RankHost(Conversation):
             return True if equal and not any(known[rank].busy for rank in live) else None
 
         self.wait(all_here, f"the other ranks in {what}", moment=_MOMENT, timeout=math.inf)
-        self.wait(quiet, f"the last messages of the other ranks in {what}", moment=_MOMENT)
+        self.wait(quiet, f"in-flight messages from the other ranks in {what}", moment=_MOMENT)
 
     def _counts(self) -> Counts:
         """Of this rank's nodes, with those of each rank."""
@@ -312,7 +312,7 @@ class RankHost(Conversation):
                 types = (*kinds, *method.messages)
                 state = read_state(saved[node.rank], types, node.parameters.device)
             except EncodingError as error:
-                raise CaptureError(f"the state is damaged: {error}") from error
+                raise CaptureError(f"the state dict is corrupt: {error}") from error
             restore(scheduler, state)
         return scheduler
 
@@ -359,14 +359,15 @@ class RankHost(Conversation):
                     if rank in self.departed:
                         steps = self.scheduler.nodes[self.rank].requests - 1
                         raise RankGone(
-                            f"rank {rank} ended before it left its loop, maybe because rank "
-                            f"{self.rank} had left its own after {steps} steps: "
-                            f"{type(self.scheduler.method).__name__} needs as many of every rank"
+                            f"rank {rank} disconnected before finishing its training loop, "
+                            f"possibly because rank {self.rank} stopped after {steps} steps; "
+                            f"{type(self.scheduler.method).__name__} requires the same number of "
+                            "steps on all ranks"
                         )
             return True if all(rank in self.departed for rank in absent) else None
 
         names = f"the {self.size - 1} other ranks" if self.size > 2 else f"rank {1 - self.rank}"
-        self.wait(all_left, f"{names} to leave their loops", moment=_MOMENT, timeout=math.inf)
+        self.wait(all_left, f"{names} to finish training", moment=_MOMENT, timeout=math.inf)
 
     def hang_up(self) -> None:
         """End when nobody needs this rank any more."""

@@ -1,4 +1,4 @@
-"""Rounds: how a worker that already awaits its gradient is captured as it was when its round began.
+"""Rewind a worker that is waiting for a gradient to the start of its round, to save it.
 
 Between two steps of the user's loop a worker is inside a round: it has asked for a gradient, and
 may have sent things before, as D-PSGD does. Begun anew it will send them again. So they are left
@@ -60,8 +60,8 @@ class Round:
         """
         if self._began is None or self._asked is None or self._asked[1:] != self._began[1:]:
             raise RunError(
-                "this method cannot be saved inside a loop: in a round, it reads messages or "
-                "changes its parameters before it asks for a gradient"
+                "this method does not support state_dict(): it receives messages or changes its "
+                "parameters before requesting a round's gradient"
             )
         began, asked = self._began[0], self._asked[0]
         return {
@@ -92,8 +92,8 @@ def rewound(
     found = len(mailbox.unread()) - len(earlier.unread())
     if found != sum(len(numbers) for numbers in left_out.values()):
         raise RunError(
-            f"this method cannot be saved inside a loop: node {rank} has read what others sent "
-            "before they asked for a gradient"
+            f"this method does not support state_dict(): node {rank} has read messages that other "
+            "workers sent before requesting their gradients"
         )
     scheduler.mailboxes[rank] = earlier
     try:
