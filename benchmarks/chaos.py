@@ -31,11 +31,11 @@ from dataclasses import asdict
 from pathlib import Path
 
 from common import options
-from mishaps.commands import interrupts, launchers, torchruns
-from mishaps.disks import disk
-from mishaps.kills import endings, joins, recoveries, servers, storms, without, workers
-from mishaps.outcomes import Outcome, Settings, experiment, table
-from mishaps.pauses import pauses
+from faults.commands import interrupts, launchers, torchruns
+from faults.disks import disk
+from faults.kills import endings, joins, recoveries, servers, storms, without, workers
+from faults.outcomes import Outcome, Settings, experiment, table
+from faults.pauses import pauses
 
 from offbeat.runtime.coordination.processes import run_processes
 from offbeat.testing.observed import DEADLINE

@@ -125,7 +125,7 @@ def _speed(problem: SparseSVM, regularized: Regularized, rounds: int) -> Figures
     samples = csr_matrix((costs.values, costs.vertices, costs.offsets), shape=shape)
 
     def sklearn() -> float:
-        rival = SGDClassifier(
+        baseline = SGDClassifier(
             penalty="l2" if regularized.alpha else None,
             alpha=regularized.alpha,
             fit_intercept=False,
@@ -136,9 +136,9 @@ def _speed(problem: SparseSVM, regularized: Regularized, rounds: int) -> Figures
             random_state=0,
         )
         begun = time.perf_counter()
-        rival.fit(samples, costs.labels)
+        baseline.fit(samples, costs.labels)
         taken = time.perf_counter() - begun
-        ours[RIVAL] = instance.objective(rival.coef_[0].astype(np.float32))
+        ours[RIVAL] = instance.objective(baseline.coef_[0].astype(np.float32))
         return taken / epochs / nonzeros * 1e9
 
     constant = Settings(scheme="serial", workers=1, epochs=epochs, step=step, decay=1.0)

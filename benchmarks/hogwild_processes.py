@@ -199,7 +199,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     rounds = asked.rounds or (1 if asked.quick else 7)
     turn = Turn(warmup=0.1, counted=0.3) if asked.quick else Turn(counted=asked.seconds)
     with contextlib.ExitStack() as stack:
-        rivals = {
+        baselines = {
             "example, default threads": Loops(threads=None),
             "example, 1 thread": Loops(threads=1),
             "nothing shared, 1 thread": Loops(threads=1, shared=False),
@@ -207,7 +207,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         variants: dict[tuple[str, int], Callable[[Turn], float]] = {
             ("offbeat, 1 thread", n): functools.partial(ours, n) for n in (1, 2)
         }
-        for name, loops in rivals.items():
+        for name, loops in baselines.items():
             for n in (1, 2):
                 variants[name, n] = stack.enter_context(example(loops, n))
         figures: dict[tuple[str, int], list[float]] = {variant: [] for variant in variants}

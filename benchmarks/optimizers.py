@@ -62,7 +62,7 @@ def contestants(parameters: list[nn.Parameter]) -> dict[str, Optimizer]:
         "torch.optim.AdamW": torch.optim.AdamW,
     }
     try:
-        from rivals.timm_optimizers import Lamb, Lars
+        from baselines.timm_optimizers import Lamb, Lars
     except ImportError:
         print("timm is not installed: left out")
     else:
@@ -97,9 +97,9 @@ def measure(width: int, rounds: int) -> figures.Part:
             optimizer.step()
             part.add(name, 1e3 * (time.perf_counter() - start))
     for ours, theirs in (("LARS", "timm Lars"), ("LAMB", "timm Lamb")):
-        rivals = [part.median(name) for name in optimizers if name.startswith(theirs)]
-        if rivals:
-            ratio = part.median(ours) / min(rivals)
+        baselines = [part.median(name) for name in optimizers if name.startswith(theirs)]
+        if baselines:
+            ratio = part.median(ours) / min(baselines)
             part.compare(f"{ours} / the faster {theirs}", ratio, AT_MOST)
     return part
 

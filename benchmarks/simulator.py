@@ -108,24 +108,24 @@ def against_plain_loop(name: str, problem: Supervised, gradients: int, repeats: 
     """Gradients per second: 64 asynchronous workers, and one model trained for as many steps."""
     # Beside other programs two threads can be 20 times slower than one: a tenth shows enough.
     few = gradients // 10
-    rivals: dict[str, Callable[[], float]] = {
+    baselines: dict[str, Callable[[], float]] = {
         "simulator": lambda: simulate(AsyncSGD(), problem, 64, gradients) / gradients,
         "plain, 1 thread": lambda: train(problem, gradients, 1) / gradients,
         "plain, 2 threads": lambda: train(problem, few, 2) / few,
     }
     first = simulate(AsyncSGD(), problem, 64, gradients)
-    costs: dict[str, list[float]] = {rival: [] for rival in rivals}
+    costs: dict[str, list[float]] = {label: [] for label in baselines}
     for _ in range(repeats):
-        for rival, cost in rivals.items():
-            costs[rival].append(1e6 * cost())
-    medians = {rival: statistics.median(taken) for rival, taken in costs.items()}
+        for label, cost in baselines.items():
+            costs[label].append(1e6 * cost())
+    medians = {label: statistics.median(taken) for label, taken in costs.items()}
     print(f"\n{name}, batch {problem.batch_size}, {gradients} gradients, {repeats} repetitions")
-    for rival, us in medians.items():
-        low, high = min(costs[rival]), max(costs[rival])
+    for label, us in medians.items():
+        low, high = min(costs[label]), max(costs[label])
         print(
-            f"  {rival:17} {1e6 / us:7.0f} gradients/s, {us:6.0f} us each ({low:.0f} to {high:.0f})"
+            f"  {label:17} {1e6 / us:7.0f} gradients/s, {us:6.0f} us each ({low:.0f} to {high:.0f})"
         )
-    plain = min(us for rival, us in medians.items() if rival != "simulator")
+    plain = min(us for label, us in medians.items() if label != "simulator")
     print(f"  simulator / faster plain loop: {plain / medians['simulator']:.2f}")
     extra = first - gradients * medians["simulator"] / 1e6
     print(f"  the first simulation took {extra:.1f} s more", flush=True)

@@ -80,8 +80,8 @@ def test_real_runs_quickly(
     capsys: pytest.CaptureFixture[str],
 ):
     # What is not installed everywhere takes long to start.
-    for rival in ("decent_dp", "ray"):
-        monkeypatch.setitem(sys.modules, rival, None)
+    for baseline in ("decent_dp", "ray"):
+        monkeypatch.setitem(sys.modules, baseline, None)
     if part == "steps":
         # So does each contestant; those left out are started as these are.
         steps = importlib.import_module("parts.steps")
@@ -184,7 +184,7 @@ def works_alone(place):
 @contextmanager
 def fails(place):
     if place.rank == 1:
-        raise ValueError("no such rival")
+        raise ValueError("no such baseline")
     yield lambda: None
 
 
@@ -235,7 +235,7 @@ def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
 def test_a_contestant_that_fails_is_named():
     groups = importlib.import_module("common.groups")
     before = multiprocessing.active_children()
-    with pytest.raises(RuntimeError, match=r"test_benchmarks\.fails: ValueError: no such rival"):
+    with pytest.raises(RuntimeError, match=r"test_benchmarks\.fails: ValueError: no such baseline"):
         groups.Group(fails)
     assert multiprocessing.active_children() == before
 
@@ -297,7 +297,7 @@ def test_a_run_that_fails_is_named():
 
 @pytest.mark.parametrize("name", ["d_psgd", "push_sum"])
 def test_gossip_by_hand_is_the_method(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    by_hand, groups = map(importlib.import_module, ("rivals.by_hand", "common.groups"))
+    by_hand, groups = map(importlib.import_module, ("baselines.by_hand", "common.groups"))
     workloads = importlib.import_module("common.workloads")
     problem = workloads.RandomData(network="small_mlp")
     start = problem.model()
@@ -341,7 +341,7 @@ def test_gossip_by_hand_is_the_method(name: str, tmp_path: Path, monkeypatch: py
 def test_decent_dp_takes_steps():
     pytest.importorskip("decent_dp", reason="decent-dp is not installed")
     groups = importlib.import_module("common.groups")
-    decent = importlib.import_module("rivals.decent")
+    decent = importlib.import_module("baselines.decent")
     problem = importlib.import_module("common.workloads").RandomData(network="small_mlp")
     with groups.Group(decent.decent_dp, problem, "ring") as group:
         assert len(group.burst(3)) == 6
@@ -350,7 +350,7 @@ def test_decent_dp_takes_steps():
 def test_rays_server_takes_updates():
     pytest.importorskip("ray", reason="ray is not installed")
     groups = importlib.import_module("common.groups")
-    ray_server = importlib.import_module("rivals.ray_server")
+    ray_server = importlib.import_module("baselines.ray_server")
     problem = importlib.import_module("common.workloads").RandomData(network="small_mlp")
     with groups.Group(ray_server.updates, problem, 2, size=1) as group:
         assert len(group.burst(3)) == 3
@@ -532,7 +532,7 @@ def test_optimizers_have_the_shapes_of_a_resnet_50():
 def test_optimizers_run_quickly_without_timm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    monkeypatch.delitem(sys.modules, "rivals.timm_optimizers", raising=False)
+    monkeypatch.delitem(sys.modules, "baselines.timm_optimizers", raising=False)
     monkeypatch.setitem(sys.modules, "timm", None)
     figures = figures_of("optimizers", ["--quick"], tmp_path)
     assert list(figures["medians"]) == ["LARS", "LAMB", "torch.optim.SGD", "torch.optim.AdamW"]
@@ -554,8 +554,8 @@ def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.Captu
 def test_simulator_runs_quickly(capsys: pytest.CaptureFixture[str]):
     importlib.import_module("simulator").main(["--quick"])
     printed = capsys.readouterr().out
-    for rival in ("simulator", "plain, 1 thread", "plain, 2 threads"):
-        assert [float(n) > 0 for n in re.findall(rf"  {rival} +(\d+) gradients/s", printed)] == (
+    for baseline in ("simulator", "plain, 1 thread", "plain, 2 threads"):
+        assert [float(n) > 0 for n in re.findall(rf"  {baseline} +(\d+) gradients/s", printed)] == (
             [True, True]
         )
     assert re.search(r"^ +8(?: +\d+){4}$", printed, re.MULTILINE)
