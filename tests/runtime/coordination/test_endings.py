@@ -17,11 +17,11 @@ from offbeat.experiments.experiment import Budget
 from offbeat.experiments.runs import Metrics
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, LocalSGD, SyncSGD
 from offbeat.runtime.coordination import coordinator as coordinators
-from offbeat.runtime.coordination.checkpoint_policy import Checkpointing
+from offbeat.runtime.coordination.checkpointing import Checkpointing
 from offbeat.runtime.coordination.coordinator import Coordinator
 from offbeat.runtime.coordination.processes import run_processes
 from offbeat.runtime.coordination.recovery import Reassembly
-from offbeat.runtime.members import shutdown
+from offbeat.runtime.members import lifecycle
 from offbeat.runtime.members.membership_table import Roster
 from offbeat.runtime.members.placement import Placement
 from offbeat.runtime.recording.replay import replay_run
@@ -114,7 +114,7 @@ def test_a_server_is_lost_when_time_is_up(
 def test_who_is_seen_to_be_lost_after_the_end_was_written_down_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    have_results = shutdown.have_results
+    have_results = lifecycle.have_results
 
     def having(roster: Roster, patience: float) -> None:
         others = [seat for seat in roster.live() if 1 not in seat.ranks]
@@ -124,7 +124,7 @@ def test_who_is_seen_to_be_lost_after_the_end_was_written_down_counts(
             assert time.monotonic() < deadline
         have_results(roster, patience)
 
-    monkeypatch.setattr(shutdown, "have_results", having)
+    monkeypatch.setattr(lifecycle, "have_results", having)
     lose_at_the_end(monkeypatch, 1, written=True)
     planned = replace(experiment(ADPSGD(), 3), budget=Budget(seconds=0.5))
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)
@@ -167,13 +167,13 @@ def test_an_accuracy_that_is_lost_again_is_reached_again(
 def test_an_interrupt_while_results_come_home_loses_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    have_results = shutdown.have_results
+    have_results = lifecycle.have_results
 
     def having(roster: Roster, patience: float) -> None:
         signal.raise_signal(signal.SIGINT)
         have_results(roster, patience)
 
-    monkeypatch.setattr(shutdown, "have_results", having)
+    monkeypatch.setattr(lifecycle, "have_results", having)
     run = run_processes(experiment(LocalSGD()), tmp_path)
     assert (run.error, run.stop, run.notes) == (None, "samples", [])
     assert run.metrics[-1].samples == 1600
@@ -261,7 +261,7 @@ def test_a_run_that_is_interrupted_twice_can_be_replayed(
             signal.raise_signal(signal.SIGINT)
 
     interrupted = list[int]()
-    monkeypatch.setattr(shutdown, "have_results", having)
+    monkeypatch.setattr(lifecycle, "have_results", having)
     planned = replace(experiment(AsyncSGD(), budget=Budget(seconds=60.0)), evaluate_every=800)
     run = run_processes(planned, tmp_path, look)
     assert (run.error, run.stop) == (None, "interrupted")
@@ -280,8 +280,8 @@ def test_a_run_is_replayed_with_those_alone_whose_results_came_home(
         for _ in range(2):
             signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr(shutdown, "have_results", having)
-    monkeypatch.setattr(shutdown, "SECONDS", 1.0)
+    monkeypatch.setattr(lifecycle, "have_results", having)
+    monkeypatch.setattr(lifecycle, "SECONDS", 1.0)
     coordinator = Coordinator(experiment(ADPSGD()), tmp_path)
     run = coordinator.run()
     assert (run.error, run.stop) == (None, "interrupted")
@@ -292,15 +292,15 @@ def test_a_run_is_replayed_with_those_alone_whose_results_came_home(
 def test_who_brings_no_results_home_is_named(
     written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    planned, have_results = experiment(LocalSGD()), shutdown.have_results
+    planned, have_results = experiment(LocalSGD()), lifecycle.have_results
     whole = run_processes(planned)
 
     def having(roster: Roster, patience: float) -> None:
         stop(coordinator.placement, 1)
         have_results(roster, patience)
 
-    monkeypatch.setattr(shutdown, "have_results", having)
-    monkeypatch.setattr(shutdown, "SECONDS", 1.0)
+    monkeypatch.setattr(lifecycle, "have_results", having)
+    monkeypatch.setattr(lifecycle, "SECONDS", 1.0)
     monkeypatch.setattr(coordinators, "PATIENCE", 1.0)
     coordinator = Coordinator(planned, tmp_path, checkpoint_every=60.0 if written else None)
     run = coordinator.run()
@@ -318,7 +318,7 @@ def test_who_was_about_to_join_is_not_waited_for(tmp_path: Path, monkeypatch: py
         stop(self, seat.host)
 
     monkeypatch.setattr(Placement, "add", adding)
-    monkeypatch.setattr(shutdown, "SECONDS", 60.0)
+    monkeypatch.setattr(lifecycle, "SECONDS", 60.0)
     join = Fault(kind="join", rank=1, at=0.2)
     planned = experiment(ADPSGD(), 3, faults=(join,), budget=Budget(seconds=0.5))
     began = time.monotonic()

@@ -40,7 +40,7 @@ from offbeat.runtime.coordination import coordinator
 from offbeat.runtime.coordination.processes import run_processes
 from offbeat.runtime.engine.causes import Cause, Kind
 from offbeat.runtime.launch.control_channel import Line
-from offbeat.runtime.members import shutdown
+from offbeat.runtime.members import lifecycle
 from offbeat.runtime.members.member import Seat, silent
 from offbeat.runtime.members.membership_table import Roster
 from offbeat.runtime.recording.journal import Journal, JournalError
@@ -489,7 +489,7 @@ def test_who_had_left_before_others_were_asked_for_their_results_has_left(monkey
         second.snapshots = []
 
     monkeypatch.setattr(Roster, "is_quiet", lambda roster: True)
-    monkeypatch.setattr(shutdown, "have_results", have_results)
+    monkeypatch.setattr(lifecycle, "have_results", have_results)
     with begun.placement.line:
         assert begun._collect()
     begun.placement.close()

@@ -27,7 +27,7 @@ from offbeat.methods import (
     StochasticGradientPush,
     SyncSGD,
 )
-from offbeat.runtime.coordination import checkpoint_policy
+from offbeat.runtime.coordination import checkpointing
 from offbeat.runtime.coordination.coordinator import Coordinator
 from offbeat.runtime.coordination.processes import run_processes
 from offbeat.runtime.coordination.recovery import Reassembly
@@ -54,7 +54,7 @@ def test_a_run_goes_on_while_the_disk_is_slow(tmp_path: Path, monkeypatch: pytes
         time.sleep(2)
         return save_checkpoint(*args)
 
-    monkeypatch.setattr(checkpoint_policy, "save_checkpoint", save_slowly)
+    monkeypatch.setattr(checkpointing, "save_checkpoint", save_slowly)
     planned = experiment(AsyncSGD(), samples=100 * 16, inject=True)
     cluster = replace(planned.cluster, compute=Constant(seconds=0.01))
     run = run_processes(replace(planned, cluster=cluster), tmp_path, checkpoint_every=0.1)

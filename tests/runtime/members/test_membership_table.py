@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, Mock
 
 from offbeat.runtime.coordination.recovery import Reassembly
 from offbeat.runtime.engine.status import Status
-from offbeat.runtime.members import shutdown
+from offbeat.runtime.members import lifecycle
 from offbeat.runtime.members.member import Seat
 from offbeat.runtime.members.membership_table import Roster
 
@@ -63,6 +63,6 @@ def test_results_are_awaited_as_long_as_they_are_coming():
     line.hear = hear
     placement = Mock(line=line)
     placement.spawner.ended.return_value = {}
-    shutdown.have_results(Roster(seats, placement, {}, lambda seat: None), patience=0.1)
+    lifecycle.have_results(Roster(seats, placement, {}, lambda seat: None), patience=0.1)
     assert slow.snapshots is not None
     assert hanging.snapshots is None

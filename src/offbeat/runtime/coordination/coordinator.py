@@ -12,17 +12,16 @@ from ...experiments.runs import Run
 from ...system.interrupts import first_interrupt, heed_sigterm, uninterrupted
 from ...util.errors import NotResumed, RunError
 from ..engine.status import Snapshot
-from ..members import shutdown
+from ..members import lifecycle
 from ..members.member import Seat, seats_of
 from ..members.membership_table import Roster
 from ..members.placement import Gathering, Placement
-from ..members.startup import assemble
 from ..recording.checkpoint import Checkpoint
-from ..recording.journal_directory import Journals
+from ..recording.journal import Journals
 from ..training.world import Progress, World
 from ..worker import control
 from ..worker.budget_tokens import Tickets
-from .checkpoint_policy import Checkpointing
+from .checkpointing import Checkpointing
 from .completion import Completion
 from .departures import Departures
 from .evaluations import Evaluations
@@ -210,7 +209,7 @@ class Coordinator:
             with first_interrupt(self._interrupt):
                 with uninterrupted():
                     failed, begun = error is not None, bool(self.course.began)
-                    shutdown.end_processes(self.roster, self.placement, failed=failed, begun=begun)
+                    lifecycle.end_processes(self.roster, self.placement, failed=failed, begun=begun)
                 self._dismiss(error)
         return error
 
@@ -224,7 +223,7 @@ class Coordinator:
         allowed = math.inf if self.experiment.quota is not None else self.experiment.gradients
         resume = self.resume
         tickets = Tickets(allowed, 0 if resume is None else resume.tickets)
-        assemble(self.world, self.roster, self.placement, tickets, resume)
+        lifecycle.assemble(self.world, self.roster, self.placement, tickets, resume)
 
     def _begin(self) -> None:
         resume = self.resume
@@ -333,7 +332,7 @@ class Coordinator:
 
     def _collect(self) -> bool:
         """Let everyone send its results home; not if somebody was lost who has to come back."""
-        deadline = time.monotonic() + shutdown.SECONDS
+        deadline = time.monotonic() + lifecycle.SECONDS
         roster = self.roster
         while not (
             roster.is_quiet() or roster.has_failed() or self.arrivals.busy or self._is_settled()
@@ -341,7 +340,7 @@ class Coordinator:
             self.roster.listen(0.02)
             if time.monotonic() > deadline:
                 break
-        self.checkpointing.keep_last(shutdown.SECONDS)
+        self.checkpointing.keep_last(lifecycle.SECONDS)
         if self.arrivals.busy and self.course.stop != "interrupted":
             return False
         if not self.checkpointing.has_end:
@@ -349,7 +348,7 @@ class Coordinator:
                 if seat.snapshots is not None:  # Nobody else was asked; its connection ends soon.
                     self.departures.lose(seat, "left")
         self.course.is_over = True
-        shutdown.have_results(self.roster, PATIENCE)
+        lifecycle.have_results(self.roster, PATIENCE)
         for seat in self.roster.live():
             if seat.snapshots is None:
                 if seat.failed is not None:

@@ -9,7 +9,7 @@ from ..members.member import Seat, waits
 from ..members.membership_table import Roster
 from ..members.placement import Placement
 from ..training.world import World
-from .checkpoint_policy import Checkpointing
+from .checkpointing import Checkpointing
 from .evaluations import Evaluations
 from .joins import Arrivals
 from .run_state import Course

@@ -1,4 +1,4 @@
-"""Processes: a run on this machine, one process for each host, or spread over several machines."""
+"""The entry point of real runs, on one machine or several."""
 
 from __future__ import annotations
 
@@ -22,15 +22,19 @@ def run_processes(
     checkpoint_every: float | None = None,
     resume: Checkpoint | None = None,
 ) -> Run:
-    """Run an experiment as processes, and wait for it.
+    """Run an experiment as processes and wait for it to finish.
 
-    With `directory` each node's journal is kept there, for `replay`. Links are the machines' own,
-    and so are workers' speeds unless the experiment says `inject`. Faults happen: crash is SIGKILL.
-    With `gathering` other machines take part. Every `checkpoint_every` seconds, and at the end, a
-    checkpoint is written into the directory; `resume` is one from which the run goes on.
+    Links are the real network. Workers run at their real speed unless the experiment sets `inject`.
+    Scheduled faults are injected; a crash is a SIGKILL.
+
+    Args:
+        directory: where journals (for `replay`) and checkpoints are saved.
+        gathering: how other machines join the run.
+        checkpoint_every: seconds between checkpoints. One is also saved at the end.
+        resume: the checkpoint to resume from.
 
     Raises:
-        OSError: the gathering's address is not this machine's, or is taken.
+        OSError: the listening address is not local, or is in use.
     """
     end_if_importing()
     coordinator = Coordinator(

@@ -6,7 +6,6 @@ import os
 import secrets
 import select
 import shutil
-import socket
 import tempfile
 import time
 from contextlib import nullcontext
@@ -18,6 +17,7 @@ from ...experiments.experiment import Experiment
 from ...experiments.runs import versions
 from ...experiments.serialization import to_config
 from ...system.interrupts import first_interrupt, uninterrupted
+from ...transport.wire.addresses import address_towards
 from ...transport.wire.handshake import HandshakeError
 from ...transport.wire.liveness import PATIENCE_SECONDS
 from ...transport.wire.tls import TLS
@@ -28,6 +28,7 @@ from ..worker import control
 from ..worker.assignment import Assignment
 from ..worker.control import COORDINATOR, FIRST_AGENT
 from .control_channel import Line
+from .endpoints import any_port, ip_of
 from .pickling import require_sendable
 from .spawning import Spawner, socket_names
 
@@ -163,11 +164,11 @@ class Agent:
             say(f"joined the run at {self.joining.coordinator} with process {ran}")
         self.hosts = tuple(sorted({*self.hosts, *word.hosts}))
         self._starts |= dict.fromkeys(word.hosts, word.start)
-        ip = _own_ip(self.joining.coordinator)
+        ip = address_towards(ip_of(self.joining.coordinator))
         self.spawner.start(
             Assignment(
                 host=host,
-                listen=(f"{socket_names()}/{host}", f"tcp:{ip}:0"),
+                listen=(f"{socket_names()}/{host}", any_port(ip)),
                 coordinator=self.joining.coordinator,
                 secret=self.joining.secret,
                 tls=self.joining.tls,
@@ -205,15 +206,3 @@ def _has_ended(descriptor: int) -> bool:
     """Whether a pipe whose content has been read has no writer any more."""
     ready, _, _ = select.select([descriptor], [], [], 0.0)
     return bool(ready) and not os.read(descriptor, 1)
-
-
-def _own_ip(address: str) -> str:
-    """This machine's address on the way to another."""
-    ip, _, port = address.removeprefix("tcp:").rpartition(":")
-    ip = ip.strip("[]")
-    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-    with socket.socket(family, socket.SOCK_DGRAM) as probe:
-        # Nothing is sent: only a way is looked up.
-        probe.connect((ip, int(port)))
-        found = probe.getsockname()[0]
-    return f"[{found}]" if family == socket.AF_INET6 else found

@@ -11,6 +11,7 @@ from pathlib import Path
 from torch._C._distributed_c10d import PrefixStore
 
 from ...util.errors import RunError
+from .endpoints import any_port, peer_address
 from .torchrun import Rank, awaited, meet
 
 _MET: list[Rank] = []
@@ -86,7 +87,7 @@ def listening(job: Rank, machines: Mapping[int, str], unix: str) -> list[str]:
     if any(others) or not others:
         found.append(unix)
     if not all(others):
-        found.append(f"tcp:{job.interface()}:0")
+        found.append(any_port(job.interface()))
     return found
 
 
@@ -103,8 +104,7 @@ def reachable(
         if other == rank:
             continue
         near = machines[other] == machines[rank]
-        scheme = "unix:" if near else "tcp:"
-        chosen[other] = next(address for address in text.split() if address.startswith(scheme))
+        chosen[other] = peer_address(text.split(), same_machine=near)
         boots = {machines[r].partition("/")[0] for r in (rank, other)}
         if len(boots) > 1 and chosen[other].startswith(("tcp:127.", "tcp:[::1]")):
             raise RunError(

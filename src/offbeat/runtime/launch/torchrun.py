@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import os
+import secrets
 import socket
 import time
 from collections.abc import Generator
@@ -17,18 +18,19 @@ from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
-from torch._C._distributed_c10d import HashStore, Store
+from torch._C._distributed_c10d import HashStore, PrefixStore, Store
 from torch.distributed.rendezvous import rendezvous
 
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
 from ...util.notices import noticed
-from .restarts import store_of_start
 
 VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 NAMING = 30.0
 """Seconds in which MASTER_ADDR is to be known: some clusters start ranks before they name them."""
 _ADDRESS, _INTERFACE = "address", "interface"
+_MOMENT = 0.01
+"""Seconds between two looks at who has come."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -203,3 +205,49 @@ def meet(timeout: float) -> Rank:
     with awaited(rank, "the ranks of the job"):
         store, *_ = next(rendezvous("env://", timeout=timedelta(seconds=timeout)))
         return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
+
+
+def store_of_start(store: Store, rank: int, size: int, timeout: float) -> Store:
+    """Return a view of the job's store that is private to this attempt. All ranks must call this.
+
+    torchrun may restart a job with the keys of the previous attempt, and its restart count differs
+    between machines. So rank 0 generates a prefix for each attempt, and sends it to every other
+    rank under a random key chosen by that rank.
+
+    Raises:
+        DistError: a rank did not join within `timeout` seconds.
+    """
+    if rank > 0:
+        own = secrets.token_hex(8)
+        store.set(_asking(rank), own)
+        name = store.get(_answer(own)).decode()
+        store.set(_here(name, rank), "")
+        return PrefixStore(name, store)
+    name = f"offbeat/{secrets.token_hex(8)}"
+    answered: dict[int, str] = {}
+    absent = set(range(1, size))
+    deadline = time.monotonic() + timeout
+    while absent := {other for other in absent if not store.check([_here(name, other)])}:
+        for other in absent:
+            # What is there may be of an earlier start, and another question come later.
+            if store.check([_asking(other)]):
+                asking = store.get(_asking(other)).decode()
+                if answered.get(other) != asking:
+                    store.set(_answer(asking), name)
+                    answered[other] = asking
+        if time.monotonic() > deadline:
+            store.wait([_here(name, other) for other in absent], timedelta(milliseconds=1))
+        time.sleep(_MOMENT)
+    return PrefixStore(name, store)
+
+
+def _asking(rank: int) -> str:
+    return f"offbeat/asking/{rank}"
+
+
+def _answer(asking: str) -> str:
+    return f"offbeat/answer/{asking}"
+
+
+def _here(name: str, rank: int) -> str:
+    return f"{name}/here/{rank}"

@@ -20,6 +20,7 @@ from ...transport.wire.tls import TLS
 from ...util.errors import RunError
 from ...util.notices import noticed
 from ..launch.control_channel import Line
+from ..launch.endpoints import any_port, ip_of, peer_address
 from ..launch.spawning import Spawner, socket_names
 from ..training.shared_parameters import MappedParameters
 from ..training.world import World
@@ -175,7 +176,10 @@ class Placement:
         """Tell a member where the others are, and from which states its nodes go on."""
         others = [s for s in self._seats if s is not seat and not s.is_absent and s.addresses]
         word = control.Meet(
-            addresses={s.host: _reached(s, seat) for s in others},
+            addresses={
+                s.host: peer_address(s.addresses, same_machine=s.agent == seat.agent)
+                for s in others
+            },
             machines=self._machines(),
             nodes=_as_tensors(nodes),
             absent=self._absent(),
@@ -236,7 +240,7 @@ class Placement:
             host=seat.host,
             listen=(
                 f"{socket_names()}/{seat.host}",
-                *(f"{address.rpartition(':')[0]}:0" for address in others),
+                *(any_port(ip_of(address)) for address in others),
             ),
             coordinator=coordinator,
             secret=self._secret,
@@ -264,8 +268,3 @@ def _as_tensors(nodes: Mapping[int, bytes]) -> dict[int, Tensor]:
     return {
         rank: torch.frombuffer(bytearray(state), dtype=torch.uint8) for rank, state in nodes.items()
     }
-
-
-def _reached(seat: Seat, by: Seat) -> str:
-    """Where a process reaches another: the first address on its own machine, else the last."""
-    return seat.addresses[0 if seat.agent == by.agent else -1]

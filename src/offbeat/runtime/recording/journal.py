@@ -1,15 +1,17 @@
-"""Journal: the order in which one node's suspensions were answered, kept so that a kill spares it.
+"""Journals: their file format, the cursor used by replay, and their directory.
 
-A role is a deterministic function of its gradients and of what the journal holds: which message
-answered which await, what polls found, what the clock said, when a departure was noticed.
+A journal records every nondeterministic event of one node: which message answered each await, poll
+results, clock readings and departures. A role is a deterministic function of its gradients and its
+journal. Entries survive if the process is killed.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
+import shutil
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +24,16 @@ _MACHINE = struct.Struct("<q")
 _ENTRY = struct.Struct("<B3xIiIqq")
 _START = len(MAGIC) + _COUNT.size + _MACHINE.size
 _GROWTH = 1 << 20
+INSIDE_A_STEP = {
+    Kind.MESSAGE_NOW,
+    Kind.LOST_NOW,
+    Kind.CANCELLED_NOW,
+    Kind.POLL,
+    Kind.CLOCK,
+    Kind.PARKED,
+    Kind.PAUSED,
+}
+"""Kinds that a role meets without being suspended."""
 
 
 class JournalError(RunError, ValueError):
@@ -120,3 +132,128 @@ def _entries(data: bytes, count: int) -> Iterator[Entry]:
     body = memoryview(data)[_START : _START + count * _ENTRY.size]
     for kind, task, source, _, sequence, time in _ENTRY.iter_unpack(body):
         yield Entry(task, Cause(Kind(kind), source, sequence), time)
+
+
+class JournalEnds(JournalError):
+    """The node was killed here, or the journal is of another run."""
+
+
+class Reader:
+    """One node's journal and how far it has been followed."""
+
+    def __init__(self, rank: int, entries: list[Entry]) -> None:
+        self.rank = rank
+        self.entries = entries
+        self.position = 0
+        self.begun = False
+
+    @property
+    def head(self) -> Entry | None:
+        return self.entries[self.position] if self.position < len(self.entries) else None
+
+    def needs(self) -> list[Cause]:
+        """The messages that must be here before the role can take its next step, whole."""
+        causes: list[Cause] = []
+        for position in range(self.position, len(self.entries)):
+            cause = self.entries[position].cause
+            first = position == self.position and self.begun
+            if not first and cause.kind not in INSIDE_A_STEP:
+                break
+            if cause.kind is not Kind.DEPARTURE and cause.source >= 0 and cause.sequence >= 0:
+                causes.append(cause)
+        return causes
+
+    def take(self, task: int | None, *kinds: Kind) -> Entry:
+        """The next entry, which must be of one of these kinds."""
+        entry = self.head
+        if entry is None:
+            raise JournalEnds(f"the journal of node {self.rank} ends in the middle of a step")
+        if entry.cause.kind not in kinds or task not in (None, entry.task):
+            wanted = " or ".join(kind.name.lower() for kind in kinds)
+            raise self.mismatch(entry, f"the role's next step needs {wanted}")
+        self.position += 1
+        return entry
+
+    def mismatch(self, entry: Entry, why: str) -> JournalError:
+        """What to raise if the next entry is not what the replay has come to."""
+        return JournalError(
+            f"the replay diverges from the journal of node {self.rank} at entry {self.position}: "
+            f"{why}, but the journal has {entry.cause.kind.name.lower()}; replay with the offbeat "
+            "version and experiment that recorded it"
+        )
+
+
+class Journals:
+    """A folder made anew. What it held is kept beside it until the run has begun."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._earlier = folder.with_name(f"{folder.name}.earlier")
+        self._made = False
+
+    def make(self) -> None:
+        """Have an empty folder.
+
+        Raises:
+            ValueError: in one line, why that cannot be.
+        """
+        try:
+            if self._earlier.exists():
+                # Whoever made it last was killed before the run had begun.
+                self._have_again()
+            if self.folder.exists():
+                self.folder.rename(self._earlier)
+            self._made = True
+            self.folder.mkdir(parents=True)
+        except OSError as error:
+            reason = error.strerror or error
+            raise ValueError(f"cannot write to {self.folder}: {reason}") from error
+
+    def forget_earlier(self) -> None:
+        """The run has begun: what there was before is of a course that is given up."""
+        _remove(self._earlier)
+
+    def forget_nodes(self, ranks: Iterable[int]) -> None:
+        """These nodes departed before the others' journals were begun anew."""
+        for rank in ranks:
+            for path in self.folder.glob(f"node-{rank}.*"):
+                path.unlink()
+
+    def mark_survivors(self, ranks: Iterable[int]) -> None:
+        """Keep whose models are those of the run's end.
+
+        What nodes have seen of each other does not tell: one may have been lost when no other
+        looked any more, or after what it held was written down.
+        """
+        marks = [self.folder / f"node-{rank}.survived" for rank in ranks]
+        try:
+            for mark in marks:
+                mark.touch()
+        except OSError:
+            # Without any, a replay goes by what nodes have seen.
+            for mark in marks:
+                mark.unlink(missing_ok=True)
+
+    def put_back(self) -> None:
+        """The run has not begun: have again what there was before, if anything."""
+        if self._made:
+            self._have_again()
+
+    def _have_again(self) -> None:
+        _remove(self.folder)
+        if self._earlier.exists():
+            self._earlier.rename(self.folder)
+
+
+def has_survived(journal: Path) -> bool | None:
+    """Whether that node's model is one of the run's end; None if no journal there tells."""
+    if journal.with_suffix(".survived").exists():
+        return True
+    return False if any(journal.parent.glob("node-*.survived")) else None
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir():
+        shutil.rmtree(path, ignore_errors=True)
+    else:
+        path.unlink(missing_ok=True)

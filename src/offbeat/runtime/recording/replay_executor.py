@@ -22,9 +22,16 @@ from ..engine.executor import Executor
 from ..engine.node_state import NodeState, read_state, restore
 from ..engine.scheduler import Scheduler
 from ..engine.tasks import Task
-from .journal import Entry, JournalError, read_journal, read_machine
-from .journal_directory import has_survived
-from .journal_reader import INSIDE_A_STEP, JournalEnds, Reader
+from .journal import (
+    INSIDE_A_STEP,
+    Entry,
+    JournalEnds,
+    JournalError,
+    Reader,
+    has_survived,
+    read_journal,
+    read_machine,
+)
 
 
 class FollowingScheduler(Scheduler):

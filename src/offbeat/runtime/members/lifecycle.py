@@ -1,7 +1,8 @@
-"""Assembly: the processes of a real run come, are checked, and find each other."""
+"""Startup and shutdown of the processes of a real run."""
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable
 
@@ -9,11 +10,15 @@ from ...util.errors import RunError
 from ...util.notices import noticed
 from ..recording.checkpoint import Checkpoint
 from ..training.world import World, require_same_layout
+from ..worker import control
 from ..worker.budget_tokens import Tickets
 from . import timeouts
 from .member import DEPARTED, TO_COME, Seat
 from .membership_table import Roster
 from .placement import Placement
+
+SECONDS = 8.0
+"""Grace period for processes to exit before they are killed."""
 
 
 def assemble(
@@ -65,3 +70,35 @@ def _listen(roster: Roster) -> None:
         departed_now = seat.gone not in (None, DEPARTED, TO_COME)
         if departed_now or seat.failed is not None:
             raise RunError(f"{seat.names} did not start: {seat.failed or seat.gone}")
+
+
+def have_results(roster: Roster, patience: float) -> None:
+    """Have everyone send its results home, but who says nothing for so many seconds.
+
+    They may be large, and lines slow: who is in the middle of sending them is waited for.
+    """
+    roster.tell(control.Finish())
+    for seat in roster.live():
+        seat.heard = time.monotonic()
+    silent: list[Seat] = []
+    while any(s.snapshots is None and s.failed is None and s not in silent for s in roster.live()):
+        roster.listen(0.05)
+        silent = roster.silent(patience)
+    roster.tell(control.Close())
+
+
+def end_processes(roster: Roster, placement: Placement, *, failed: bool, begun: bool) -> None:
+    """End those here; those that do not by themselves are killed."""
+    if failed:
+        # What was recorded is kept.
+        roster.tell(control.Finish())
+        patience = time.monotonic() + 1.0
+        while any(s.trace is None for s in roster.live()) and time.monotonic() < patience:
+            roster.listen(0.02)
+    for seat in roster.seats:
+        if seat.arriving:
+            placement.kill(seat)  # It may not hear anything yet.
+        elif seat.snapshots is None and seat.trace is None:
+            roster.send(seat, control.Abort())
+    roster.tell(control.Close())
+    placement.end(SECONDS if begun and not failed else 1.0, functools.partial(roster.listen, 0.02))

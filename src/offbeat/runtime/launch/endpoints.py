@@ -1,0 +1,22 @@
+"""Address selection: Unix sockets within a machine, TCP between machines."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+def peer_address(addresses: Iterable[str], *, same_machine: bool) -> str:
+    """Choose which of a peer's listening addresses to connect to."""
+    scheme = "unix:" if same_machine else "tcp:"
+    return next(address for address in addresses if address.startswith(scheme))
+
+
+def ip_of(address: str) -> str:
+    """Return the IP address in "tcp:ip:port" or "tcp:[ip]:port"."""
+    return address.removeprefix("tcp:").rpartition(":")[0].strip("[]")
+
+
+def any_port(ip: str) -> str:
+    """Return a TCP listening address on `ip` whose port the system chooses."""
+    ip = ip.strip("[]")
+    return f"tcp:[{ip}]:0" if ":" in ip else f"tcp:{ip}:0"
