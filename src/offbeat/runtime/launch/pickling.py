@@ -1,4 +1,4 @@
-"""Parcel: an experiment on its way to the processes of one machine, whatever tensors it holds."""
+"""Transfer of an experiment to local child processes through shared memory."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from ...experiments.experiment import Experiment
+from ...system import pickling
 from ...system.linux import memfd_create
 
 
@@ -27,7 +28,7 @@ class Parcel:
         try:
             with os.fdopen(self._fd, "wb", closefd=False) as file:
                 # The oldest protocol that torch uses if not told cannot say every name.
-                torch.save(experiment, file, pickle_protocol=pickle.DEFAULT_PROTOCOL)
+                torch.save(experiment, file, pickling, pickle_protocol=pickle.DEFAULT_PROTOCOL)
         except BaseException:
             self.close()
             raise
@@ -49,12 +50,6 @@ def _opened(duplicate: Any, default: torch.dtype) -> Experiment:
 
 
 def require_sendable(experiment: Experiment) -> None:
-    """Raise ValueError unless processes can be given that experiment."""
-    try:
-        pickle.dumps(experiment)
-    except (pickle.PicklingError, AttributeError, TypeError) as error:
-        reason = " ".join(str(error).split())
-        raise ValueError(
-            f"the experiment cannot be sent to processes ({reason}): define functions and classes "
-            "at the top level of a file, and give arguments by functools.partial instead of lambda"
-        ) from error
+    """Raise ValueError if the experiment cannot be pickled for worker processes."""
+    with open(os.devnull, "wb") as file, pickling.pickling_errors():
+        pickling.Pickler(file).dump(experiment)

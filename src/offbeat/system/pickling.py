@@ -1,0 +1,184 @@
+"""Pickling for child processes, including classes and functions defined in a notebook.
+
+Definitions that a child can import are pickled by name. cloudpickle sends the others by value.
+These pickles only pass between a process and the children it starts on the same machine. Messages
+between machines and stored files use `offbeat.encoding`, which cannot execute code.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import io
+import pickle
+import sys
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from types import FunctionType
+from typing import IO, Any, NamedTuple
+
+import cloudpickle
+import torch
+
+_CACHED: Any = type(functools.cache(len))
+"""The type of `lru_cache` wrappers, which cloudpickle only sends by name."""
+
+
+class _Definition(NamedTuple):
+    """A class or function that is sent by value."""
+
+    value: Any
+    qualname: str
+    is_current: bool
+    """False if its name is local, or was rebound by rerunning a notebook cell."""
+
+
+class _Reduced:
+    """Unpickles as `function(*arguments)`."""
+
+    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+        self._reduced = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+
+class Pickler(cloudpickle.Pickler):
+    """A pickler whose definitions keep their names in the child, where checkpoints look them up."""
+
+    def __init__(self, file: IO[bytes], protocol: int = pickle.DEFAULT_PROTOCOL) -> None:
+        super().__init__(file, protocol)
+        self.definitions: list[_Definition] = []
+
+    def dump(self, obj: Any) -> None:
+        # The list fills up while `obj` is pickled, and is pickled after it.
+        super().dump(_Reduced(_restore_names, obj, self.definitions))
+
+    def reducer_override(self, obj: Any) -> Any:
+        if obj is dataclasses.MISSING:  # Compared by identity.
+            return getattr, (dataclasses, "MISSING")
+        if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
+            return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
+        if type(obj) is _CACHED and obj.__module__ == "__main__" and not _children_import_main():
+            return _cached, (obj.__wrapped__, obj.cache_parameters())
+        reduced = super().reducer_override(obj)
+        if reduced is NotImplemented or obj.__module__ == "builtins":
+            return reduced
+        is_current = _lookup(obj) is obj
+        if is_current and obj.__module__ == "__main__" and _children_import_main():
+            return NotImplemented
+        self.definitions.append(_Definition(obj, obj.__qualname__, is_current))
+        return reduced
+
+
+def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _lookup(definition: type | FunctionType) -> object:
+    found: object = sys.modules.get(definition.__module__)
+    for name in definition.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found
+
+
+def _children_import_main() -> bool:
+    """Whether `multiprocessing` imports this program's main module in its children."""
+    main = sys.modules["__main__"]
+    if (spec := getattr(main, "__spec__", None)) is not None:
+        return spec.name.rpartition(".")[2] != "__main__"
+    return getattr(main, "__file__", None) is not None
+
+
+def _restore_names(value: Any, definitions: Sequence[_Definition]) -> Any:
+    namespace = vars(sys.modules["__main__"])
+    for definition, qualname, is_current in definitions:
+        definition.__qualname__ = qualname
+        is_global = definition.__module__ == "__main__" and qualname.isidentifier()
+        if is_global and (is_current or qualname not in namespace):
+            namespace[qualname] = definition
+    return value
+
+
+@contextmanager
+def pickling_errors() -> Generator[None]:
+    """Turn a failure to pickle an experiment into a one-line ValueError."""
+    try:
+        yield
+    except (pickle.PicklingError, AttributeError, TypeError) as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(
+            f"the experiment cannot be sent to worker processes ({reason}): create locks, open "
+            "files and generators where they are used, not in fields or global variables"
+        ) from error
+
+
+class Call:
+    """`function(item)` for a process pool: `call.result(pool.submit(call).result())`.
+
+    Tensors are left to the pool's own pickler, which shares their memory. The result refers to the
+    caller's original definitions: sent back by value, their methods would be replaced by copies
+    that no longer see the notebook's global variables.
+    """
+
+    def __init__(self, function: Callable[[Any], Any], item: Any) -> None:
+        self._call = functools.partial(function, item)
+        self._definitions: list[_Definition] = []
+        # Fail here, not in the pool's thread. Keeping the bytes would copy the data for every call.
+        with pickling_errors():
+            self.__reduce__()
+
+    def __call__(self) -> Any:
+        return self._call()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        file = io.BytesIO()
+        pickler = _RequestPickler(file)
+        pickler.dump((self._call, pickler.definitions))
+        self._definitions = pickler.definitions
+        return functools.partial, (_execute, file.getvalue(), pickler.tensors)
+
+    def result(self, reply: Any) -> Any:
+        """Decode the value that the pool returned for this call."""
+        if not self._definitions:
+            return reply
+        return _Unpickler(reply, [definition.value for definition in self._definitions]).load()
+
+
+def _execute(request: bytes, tensors: Sequence[torch.Tensor]) -> Any:
+    call, definitions = _Unpickler(request, tensors).load()
+    if not definitions:
+        return call()
+    file = io.BytesIO()
+    _ReplyPickler(file, definitions).dump(call())
+    return file.getvalue()
+
+
+class _RequestPickler(Pickler):
+    def __init__(self, file: IO[bytes]) -> None:
+        super().__init__(file)
+        self.tensors: list[torch.Tensor] = []
+
+    def persistent_id(self, obj: Any) -> int | None:
+        if type(obj) not in (torch.Tensor, torch.nn.Parameter):
+            return None
+        self.tensors.append(obj)
+        return len(self.tensors) - 1
+
+
+class _ReplyPickler(cloudpickle.Pickler):
+    def __init__(self, file: IO[bytes], definitions: Sequence[_Definition]) -> None:
+        super().__init__(file)
+        self._indices = {id(known.value): index for index, known in enumerate(definitions)}
+
+    def persistent_id(self, obj: Any) -> int | None:
+        return self._indices.get(id(obj))
+
+
+class _Unpickler(pickle.Unpickler):
+    def __init__(self, data: bytes, objects: Sequence[Any]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._objects = objects
+
+    def persistent_load(self, pid: Any) -> Any:
+        return self._objects[pid]
