@@ -1,22 +1,26 @@
-"""Chaos: real runs whose processes are killed, interrupted, or run out of disk.
+"""Fault injection: kill, pause and interrupt real runs, and fill their disk.
 
     python benchmarks/chaos.py
     python benchmarks/chaos.py --parts workers --only ADPSGD --runs 20 --seed 0
 
-Digits, four workers. Part `workers`: of every method that survives a loss one worker kills itself
-at a random await, of each kind in turn; the others have to finish with a whole result, which
-replays to the bit. `servers`: the same with a server; `lossless`: with a worker of a method that
-does not survive a loss; both have to end with an error that names it. `recoveries`: the same with
-checkpoints, and the run has to go on. `joins`: the worker that was killed joins again. `storms`:
-two processes are killed from outside, also while others come back or join; `endings`: the same
-about the end of a run that lasts so many seconds. `pauses`: processes are stopped for moments,
-which nothing of the result may show. `interrupts`: Ctrl-C at a random time. `launchers`: the
-launcher is killed, and the run resumed. `torchruns`: a rank under torchrun is killed, and all are
-started anew. `disk`: a run directory on a small disk, where that can be mounted. After each,
-nothing may be left: no process, no shared memory, no socket, no open file.
+Each part trains on Digits with four workers:
 
-A kill is printed as OFFBEAT_CHAOS reads it: `OFFBEAT_CHAOS=2:recv:40 offbeat run --method ...`
-repeats it.
+    workers     kill a worker of a fault-tolerant method at a random await; the run must finish
+                and replay bitwise identically
+    servers     kill a server; the run must fail with an error that names it
+    lossless    the same for a worker of a method that does not tolerate node failure
+    recoveries  the same with checkpoints; the run must recover
+    joins       the killed worker rejoins
+    storms      kill two processes externally, including during restarts and joins
+    endings     the same near the end of a time budget
+    pauses      suspend processes briefly; the result must be unaffected
+    interrupts  send Ctrl-C at a random time
+    launchers   kill the launcher, then resume
+    torchruns   kill a rank under torchrun, which restarts all ranks
+    disk        run on a small tmpfs, if one can be mounted
+
+No run may leak a process, shared memory, a socket or an open file. To reproduce a kill, pass its
+printed location: `OFFBEAT_CHAOS=2:recv:40 offbeat run --method ...`.
 """
 
 from __future__ import annotations
@@ -61,10 +65,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--parts", nargs="*", choices=list(PARTS), default=list(PARTS))
     parser.add_argument("--only", nargs="*", metavar="METHOD")
-    parser.add_argument("--runs", type=int, default=20, help="kills of each method (20)")
+    parser.add_argument("--runs", type=int, default=20, help="runs per method (default: 20)")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--deadline", type=float, default=DEADLINE, help="seconds; then it hangs")
-    parser.add_argument("--out", type=options.out_file, help="a JSON file of all runs")
+    parser.add_argument(
+        "--deadline", type=float, default=DEADLINE, help="timeout per run, in seconds"
+    )
+    parser.add_argument(
+        "--out", type=options.out_file, help="JSON file for the results of all runs"
+    )
     args = parser.parse_args(arguments)
     settings = Settings(
         only=None if args.only is None else tuple(args.only),

@@ -1,10 +1,10 @@
-"""Seconds per round of synchronous schemes in the simulator, and where one overtakes another.
+"""Simulated round times of synchronous schemes, and their crossover bandwidths.
 
     python benchmarks/crossings.py
 
-Sixteen equal workers and a model of 6 million parameters. Every scheme passes the messages of its
-method, on tensors without memory (PyTorch's meta device), and sleeps instead of computing, so that
-this takes seconds. Prints the tables of docs/network.md.
+Uses 16 identical workers and 6 million parameters. Each scheme sends its method's messages as meta
+tensors and sleeps instead of computing, so the script finishes in seconds. Prints the tables in the
+documentation of the network model.
 """
 
 from __future__ import annotations
@@ -152,7 +152,7 @@ def main() -> None:
         seconds = simulated(scheme, bandwidth)
         form = closed_form(scheme, bandwidth)
         print(f"| {scheme} | {seconds:.3f} | {form:.3f} | {60 / seconds:.1f} |")
-    print("\nWhere two change places:\n")
+    print("\nCrossover bandwidths:\n")
     print("| slower below | slower above | simulated, Gbit/s | closed forms, Gbit/s |")
     print("|---|---|---|---|")
     for pair in itertools.combinations(SCHEMES, 2):

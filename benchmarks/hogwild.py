@@ -1,22 +1,23 @@
-"""Sparse Hogwild! on threads: against scikit-learn's serial SGD, and its schemes with each other.
+"""Sparse multithreaded Hogwild!: its update schemes and scikit-learn's serial SGD.
 
     python benchmarks/hogwild.py
     python benchmarks/hogwild.py speed --rounds 9
     python benchmarks/hogwild.py --quick
 
-Part `speed`: a linear SVM on samples of the shape of RCV1 (47,236 features, 75 nonzeros a row),
-whose features are drawn alike or by Zipf's law, with and without a penalty, in an equal number of
-epochs with an equal, constant step: scikit-learn's SGDClassifier (Cython, one thread, float32), and
-ours with one thread, with two under Hogwild! and with two under HogWild++ (an x for each thread),
-with the samples in any order or in blocks of 8 in any order; beside them two threads that take half
-of the samples each and share nothing, and reading the samples once.
-With the penalty every update writes, without it those within the margin. What a cache line takes
-from one core to the other is measured before and after each figure, as virtual machines move
-between cores: where it took longer than 100 ns the figure does not count. Part `limit`: what the
-accesses alone take, in a bare loop, by how many updates write. Part `delays`: schemes on two
-threads, and on ten simulated workers, with a delay after each gradient, as in the paper's figure 5.
-Part `density`: speed-up against the number of features that samples of 20 nonzeros are drawn from.
-All contestants of a part take turns; the figures are medians over the rounds.
+`speed` trains a linear SVM on data shaped like RCV1 (47,236 features, 75 nonzeros per row), with
+uniform or Zipf-distributed features, for the same epochs at the same constant learning rate. It
+compares SGDClassifier (Cython, one thread, float32) with offbeat on one thread, and on two with
+Hogwild! and HogWild++ (one model per thread), shuffling single samples or blocks of 8. Two
+independent threads on half the data each, and one read of the data, serve as references. With a
+penalty every update writes; without, only those within the margin. Virtual machines migrate between
+cores, so a measurement is discarded if the core-to-core cache line latency before or after it
+exceeds 100 ns.
+
+`limit` times the memory accesses alone, by the fraction of updates that write. `delays` compares
+schemes on two threads and ten simulated workers with a delay after each gradient, as in figure 5 of
+the paper. `density` measures speedup against the number of features, at 20 nonzeros per sample.
+
+Variants are interleaved; results are medians over rounds.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ SHARING: tuple[tuple[Scheme, str], ...] = (
     ("hogwild++", "2 threads, HogWild++"),
 )
 RIVAL, APART = "SGDClassifier", "2 threads that share nothing"
-SKEWS = {"drawn alike": 0.0, "by Zipf's law, exponent 0.75": 0.75}
+SKEWS = {"drawn uniformly": 0.0, "by Zipf's law, exponent 0.75": 0.75}
 PASSES = 10
 """Over the rows, of the bare accesses: threads begin milliseconds one after the other."""
 Figures = dict[str, Any]
@@ -184,7 +185,7 @@ def _name(sharing: str, block: int) -> str:
 
 
 def _blocks(block: int) -> str:
-    return "any order" if block == 1 else f"blocks of {block}"
+    return "random order" if block == 1 else f"blocks of {block}"
 
 
 def _apart(instance: Instance, epochs: int, step: float) -> float:
@@ -207,7 +208,7 @@ def limit(rounds: int, rows: int, given: Sequence[float]) -> Figures:
     values = np.full((rows, 75), 0.1, np.float32)
     common, own = np.zeros(47_236, np.float32), np.zeros(47_236, np.float32)
     figures: Figures = {}
-    print(f"\nthe accesses alone: {rows:,} rows of 75 of 47,236 features; ns per nonzero\n")
+    print(f"\nmemory accesses only: {rows:,} rows of 75 of 47,236 features; ns per nonzero\n")
     print("| updates that write | 1 thread | 2 threads | ratio | 2 that share nothing |")
     print("|---|---|---|---|---|")
     for fraction in given:
@@ -323,11 +324,13 @@ PARTS = ("speed", "limit", "delays", "density")
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; or all")
-    parser.add_argument("--rounds", type=options.rounds, help="turns of each (7; 1 if quick)")
+    parser.add_argument(
+        "--rounds", type=options.rounds, help="measurement rounds (default: 7; 1 with --quick)"
+    )
     asked = parser.parse_args(arguments)
     for part in asked.parts:
         if part not in PARTS:
-            parser.error(f"there is no part {part}; there are {', '.join(PARTS)}")
+            parser.error(f"unknown part {part}; choose from {', '.join(PARTS)}")
     rounds = asked.rounds or (1 if asked.quick else 7)
     quick = asked.quick
     print(f"medians of {rounds} rounds on {machine()}")

@@ -1,13 +1,12 @@
-"""Hogwild!, one process against two: ours, and PyTorch's own example.
+"""Hogwild! scaling from one process to two, in offbeat and in PyTorch's example.
 
     python benchmarks/hogwild_processes.py
     python benchmarks/hogwild_processes.py --quick
 
-The network and settings of `mnist_hogwild` in pytorch/examples, on random images of MNIST's shape.
-The example's processes share the module by `share_memory()`, read and write it as they go, and
-have as many threads as PyTorch gives them by default, or one. The same loops with a module each
-show what the machine allows. All variants take turns, and each time train for some seconds; the
-figures are medians over the rounds.
+Uses the network and settings of `mnist_hogwild` in pytorch/examples, on random MNIST-shaped images.
+The example updates a `share_memory()` module in place, with the default thread count or one thread.
+The same loop with a private module per process gives the machine's upper bound. Variants are
+interleaved and train for a few seconds each; results are medians over rounds.
 """
 
 from __future__ import annotations
@@ -192,9 +191,11 @@ def example(loops: Loops, processes: int) -> Generator[Callable[[Turn], float]]:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
     parser.add_argument(
-        "--rounds", type=options.rounds, help="turns of each variant (7; 1 if quick)"
+        "--rounds", type=options.rounds, help="measurement rounds (default: 7; 1 with --quick)"
     )
-    parser.add_argument("--seconds", type=float, default=3.0, help="that count of a turn (3)")
+    parser.add_argument(
+        "--seconds", type=float, default=3.0, help="measured seconds per round (default: 3)"
+    )
     asked = parser.parse_args(arguments)
     rounds = asked.rounds or (1 if asked.quick else 7)
     turn = Turn(warmup=0.1, counted=0.3) if asked.quick else Turn(counted=asked.seconds)

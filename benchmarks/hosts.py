@@ -1,20 +1,17 @@
-"""Four machines on lines of 100 Mbit/s: do gossip and local steps beat all-reduce, for real?
+"""Gossip and local SGD against all-reduce, on four emulated machines with 100 Mbit/s links.
 
     python benchmarks/hosts.py
     python benchmarks/hosts.py --quick
 
-Needs root, `ip` and `tc`. Every machine is a network namespace on one switch; each line is held
-down to 100 Mbit/s by `tc tbf`. On each runs `offbeat run --join`, with one worker: the handwritten
-digits and a network of 250,000 parameters, so that a whole model passes a line in 80 ms. Each
-gradient sleeps out what the cluster says it takes, for the machines share their cores.
+Requires root, `ip` and `tc`. Each machine is a network namespace on one switch, limited by `tc
+tbf`, and runs one worker with `offbeat run --join`. The Digits model has 250,000 parameters and
+takes 80 ms to send. The machines share cores, so compute times are injected by sleeping.
 
-Rates are chosen as common/contest.py says, and the goal is that of common/goals.py; accuracies are
-those on the test part.
+See common/contest.py for learning rate tuning and common/goals.py for the target test accuracy.
 
-An evaluation would pull every model through the lines that are measured. So the real runs are not
-evaluated on their way: the methods are synchronous, so that a run's model after so many samples is
-that of the simulated run with the same seed, and only its time is measured. That the final models
-are equal to the bit is checked.
+Evaluation would send models over the measured links, so the real runs are only timed. The methods
+are synchronous, so accuracies come from a simulation with the same seed. The script checks that the
+final models are bitwise identical.
 """
 
 from __future__ import annotations
@@ -166,7 +163,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
         runs = in_turns(simulated, for_real)
     predicted, found = times(simulated), times(runs)
-    print(f"\n{workers} machines on {os.cpu_count()} cores, lines of 100 Mbit/s, ", end="")
+    print(f"\n{workers} machines on {os.cpu_count()} cores, 100 Mbit/s links, ", end="")
     print(f"{1e6 * waiting:.0f} us;")
     print(f"gradients {chosen.cluster.compute}; {chosen.budget.samples:,} samples, ", end="")
     print(f"{len(seeds)} seeds\n")
@@ -181,7 +178,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
             print(f"{name}: {own:.2f} of all-reduce's time to the goal, simulated {virtual:.2f}")
         print_notes(name, runs[name])
     seconds = time.monotonic() - began
-    print(f"all final models are those of the simulator, to the bit; {seconds:.0f} s")
+    print(f"all final models are bitwise identical to the simulator's; {seconds:.0f} s")
     options.write(as_json(rates, predicted, found), asked.out)
 
 

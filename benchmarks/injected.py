@@ -1,10 +1,10 @@
-"""Simulated against real: the same experiments, with the cluster's compute times injected.
+"""Simulated and real run times of the same experiments, with injected compute times.
 
     python benchmarks/injected.py
     python benchmarks/injected.py --quick
 
-Each gradient of the real processes sleeps out what the cluster says it takes, so that two cores
-carry four workers. The two columns differ by what the simulator leaves out.
+Real workers sleep for the cluster's compute time, so four fit on two cores. The difference between
+the columns is the overhead that the simulator does not model.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""A step of LARS and of LAMB on the parameters of a ResNet-50, against timm's.
+"""Step time of LARS and LAMB on ResNet-50 parameters, compared with timm.
 
     python benchmarks/optimizers.py
     python benchmarks/optimizers.py --quick
 
-timm is left out where it is missing; `pip install --no-deps -c constraints.txt timm` is enough.
-It has two implementations of each, tensor by tensor and by foreach; ours has to keep up with the
-faster. All step on the same tensors, in turns. Steps of torch.optim show what the machine can do.
+timm is skipped if missing; install it with `pip install --no-deps -c constraints.txt timm`. The
+baseline is the faster of its per-tensor and foreach implementations. Optimizers are interleaved on
+the same tensors, with torch.optim as a reference.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def contestants(parameters: list[nn.Parameter]) -> dict[str, Optimizer]:
     try:
         from baselines.timm_optimizers import Lamb, Lars
     except ImportError:
-        print("timm is not installed: left out")
+        print("timm is not installed: skipped")
     else:
         for foreach in (False, True):
             how = "foreach" if foreach else "each"
@@ -107,7 +107,7 @@ def measure(width: int, rounds: int) -> figures.Part:
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
     parser.add_argument(
-        "--rounds", type=options.rounds, help="turns of each optimizer (31; 2 if quick)"
+        "--rounds", type=options.rounds, help="measurement rounds (default: 31; 2 with --quick)"
     )
     asked = parser.parse_args(arguments)
     torch.set_num_threads(1)

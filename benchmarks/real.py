@@ -1,11 +1,11 @@
-"""Real runs, measured beside what else there is: synchronous steps, means, servers, the scheduler.
+"""Real runs against baselines: synchronous steps, all-reduce, servers and the scheduler.
 
     python benchmarks/real.py all
     python benchmarks/real.py steps mean --rounds 5 --out figures.json
 
-Every contestant has its own processes of one thread. They take turns, round by round, so that what
-slows the machine down slows all alike; a figure is the median over the rounds, a ratio one of
-medians. What is not installed (`pip install -e '.[bench]'`) is left out, and said so.
+Each variant has its own single-threaded processes. Variants are interleaved so that machine load
+affects them equally. Results are medians over rounds, or ratios of medians. Missing baselines are
+reported and skipped; install them with `pip install -e '.[bench]'`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("parts", nargs="+", choices=[*PARTS, "all"], metavar="PART",
                         help=", ".join([*PARTS, "all"]))  # fmt: skip
     parser.add_argument(
-        "--rounds", type=options.rounds, help="turns of each contestant (7; 1 if quick)"
+        "--rounds", type=options.rounds, help="measurement rounds (default: 7; 1 with --quick)"
     )
     asked = parser.parse_args(arguments)
     load = os.getloadavg()[0]
@@ -42,7 +42,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     measured = [part for name in names for part in PARTS[name](rounds=turns, quick=asked.quick)]
     show(measured)
     if asked.quick:
-        print("so few steps show that it works; their figures mean nothing")
+        print("quick mode is a smoke test; its timings are not meaningful")
     figures = {
         "machine": {
             "cores": os.cpu_count(),

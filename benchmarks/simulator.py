@@ -1,11 +1,10 @@
-"""How fast the simulator is, beside a plain PyTorch loop on the same machine.
+"""Simulator throughput, compared with a plain PyTorch loop on the same machine.
 
     python benchmarks/simulator.py            # about four minutes
     python benchmarks/simulator.py --repeats 3 --only gradients
     python benchmarks/simulator.py --quick
 
-Rivals take turns within each repetition and ratios are those of their medians, so that a machine
-that is now slow and now fast treats them alike.
+Variants are interleaved so that machine load affects them equally. Ratios are ratios of medians.
 """
 
 from __future__ import annotations
@@ -134,7 +133,7 @@ def against_plain_loop(name: str, problem: Supervised, gradients: int, repeats: 
 def by_workers(counts: Sequence[int], gradients: int, repeats: int) -> None:
     """Cost of a gradient by method and number of workers; each has eight to compute at least."""
     methods = AsyncSGD(), ADPSGD(), StochasticGradientPush(), AllReduceSGD()
-    print(f"\nus a gradient by workers; digits MLP, batch 16, {repeats} repetitions")
+    print(f"\nus per gradient by worker count; digits MLP, batch 16, {repeats} repetitions")
     print("  workers " + "".join(f"{type(method).__name__:>24}" for method in methods))
     for workers in counts:
         problem = digits(16, workers)
@@ -148,7 +147,7 @@ def by_workers(counts: Sequence[int], gradients: int, repeats: int) -> None:
         cells = (f"{1e6 * statistics.median(taken) / computed:24.0f}" for taken in times)
         print(f"  {workers:7} " + "".join(cells), flush=True)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    print(f"  most memory of the process so far: {peak:.0f} MiB")
+    print(f"  peak process memory: {peak:.0f} MiB")
 
 
 @message
@@ -175,7 +174,7 @@ class Doze(Method):
 
 def by_event(seconds: float, repeats: int) -> None:
     """Cost of an event that computes nothing."""
-    print(f"\nus an event, 64 workers, {repeats} repetitions")
+    print(f"\nus per event, 64 workers, {repeats} repetitions")
     for name, method in (("message, sent and received", PassOn()), ("sleep", Doze())):
         experiment = Experiment(
             method=method,
@@ -199,7 +198,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--quick", action="store_true", help=options.QUICK)
-    parser.add_argument("--repeats", type=options.rounds, help="of everything (7; 1 if quick)")
+    parser.add_argument(
+        "--repeats", type=options.rounds, help="repetitions (default: 7; 1 with --quick)"
+    )
     parser.add_argument("--only", choices=["gradients", "events", "workers"])
     asked = parser.parse_args(arguments)
     quick, only = asked.quick, asked.only

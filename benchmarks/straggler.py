@@ -1,11 +1,11 @@
-"""One worker is four times slower: when do asynchronous methods get to where all-reduce ends?
+"""Time for asynchronous methods to reach all-reduce's accuracy, with one 4x straggler.
 
     python benchmarks/straggler.py
     python benchmarks/straggler.py --quick
 
-Four worker processes on the handwritten digits. Each gradient sleeps out what the cluster says it
-takes, so that two cores carry them. Rates are chosen as common/contest.py says, and the goal is
-that of common/goals.py; accuracies are those on the test part.
+Four worker processes train on Digits. They sleep for the cluster's compute time, so they fit on two
+cores. See common/contest.py for learning rate tuning and common/goals.py for the target test
+accuracy.
 """
 
 from __future__ import annotations

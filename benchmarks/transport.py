@@ -1,13 +1,13 @@
-"""What a payload costs from one process to another, against a copy of it in memory.
+"""Time to send a payload between two processes, compared with an in-memory copy.
 
     python benchmarks/transport.py
     python benchmarks/transport.py --quick
 
-Two processes of one thread each, joined by a Unix connection with shared-memory slots, then by TCP
-on loopback. Per size: `copied`, a tensor of the sender's own; `in slot`, one that lies in the
-transport's pool, which is lent without a copy. One way ends when the receiver's callback has
-the payload, `and read` when it has summed it up too; `there and back` is a small answer's arrival.
-Rounds alternate with a copy between two tensors of that size; shown are medians.
+Two single-threaded processes communicate over a Unix socket with shared-memory buffers, then over
+loopback TCP. `copied` sends an ordinary tensor; `in slot` sends one from the transport's buffer
+pool without copying. `one way` ends when the receiver's callback has the payload, `and read` when
+it has summed it, and `round trip` when a small reply arrives. Transfers alternate with a tensor
+copy of the same size; results are medians.
 """
 
 from __future__ import annotations
@@ -109,16 +109,16 @@ def shown(seconds: float, copy: float) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> None:
     parser = options.parser(__doc__)
-    parser.add_argument("--rounds", type=options.rounds, help="payloads of each kind (30)")
+    parser.add_argument("--rounds", type=options.rounds, help="payloads of each kind (default: 30)")
     parser.add_argument("--sizes", type=int, nargs="+", metavar="BYTES")
     asked = parser.parse_args(arguments)
     rounds = asked.rounds or (1 if asked.quick else 30)
     sizes = asked.sizes or ((64, 300_000) if asked.quick else SIZES)
     torch.set_num_threads(1)
     results: dict[str, dict[int, dict[str, list[float]]]] = {}
-    print("medians, and in brackets how many copies in memory that is")
+    print("medians; in parentheses, the ratio to an in-memory copy")
     print(f"{'':6}{'bytes':>12} {'payload':8}", end="")
-    print("".join(f"{name:>26}" for name in ("one way", "and read", "there and back")))
+    print("".join(f"{name:>26}" for name in ("one way", "and read", "round trip")))
     for name in ("unix", "tcp"):
         with tempfile.TemporaryDirectory() as folder:
             sender = Sender(folder, tcp=name == "tcp")

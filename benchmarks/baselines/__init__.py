@@ -1,1 +1,1 @@
-"""What offbeat is measured against, each in the form that its own documentation gives."""
+"""Benchmark baselines, each used as its documentation recommends."""

@@ -1,8 +1,7 @@
-"""Gossip of two processes written out by hand: what is left when nothing is general.
+"""A minimal implementation of two-process gossip, as a lower bound for a Python runtime.
 
-One vector of parameters, two vectors of shared memory for each process, and one byte over a socket
-to say that the next one is ready. There are no types, no topologies, no failures, no signals and no
-third process: it is what no runtime written in Python can be faster than.
+Each process has one parameter vector and two shared-memory buffers, and signals readiness with one
+byte on a socket. There are no message types, topologies, or failure and signal handling.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class _Gossip:
 
     def average(self) -> None:
         if not self.other.recv(1):
-            raise EOFError("the other process has ended")
+            raise EOFError("the peer process exited")
         torch.add(self.others[self.received % TURNS], self.x, alpha=0.5, out=self.x)
         self.received += 1
 

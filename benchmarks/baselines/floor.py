@@ -1,4 +1,4 @@
-"""The floor: each process trains alone, at the same time as the other, and keeps freed memory."""
+"""The lower bound: processes train concurrently without communicating, and retain freed memory."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commands: `offbeat run` is interrupted or killed from outside, alone or under torchrun."""
+"""Scenarios that interrupt or kill `offbeat run`, standalone or under torchrun."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def interrupts(settings: Settings) -> Iterator[Outcome]:
             place.finish(job, 130, -signal.SIGINT)
             seconds = job.seconds - after
             if seconds > 10:
-                place.wrong.append(f"took {seconds:.1f} s to end")
+                place.wrong.append(f"took {seconds:.1f} s to exit")
         yield Outcome(
             part="interrupts",
             method=name,

@@ -1,4 +1,4 @@
-"""Disks: the run directory is on a small one, which becomes full."""
+"""Scenarios in which the disk of the run directory fills up."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SIZES_WITH_CHECKPOINTS = ("4180k", "4250k", "4330k")
 def disk(settings: Settings) -> Iterator[Outcome]:
     """A run directory on a disk that becomes full, in a mount namespace of the command's own."""
     if not _may_mount():
-        print("disk: skipped, for mounting a small disk needs root", flush=True)
+        print("disk: skipped, because mounting a tmpfs requires root", flush=True)
         return
     for size in SIZES:
         for name in settings.chosen(["ADPSGD", "AsyncSGD"]):

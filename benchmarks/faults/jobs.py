@@ -1,4 +1,4 @@
-"""Jobs: `offbeat run` as a command, alone or under torchrun, and what has to hold when it ends."""
+"""Running `offbeat run` as a subprocess, and checking its outcome."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Job:
         except subprocess.TimeoutExpired:
             os.killpg(self.pid, signal.SIGKILL)
             self.process.wait()
-            return [f"no end after {deadline:g} s"]
+            return [f"timed out after {deadline:g} s"]
         self._ended = time.monotonic()
         _, errors = self.said()
         wrong: list[str] = []
@@ -125,7 +125,7 @@ class Workplace:
             if not self.wrong
         ]
         if models and models[0] != models[1]:
-            self.wrong.append("its model is not that of the uninterrupted run")
+            self.wrong.append("the model differs from that of the uninterrupted run")
 
 
 @contextmanager
@@ -172,6 +172,10 @@ def wrong_origin(output: str, last: int) -> list[str]:
     """Whether a run that has ended says that it went on from `last` samples at least."""
     lines = [line for line in output.splitlines() if "resumed from" in line]
     if not lines:
-        return ["it does not say that it resumed"]
+        return ["the output does not report resuming"]
     origin = int(lines[-1].partition("/checkpoints/")[2].partition(",")[0])
-    return [f"it resumed from {origin} samples, and had {last}"] if origin < last else []
+    return (
+        [f"resumed from {origin} samples, but the last checkpoint had {last}"]
+        if origin < last
+        else []
+    )

@@ -1,4 +1,4 @@
-"""Kills: a process ends by its own hand at a random await, in runs that are started from here."""
+"""Scenarios that kill processes at random points of a run."""
 
 from __future__ import annotations
 

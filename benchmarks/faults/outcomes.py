@@ -1,4 +1,4 @@
-"""What the parts of chaos.py have in common: methods, the experiment, what came of a run."""
+"""The methods, experiment and result type shared by all scenarios."""
 
 from __future__ import annotations
 

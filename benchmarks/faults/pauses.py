@@ -1,4 +1,4 @@
-"""Pauses: processes are stopped for moments, as a busy machine or a virtual one does it."""
+"""Scenarios that suspend processes briefly, as a loaded or virtual machine does."""
 
 from __future__ import annotations
 

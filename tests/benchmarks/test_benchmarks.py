@@ -114,7 +114,7 @@ def test_real_runs_quickly(
         ("straggler", ["--out", "no/such.json"], "there is no folder no; make it first"),
         ("chaos", ["--parts", "--out", "no/such.json"], "there is no folder no; make it first"),
         ("hogwild", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
-        ("hogwild", ["sped"], "there is no part sped; there are speed, limit, delays, density"),
+        ("hogwild", ["sped"], "unknown part sped; choose from speed, limit, delays, density"),
         ("hogwild_processes", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
         ("optimizers", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
         ("simulator", ["--quick", "--repeats", "0"], "'0' is no number of rounds"),
@@ -538,7 +538,7 @@ def test_optimizers_run_quickly_without_timm(
     assert list(figures["medians"]) == ["LARS", "LAMB", "torch.optim.SGD", "torch.optim.AdamW"]
     assert all(value > 0 for value in figures["medians"].values())
     assert figures["ratios"] == []
-    assert "timm is not installed: left out" in capsys.readouterr().out
+    assert "timm is not installed: skipped" in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("timm")

@@ -113,7 +113,7 @@ def test_it_runs_quickly(
     monkeypatch.setattr(hosts, "Machines", lambda _: nullcontext(machines))
     hosts.main(["--quick", "--out", str(tmp_path / "figures.json")])
     printed = capsys.readouterr().out
-    assert "all final models are those of the simulator, to the bit" in printed
+    assert "all final models are bitwise identical to the simulator's" in printed
     figures = json.loads((tmp_path / "figures.json").read_text())
     assert list(figures) == ["AllReduceSGD", "StochasticGradientPush", "LocalSGD"]
     for name, found in figures.items():

@@ -92,7 +92,7 @@ def test_a_needed_process_is_lost_as_the_end_is_written_down(
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)
     assert (run.error, run.stop) == (None, "samples")
     assert any(f"node {rank}" in note and "was killed by SIGKILL" in note for note in run.notes)
-    assert any("all went back" in note for note in run.notes) != written
+    assert any("rolled back" in note for note in run.notes) != written
     assert torch.equal(run.vector, whole.vector)
     assert run.metrics[-1].samples == 3200
     assert_replays(run, tmp_path)
@@ -129,7 +129,7 @@ def test_who_is_seen_to_be_lost_after_the_end_was_written_down_counts(
     planned = replace(experiment(ADPSGD(), 3), budget=Budget(seconds=0.5))
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)
     assert (run.error, run.stop) == (None, "seconds")
-    assert any("at the end, when all was written down" in note for note in run.notes)
+    assert any("after the final checkpoint was saved" in note for note in run.notes)
     assert_replays(run, tmp_path)
 
 
@@ -158,7 +158,7 @@ def test_an_accuracy_that_is_lost_again_is_reached_again(
     planned = experiment(AllReduceSGD(), budget=Budget(accuracy=0.8, seconds=60.0))
     run = run_processes(replace(planned, evaluate_every=320), tmp_path, checkpoint_every=20.0)
     assert (run.error, run.stop) == (None, "accuracy")
-    assert any("all went back to where they were at 0.00 s" in note for note in run.notes)
+    assert any("all nodes rolled back to 0.00 s" in note for note in run.notes)
     # The last row is of the end, some steps later.
     assert max(row.accuracy for row in run.metrics) >= 0.8
     assert_replays(run, tmp_path)
@@ -197,7 +197,7 @@ def test_an_interrupt_before_all_have_gone_back_finds_them_where_they_are(
     run = run_processes(planned, tmp_path, checkpoint_every=0.25)
     assert (run.error, run.stop) == (None, "interrupted")
     assert added
-    assert not any("all went back" in note for note in run.notes)
+    assert not any("rolled back" in note for note in run.notes)
     of_survivor = (run.trace.gradients["node"] == 0).sum()
     assert 16 * of_survivor <= run.metrics[-1].samples <= 2 * 16 * of_survivor + 128
     assert_replays(run, tmp_path)
@@ -211,7 +211,9 @@ def test_a_run_is_no_success_if_nothing_is_left_of_it(
     run = run_processes(planned, tmp_path, checkpoint_every=60.0)
     assert run.stop == "error"
     assert run.error is not None
-    assert run.error.startswith("nothing is left of what was computed, and time is up; node 2 ")
+    assert run.error.startswith(
+        "the time budget ran out after a rollback discarded all progress; node 2 "
+    )
 
 
 def test_whoever_was_to_leave_after_the_end_is_there_at_the_end(
@@ -244,7 +246,7 @@ def test_all_are_lost_when_the_end_is_written_down(
     planned = experiment(method, budget=Budget(seconds=0.5))
     run = run_processes(planned, tmp_path, checkpoint_every=60.0)
     assert (run.error, run.stop) == (None, "seconds")
-    assert all("at the end, when all was written down" in note for note in run.notes)
+    assert all("after the final checkpoint was saved" in note for note in run.notes)
     assert run.metrics[-1].samples > 0
     assert_replays(run, tmp_path)
 
@@ -288,7 +290,7 @@ def test_a_run_is_replayed_with_those_alone_whose_results_came_home(
     assert_replays(run, tmp_path)
 
 
-@pytest.mark.parametrize("written", [False, True], ids=["lost", "written down"])
+@pytest.mark.parametrize("written", [False, True], ids=["lost", "final checkpoint"])
 def test_who_brings_no_results_home_is_named(
     written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -305,7 +307,7 @@ def test_who_brings_no_results_home_is_named(
     coordinator = Coordinator(planned, tmp_path, checkpoint_every=60.0 if written else None)
     run = coordinator.run()
     assert (run.error, run.stop) == (None, "samples")
-    assert any("node 1" in note and "brought no results home" in note for note in run.notes)
+    assert any("node 1" in note and "returned no results" in note for note in run.notes)
     assert torch.equal(run.vector, whole.vector) == written
     assert_replays(run, tmp_path)
 

@@ -146,7 +146,7 @@ def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
     assert run.stop == "error"
     assert time.monotonic() - began < 10
     assert_speaks_of_one_model(run)
-    with pytest.raises(JournalError, match="no model was left"):
+    with pytest.raises(JournalError, match="ended without a model"):
         replay_run(run.experiment, tmp_path / "journals")
 
 
@@ -201,20 +201,21 @@ class Stuck(Method):
 
 def test_outages_are_refused_for_now():
     outage = Outage(isolated=(0,), at=0.0, until=1.0)
-    with pytest.raises(ValueError, match=r"cluster.outages part nodes of a simulated network"):
+    with pytest.raises(ValueError, match=r"cluster.outages is only supported in the simulator"):
         offbeat.run(SGD(), cluster=Cluster(workers=2, outages=(outage,)))
 
 
 def test_an_experiment_that_cannot_be_sent_is_refused_in_one_line():
+    lock = threading.Lock()
     split = Split(torch.ones(40, 2), torch.ones(40, 1))
     problem = Supervised(
-        model_factory=lambda: torch.nn.Linear(2, 1),
+        model_factory=lambda: torch.nn.Linear(2, 1, bias=lock.locked()),
         train=split,
         test=split,
         loss_function=torch.nn.functional.mse_loss,
         batch_size=4,
     )
-    with pytest.raises(ValueError, match=r"cannot be sent to processes \(.*lambda.*functools"):
+    with pytest.raises(ValueError, match=r"cannot be sent to worker processes \(.*lock.*: create"):
         offbeat.run(SGD(), problem, cluster=Cluster(workers=2))
 
 
@@ -332,9 +333,9 @@ def test_replay_notices_a_foreign_journal(tmp_path: Path):
 @pytest.mark.parametrize(
     ("rank", "task", "cause", "line"),
     [
-        (0, 7, Cause(Kind.GRADIENT), "there is no task 7, the journal has gradient"),
-        (0, 0, Cause(Kind.POLL), r"worker awaits gradient\(\), the journal has poll"),
-        (1, 0, Cause(Kind.GRADIENT), r"server awaits recv\(Push\), the journal has gradient"),
+        (0, 7, Cause(Kind.GRADIENT), "there is no task 7, but the journal has gradient"),
+        (0, 0, Cause(Kind.POLL), r"worker awaits gradient\(\), but the journal has poll"),
+        (1, 0, Cause(Kind.GRADIENT), r"server awaits recv\(Push\), but the journal has gradient"),
     ],
 )
 def test_replay_names_an_entry_that_answers_nothing(rank, task, cause, line, tmp_path: Path):
@@ -352,10 +353,10 @@ def test_replay_names_a_missing_or_damaged_journal(tmp_path: Path):
     path = tmp_path / "journals" / "node-1.journal"
     whole = path.read_bytes()
     path.write_bytes(whole[:-7])
-    with pytest.raises(JournalError, match=r"node-1\.journal is cut short"):
+    with pytest.raises(JournalError, match=r"node-1\.journal is truncated"):
         replay_run(experiment(AsyncSGD(), samples=320), tmp_path / "journals")
     path.write_bytes(b"not this")
-    with pytest.raises(JournalError, match=r"node-1\.journal is no journal"):
+    with pytest.raises(JournalError, match=r"node-1\.journal is not a journal"):
         replay_run(experiment(AsyncSGD(), samples=320), tmp_path / "journals")
     path.unlink()
     with pytest.raises(JournalError, match=r"node-1\.journal is missing"):
@@ -400,7 +401,7 @@ def assert_stopped_worker_is_named(server_is_killed: bool) -> None:
         patch.setattr(coordinator, "PATIENCE", 1.5)
         run = run_processes(unhurried(60, LocalSGD()), progress=strike)
     assert run.error is not None
-    assert re.match(r"node [01] has given no sign of life for \d+ s; the others: node", run.error)
+    assert re.match(r"node [01] sent no heartbeat for \d+ s; other nodes: node", run.error)
     state = Path(f"/proc/{stopped[0]}/stat")
     assert not state.exists() or state.read_text().rpartition(")")[2].split()[0] == "Z"
 
@@ -423,9 +424,9 @@ def test_a_process_that_says_nothing_is_killed_where_the_run_can_go_on(
     monkeypatch.setattr(coordinator, "PATIENCE", 1.5)
     run = run_processes(unhurried(5, method), tmp_path, strike, checkpoint_every=60.0)
     assert (run.error, run.stop) == (None, "seconds")
-    assert "has given no sign of life for 2 s" in run.notes[0]
+    assert "sent no heartbeat for 2 s" in run.notes[0]
     assert "was killed by SIGKILL" in run.notes[1]
-    assert any("all went back" in note for note in run.notes) != method.survives_loss
+    assert any("rolled back" in note for note in run.notes) != method.survives_loss
     assert run.metrics[-1].samples > 0
     assert_replays(run, tmp_path)
 
@@ -444,7 +445,7 @@ def test_two_that_hang_one_after_the_other_are_both_replaced(
     monkeypatch.setattr(coordinator, "PATIENCE", 1.5)
     run = run_processes(unhurried(8, LocalSGD()), tmp_path, strike, checkpoint_every=60.0)
     assert (run.error, run.stop) == (None, "seconds")
-    assert sum("has given no sign of life" in note for note in run.notes) == 2
+    assert sum("sent no heartbeat" in note for note in run.notes) == 2
 
 
 def kill_own_server() -> None:
@@ -530,4 +531,4 @@ def test_a_daemon_of_multiprocessing_is_told_that_it_may_start_none(monkeypatch)
     monkeypatch.setitem(multiprocessing.current_process()._config, "daemon", True)
     error = run_processes(experiment(ADPSGD())).error
     assert error is not None
-    assert error.startswith("this process is a daemon of multiprocessing, which may start no")
+    assert error.startswith("a daemonic process cannot start workers")

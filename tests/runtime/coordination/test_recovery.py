@@ -81,7 +81,7 @@ def test_a_resumed_synchronous_run_equals_the_uninterrupted_one(name: str, tmp_p
     assert torch.equal(second.vector, whole.vector)
     assert second.metrics[0] == first.metrics[0]
     assert second.metrics[-1].samples == whole.metrics[-1].samples
-    assert any("count from there" in n for n in assert_replays(second, tmp_path).notes)
+    assert any("counted from that point" in n for n in assert_replays(second, tmp_path).notes)
 
 
 @pytest.mark.parametrize(
@@ -133,7 +133,9 @@ def test_who_joins_as_time_is_up_does_not_keep_a_run_going(at: float, tmp_path: 
 def test_a_checkpoint_of_another_method_is_refused(tmp_path: Path):
     run_processes(experiment(AllReduceSGD()), tmp_path, checkpoint_every=60.0)
     checkpoint, _ = latest_checkpoint(tmp_path)
-    with pytest.raises(CheckpointError, match="method is AllReduceSGD there and LocalSGD here"):
+    with pytest.raises(
+        CheckpointError, match="method is AllReduceSGD in the checkpoint and LocalSGD in this run"
+    ):
         run_processes(experiment(LocalSGD()), tmp_path, resume=checkpoint)
 
 
@@ -146,7 +148,7 @@ def test_a_needed_process_that_is_killed_comes_back(method: Method, tmp_path: Pa
     )
     assert run.error is None
     assert any("was killed by SIGKILL" in note for note in run.notes)
-    assert any("all went back to where they were at" in note for note in run.notes)
+    assert any("all nodes rolled back to" in note for note in run.notes)
     # What was lost was computed again, to the bit.
     assert torch.equal(run.vector, whole.vector)
     assert_replays(run, tmp_path)
@@ -279,7 +281,7 @@ def test_a_worker_is_lost_while_one_joins(
     assert run.error is None
     assert killed == [0 if lost == "another worker" else 1]
     assert run.metrics[-1].samples > 20_000
-    assert any("was lost as it joined" in note for note in run.notes) == (lost == "who joins")
+    assert any("failed while joining" in note for note in run.notes) == (lost == "who joins")
     assert_replays(run, tmp_path)
 
 
@@ -305,7 +307,7 @@ def test_a_server_is_lost_after_a_worker_has_joined_and_before_the_next_checkpoi
     run = coordinator.run()
     assert run.error is None
     assert killed
-    assert any("all went back to where they were at" in note for note in run.notes)
+    assert any("all nodes rolled back to" in note for note in run.notes)
     assert (run.trace.gradients["node"] == 1).any()
     assert_replays(run, tmp_path)
 
@@ -324,7 +326,7 @@ def test_a_killed_worker_comes_back_by_a_late_join(tmp_path: Path):
         (True, False),
         (False, True),
     ]
-    assert any("count from there" in note for note in assert_replays(run, tmp_path).notes)
+    assert any("counted from that point" in note for note in assert_replays(run, tmp_path).notes)
 
 
 def gathering(slots: int) -> Gathering:
@@ -452,7 +454,7 @@ def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
         (["--resume", "nowhere"], "--resume nowhere: there is no such directory"),
         (
             ["--resume", "."],
-            ". has no checkpoint to resume from; --checkpoint SECONDS has a run write them",
+            ". has no checkpoint to resume from; enable checkpoints with --checkpoint SECONDS",
         ),
         (
             ["--resume", ".", "--out", "x"],

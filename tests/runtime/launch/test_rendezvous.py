@@ -19,6 +19,7 @@ from offbeat.runtime.launch import rendezvous, torchrun
 from offbeat.runtime.launch.rendezvous import Rendezvous, listening, machine, numbered, reachable
 from offbeat.runtime.loop import distribute, startup
 from offbeat.runtime.loop.gradient_log import replay_loop
+from offbeat.runtime.worker.host import Host
 from offbeat.util import notices
 from offbeat.util.errors import RunError
 from tests.support.loop_job import main, network, optimizer_of
@@ -32,13 +33,13 @@ def apart(out: Path, machines: list[str], runs: dict[str, dict]) -> None:
     rank, _ = rank_and_size()
     found: list[str] = []
     startup.machine = lambda: machines[rank]  # pyright: ignore[reportAttributeAccessIssue]
-    connect = startup.RankHost.connect
+    connect = Host.connect
 
     def spied(self, addresses, timeout):
         found.extend(addresses[other] for other in sorted(addresses))
         connect(self, addresses, timeout)
 
-    startup.RankHost.connect = spied
+    Host.connect = spied
     main(out, runs)
     (out / f"addresses-{rank}.txt").write_text("\n".join(found))
 
@@ -66,7 +67,7 @@ def test_a_loopback_master_is_refused_between_machines(tmp_path: Path):
     assert_fine(run_ranks(apart, 2, tmp_path, ["one/1", "other/1"], runs))
     for rank in range(2):
         error = (tmp_path / "run" / f"error-{rank}.txt").read_text()
-        assert f"rank {1 - rank} is on another machine than rank {rank} and listens on" in error
+        assert f"rank {1 - rank} listens on loopback, which rank {rank} cannot reach" in error
         assert "set MASTER_ADDR to an address of rank 0's machine" in error
 
 
@@ -121,7 +122,7 @@ def come_late(out: Path) -> None:
 def test_who_waits_for_a_rank_from_the_start_on_says_so(tmp_path: Path):
     first, late = run_ranks(come_late, 2, tmp_path)
     assert (first.returncode, late.returncode) == (0, 0)
-    assert "offbeat: rank 0 awaits the ranks of the job, 1 s" in first.output
+    assert "offbeat: rank 0 is waiting for the ranks of the job, 1 s" in first.output
     assert "awaits" not in late.output
 
 
@@ -129,7 +130,10 @@ def test_a_store_that_is_gone_is_one_line(tmp_path: Path):
     keeper, other = run_ranks(end_or_exchange, 2, tmp_path)
     assert keeper.returncode == 0
     assert other.returncode == 1
-    assert "RunError: the word of all ranks did not come: a rank has ended" in other.output
+    assert (
+        "RunError: rendezvous failed while waiting for the word of all ranks: a rank exited"
+        in other.output
+    )
     assert "Traceback" not in other.output
 
 
@@ -141,7 +145,7 @@ def alone(out: Path) -> None:
 def test_ranks_that_never_come_are_one_line(tmp_path: Path):
     (only,) = run_ranks(alone, 1, tmp_path)
     assert only.returncode == 1
-    assert "RunError: the ranks of the job did not come" in only.output
+    assert "RunError: rendezvous failed while waiting for the ranks of the job" in only.output
 
 
 RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29400"}
@@ -150,12 +154,12 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
 @pytest.mark.parametrize(
     ("variables", "line"),
     [
-        ({"RANK": "3"}, "ranks by RANK=3, but WORLD_SIZE, MASTER_ADDR, MASTER_PORT is not set"),
-        ({"WORLD_SIZE": "2"}, "ranks by WORLD_SIZE=2, but RANK, MASTER_ADDR, MASTER_PORT is not"),
-        ({"WORLD_SIZE": "two"}, "ranks by WORLD_SIZE=two, but RANK, MASTER_ADDR, MASTER_PORT is"),
-        (RANKED | {"WORLD_SIZE": "two"}, "WORLD_SIZE is 'two'; it must be a whole number from 1"),
-        (RANKED | {"WORLD_SIZE": "1", "RANK": "3"}, "RANK is '3'; it must be a whole number from"),
-        (RANKED | {"MASTER_PORT": "70000"}, "MASTER_PORT is '70000'; it must be a whole number"),
+        ({"RANK": "3"}, "has RANK=3, but WORLD_SIZE, MASTER_ADDR, MASTER_PORT is not set"),
+        ({"WORLD_SIZE": "2"}, "has WORLD_SIZE=2, but RANK, MASTER_ADDR, MASTER_PORT is not"),
+        ({"WORLD_SIZE": "two"}, "has WORLD_SIZE=two, but RANK, MASTER_ADDR, MASTER_PORT is"),
+        (RANKED | {"WORLD_SIZE": "two"}, "WORLD_SIZE is 'two'; it must be an integer >= 1"),
+        (RANKED | {"WORLD_SIZE": "1", "RANK": "3"}, "RANK is '3'; it must be an integer >="),
+        (RANKED | {"MASTER_PORT": "70000"}, "MASTER_PORT is '70000'; it must be an integer"),
         (RANKED | {"MASTER_ADDR": "no.invalid"}, "MASTER_ADDR 'no.invalid' cannot be resolved"),
     ],
 )
@@ -207,7 +211,7 @@ def test_addresses(monkeypatch: pytest.MonkeyPatch):
     assert numbered({0: "b", 1: "a", 2: "b"}) == [0, 1, 0]
     monkeypatch.setenv("MASTER_ADDR", "::1")
     assert job.interface() == "[::1]"
-    with pytest.raises(RunError, match="rank 1 is on another machine than rank 0"):
+    with pytest.raises(RunError, match="rank 1 listens on loopback, which rank 0 cannot reach"):
         reachable(0, {0: "a/1", 1: "b/1"}, {0: "tcp:10.0.0.1:1", 1: "tcp:[::1]:2"})
     far = reachable(0, {0: "a/1", 1: "b/1"}, {0: "tcp:10.0.0.1:1", 1: "tcp:10.0.0.2:2"})
     assert far[1] == "tcp:10.0.0.2:2"

@@ -180,7 +180,7 @@ def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
     coordinator = next(n for n in ("a", "b") if (tmp_path / n / "run.json").exists())
     took_part = next(errors for _, _, errors in results if "took part" in errors)
     lines = took_part.splitlines()
-    assert lines[0].startswith("offbeat: takes part with process ")
+    assert lines[0].startswith("offbeat: joined the run at ")
     assert lines[0].replace("takes", "took") == lines[1]
     assert not (tmp_path / ("b" if coordinator == "a" else "a")).exists()
     _, output, errors = Command("replay", coordinator, cwd=tmp_path).finish()
@@ -318,7 +318,7 @@ def test_who_departed_before_the_checkpoint_comes_back_with_the_ranks(port: int,
     further = ["--resume", "run", "--budget.samples", "16000", "--checkpoint", "30"]
     (code, output, errors), _ = as_ranks(*further, cwd=tmp_path, port=port)
     assert code == 0, errors
-    assert "note       node 1 (worker) came back there" in output
+    assert "note       node 1 (worker) rejoined on resume" in output
     run = load_run(tmp_path / "run")
     assert (run.trace.gradients["node"] == 1).any()
     assert_replays(run, tmp_path / "run")
@@ -366,7 +366,10 @@ def test_who_waits_in_vain_is_told_why_others_were_refused(port: int, tmp_path: 
     assert started(*join, "--seed", "5", cwd=tmp_path).finish()[0] == 1
     code, _, errors = coordinator.finish()
     assert code == 1
-    assert "nobody came for node 1 within 9 s but who was refused: the experiments dif" in errors
+    assert (
+        "no machine joined to run node 1 within 9 s; a machine was rejected: the experiments dif"
+        in errors
+    )
 
 
 def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
@@ -380,7 +383,7 @@ def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
     for code, _, errors in ended:
         assert code != 0
         assert text in errors
-        assert "has a place already" not in errors
+        assert "are already assigned" not in errors
     assert not (tmp_path / "run").exists()
 
 
@@ -392,8 +395,8 @@ def test_machines_with_other_experiments_are_refused_by_name(port: int, tmp_path
     code, _, errors = other.finish()
     assert code == 1
     assert errors == (
-        "offbeat: refused by the coordinator: the experiments differ: optimizer.lr is 0.1 at the "
-        "coordinator and 0.5 here; give the same options everywhere\n"
+        "offbeat: rejected by the coordinator: the experiments differ: optimizer.lr is 0.1 at the "
+        "coordinator and 0.5 here; use the same options on every machine\n"
     )
     stranger = started(*join, cwd=tmp_path, secret="another secret, long enough")
     code, _, errors = stranger.finish()
@@ -420,7 +423,7 @@ def test_a_needed_machine_that_is_lost_ends_the_run_in_one_line(port: int, tmp_p
     code, _, errors = coordinator.finish()
     assert code == 1
     last = errors.splitlines()[-1]
-    assert last.startswith("offbeat: node 1 was on a machine that is gone, and no other can start")
+    assert last.startswith("offbeat: node 1 was on a machine that disconnected and cannot be")
     assert "Traceback" not in errors
 
 
@@ -428,7 +431,10 @@ def test_a_machine_that_never_comes_is_named(port: int, tmp_path: Path):
     options = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}"]
     code, _, errors = started(*options, "--patience", "0.5", "--out", "a", cwd=tmp_path).finish()
     assert code == 1
-    assert "offbeat: nobody came for node 1 within 0.5 s: start the same command on more " in errors
+    assert (
+        "offbeat: no machine joined to run node 1 within 0.5 s: start the same command on more "
+        in errors
+    )
 
 
 def test_journals_of_any_length_arrive_whole(tmp_path: Path):
@@ -492,7 +498,7 @@ def test_journals_are_awaited_for_longer_than_processes_take_to_end_unless_inter
     )
     Coordinator._dismiss(ending, None)
     assert ending.course.notes == [
-        "the journals of node 1 have not arrived: there can be no replay"
+        "the journals of node 1 were not received, so the run cannot be replayed"
     ]
 
 
@@ -540,11 +546,15 @@ def test_who_takes_part_says_what_is_wrong_and_ends_when_nothing_is_heard_any_mo
             ended = pool.submit(it.run)
             coordinator.wait(lambda: bool(coordinator.events))
             coordinator.transport.send(coordinator.joined[0], b"no word")
-            assert said.get(timeout=60).startswith(f"host {COORDINATOR} said what cannot be under")
+            assert said.get(timeout=60).startswith(
+                f"invalid control message from process {COORDINATOR}"
+            )
             it.line._there._mesh.peers[COORDINATOR].receive = fail
             coordinator.transport.send(coordinator.joined[0], b"no word")
             assert said.get(timeout=60) == "KeyError: 'a bug'"
-            with pytest.raises(RunError, match=f"the coordinator at {where} is gone"):
+            with pytest.raises(
+                RunError, match=f"lost the connection to the coordinator at {where}"
+            ):
                 ended.result(timeout=60)
     finally:
         coordinator.transport.abort()
@@ -652,7 +662,7 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
     seconds = time.monotonic() - began
     assert seconds < nodes_file.ENDING_SECONDS + 5
     if seconds < nodes_file.ENDING_SECONDS:  # Else imports took so long that they were killed.
-        assert errors.count("has ended before it began") == 2
+        assert errors.count("ended during startup") == 2
 
 
 @pytest.mark.parametrize(
@@ -678,7 +688,7 @@ def test_a_remote_shell_that_ends_is_named(rsh, code, tmp_path: Path, monkeypatc
     assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 1
     (line,) = capsys.readouterr().err.splitlines()
     told = f"{rsh.split()[0]} (--rsh) has ended on localhost with exit code {code}"
-    assert line.startswith("offbeat: nobody comes for node ")
+    assert line.startswith("offbeat: no machine joined to run node ")
     assert told in line
 
 

@@ -123,12 +123,12 @@ def damage(path: Path, how: str) -> None:
 @pytest.mark.parametrize(
     ("how", "text"),
     [
-        ("short", r"200/node-0.safetensors is damaged: it has 399 bytes, and had 400"),
-        ("changed", r"200/node-0.safetensors is damaged: its contents have changed"),
+        ("short", r"200/node-0.safetensors is corrupt: found 399 bytes, expected 400"),
+        ("changed", r"200/node-0.safetensors is corrupt: checksum mismatch"),
         ("missing", r"200/node-0.safetensors cannot be read: No such file or directory"),
-        ("no summary", r"200 has no checkpoint.json: it is no checkpoint"),
-        ("half a summary", r"200/checkpoint.json is damaged: "),
-        ("empty", r"200 has no checkpoint.json: it is no checkpoint"),
+        ("no summary", r"200 is not a checkpoint: checkpoint.json is missing"),
+        ("half a summary", r"200/checkpoint.json is corrupt: "),
+        ("empty", r"200 is not a checkpoint: checkpoint.json is missing"),
     ],
 )
 def test_a_torn_checkpoint_gives_way_to_the_one_before(how: str, text: str, tmp_path: Path):
@@ -140,9 +140,9 @@ def test_a_torn_checkpoint_gives_way_to_the_one_before(how: str, text: str, tmp_
     assert "\n" not in str(raised.value)
     found, notes = latest_checkpoint(tmp_path)
     assert found.samples == 100
-    assert notes == [f"{raised.value}; the checkpoint before it is taken"]
+    assert notes == [f"{raised.value}; using the previous checkpoint"]
     damage(tmp_path / "checkpoints" / "100", "no summary")
-    with pytest.raises(CheckpointError, match=text + ".*, and there is no other"):
+    with pytest.raises(CheckpointError, match=text + ".*; no other valid checkpoint exists"):
         latest_checkpoint(tmp_path)
 
 
@@ -159,7 +159,7 @@ def test_a_newer_format_is_refused(tmp_path: Path):
     path = save(tmp_path, 64)
     summary = json.loads((path / "checkpoint.json").read_text())
     (path / "checkpoint.json").write_text(json.dumps(summary | {"format": 99}))
-    with pytest.raises(CheckpointError, match=r"64 was written by another version of offbeat: it "):
+    with pytest.raises(CheckpointError, match=r"64 was written by another version of offbeat: uns"):
         load_checkpoint(path)
 
 
@@ -178,7 +178,7 @@ def test_a_newer_format_is_refused(tmp_path: Path):
 def test_a_summary_of_the_wrong_shape_is_damaged(summary, tmp_path: Path):
     path = save(tmp_path, 64)
     (path / "checkpoint.json").write_text(json.dumps(summary))
-    with pytest.raises(CheckpointError, match="is damaged: ") as raised:
+    with pytest.raises(CheckpointError, match="is corrupt: ") as raised:
         load_checkpoint(path)
     assert "\n" not in str(raised.value)
 
@@ -197,26 +197,32 @@ def test_a_summary_that_names_other_files_reads_none_of_them(tmp_path: Path):
 @pytest.mark.parametrize(
     ("other", "text"),
     [
-        (experiment(ADPSGD()), "method is AsyncSGD there and ADPSGD here"),
-        (experiment(AsyncSGD(servers=2)), "method.servers is 1 there and 2 here"),
-        (experiment(workers=3), "cluster.workers is 2 there and 3 here"),
-        (small_experiment(AsyncSGD(), workers=2), "problem is Digits there and Quadratic here"),
-        (experiment(lr=0.5), "optimizer.lr is 0.05 there and 0.5 here"),
-        (experiment(momentum=0.9), "optimizer.momentum is 0 there and 0.9 here"),
+        (experiment(ADPSGD()), "method is AsyncSGD in the checkpoint and ADPSGD in this run"),
+        (
+            experiment(AsyncSGD(servers=2)),
+            "method.servers is 1 in the checkpoint and 2 in this run",
+        ),
+        (experiment(workers=3), "cluster.workers is 2 in the checkpoint and 3 in this run"),
+        (
+            small_experiment(AsyncSGD(), workers=2),
+            "problem is Digits in the checkpoint and Quadratic in this run",
+        ),
+        (experiment(lr=0.5), "optimizer.lr is 0.05 in the checkpoint and 0.5 in this run"),
+        (experiment(momentum=0.9), "optimizer.momentum is 0 in the checkpoint and 0.9 in this run"),
         (
             experiment(optimizer=functools.partial(torch.optim.Adam, lr=0.05)),
-            "optimizer is SGD there and Adam here",
+            "optimizer is SGD in the checkpoint and Adam in this run",
         ),
         (
             experiment(optimizer=functools.partial(torch.optim.SGD, lr=0.05, nesterov=True)),
-            "optimizer.nesterov is False there and True here",
+            "optimizer.nesterov is False in the checkpoint and True in this run",
         ),
-        (experiment(seed=1), "seed is 0 there and 1 here"),
+        (experiment(seed=1), "seed is 0 in the checkpoint and 1 in this run"),
     ],
 )
 def test_another_experiment_is_refused_by_field_and_values(other, text, tmp_path: Path):
     loaded = load_checkpoint(save(tmp_path, 64))
-    with pytest.raises(CheckpointError, match=rf"64 is of another experiment: {text}$"):
+    with pytest.raises(CheckpointError, match=rf"64 is from a different experiment: {text}$"):
         loaded.require_same(other)
 
 

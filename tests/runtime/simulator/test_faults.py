@@ -76,7 +76,7 @@ def test_the_others_go_on_when_a_worker_departs(method, kind):
     for rank in (0, 2, 3):
         assert last_gradient(run, rank) > 0.45
     assert simulation.departed == {1}
-    assert run.notes == ["node 1 departed; the others went on"]
+    assert run.notes == ["node 1 departed; the remaining nodes continued"]
     assert run.metrics[-1].loss < run.metrics[0].loss / 5
 
 
@@ -271,7 +271,7 @@ def test_a_run_without_workers_ends():
     _, run = simulate(SGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
     assert run.error is None
     assert len(run.trace.gradients) > 10
-    assert "node 3 departed; the others went on" in run.notes
+    assert "node 3 departed; the remaining nodes continued" in run.notes
 
 
 def test_a_server_without_workers_is_a_deadlock():

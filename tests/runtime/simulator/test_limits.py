@@ -87,7 +87,7 @@ def test_a_spent_budget_ends_a_run_whose_background_sleeps():
 def test_a_method_that_only_sleeps_is_told_to_give_seconds():
     run = simulate(Sleeping(), cluster=Cluster(workers=2), budget=Budget(samples=640))
     assert run.error is not None
-    assert "so its budget of samples is never spent; give budget.seconds" in run.error
+    assert "so the sample budget will never be reached; set budget.seconds" in run.error
     seconds = simulate(Sleeping(), cluster=Cluster(workers=2), budget=Budget(seconds=1.0))
     assert seconds.stop == "seconds"
 
