@@ -10,7 +10,7 @@ problem:
 cluster:
   workers: 16
   compute:
-    class_path: offbeat.cluster.Lognormal # seconds of one gradient
+    class_path: offbeat.cluster.Lognormal # seconds per gradient
     init_args:
       seconds: 0.01
       sigma: 0.2

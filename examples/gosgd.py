@@ -19,10 +19,10 @@ class SumWeight:
 
 @dataclass(frozen=True, kw_only=True)
 class GoSGD(offbeat.Method):
-    """GoSGD (Blot et al. 2016): x goes to anyone, now and then, with half of the sum-weight."""
+    """GoSGD (Blot et al. 2016): occasionally send x and half the sum-weight to a random peer."""
 
     probability: float = 0.1
-    survives_loss: ClassVar[bool] = True  # nobody waits for anybody
+    survives_loss: ClassVar[bool] = True  # no worker waits for another
     messages: ClassVar[tuple[type, ...]] = (Share,)
 
     async def step(self, node: offbeat.Node) -> None:

@@ -1,10 +1,10 @@
-"""Lightning's Trainer with a method of offbeat as its strategy, automatic optimization and all.
+"""Use an offbeat method as a Lightning strategy, with automatic optimization.
 
 python examples/lightning_strategy.py
 torchrun --nproc-per-node 2 examples/lightning_strategy.py --checkpoints checkpoints
 
-Every rank is a Trainer of its own on one device, and keeps checkpoints of its own: its part of
-the job is in them, so `--resume` goes on where all ranks were.
+Each rank runs a single-device Trainer and saves its own state in its own checkpoints.
+`--resume` restores all ranks.
 """
 
 import argparse
@@ -24,7 +24,7 @@ import offbeat
 
 
 class OffbeatStrategy(SingleDeviceStrategy):
-    """Steps the module's one optimizer by a method, among the ranks that torchrun has started."""
+    """Distributes the module's single optimizer across the ranks started by torchrun."""
 
     def __init__(self, method: offbeat.Method) -> None:
         super().__init__(device="cpu")
@@ -37,7 +37,7 @@ class OffbeatStrategy(SingleDeviceStrategy):
 
     def teardown(self) -> None:
         for optimizer in self.optimizers:
-            optimizer.__exit__(None, None, None)  # now the module holds the common model
+            optimizer.__exit__(None, None, None)  # now the module holds the consensus model
         super().teardown()
 
     def on_exception(self, exception: BaseException) -> None:
@@ -66,13 +66,13 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--epochs", type=int, default=5)
     parser.add_argument("--method", default="StochasticGradientPush")
-    parser.add_argument("--checkpoints", type=Path, help="a folder to keep checkpoints in")
-    parser.add_argument("--resume", action="store_true", help="go on from the last of them")
+    parser.add_argument("--checkpoints", type=Path, help="checkpoint directory")
+    parser.add_argument("--resume", action="store_true", help="resume from the latest checkpoint")
     options = parser.parse_args()
 
     rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     torch.set_num_threads(1)  # ranks share this machine's cores
-    torch.manual_seed(0)  # the same result each time
+    torch.manual_seed(0)  # for reproducibility
     data = offbeat.problems.Digits().data()
     mine = TensorDataset(data.train.inputs[rank::size], data.train.targets[rank::size])
     loader = DataLoader(mine, batch_size=16, shuffle=True, drop_last=True)
@@ -80,9 +80,9 @@ def main() -> None:
     model = Classifier()
     folder = options.checkpoints and options.checkpoints / f"rank-{rank}"
     trainer = pl.Trainer(
-        accelerator="cpu",  # as the strategy's device
+        accelerator="cpu",  # must match the strategy's device
         strategy=OffbeatStrategy(getattr(offbeat.methods, options.method)()),
-        plugins=[LightningEnvironment()],  # to Lightning each rank is alone
+        plugins=[LightningEnvironment()],  # Lightning sees each rank as a single process
         callbacks=[ModelCheckpoint(folder, filename="last", enable_version_counter=False)]
         if folder
         else [],

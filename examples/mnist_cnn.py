@@ -1,4 +1,4 @@
-"""A small CNN on MNIST: a plain PyTorch script. What offbeat adds is marked with `# offbeat`.
+"""A small CNN on MNIST: a plain PyTorch script. Added lines are marked with `# offbeat`.
 
 python examples/mnist_cnn.py
 torchrun --nproc-per-node 2 examples/mnist_cnn.py --method LocalSGD
@@ -16,8 +16,8 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 import offbeat  # offbeat
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--data-dir", help="folder with MNIST's four files; without it, downloaded")
-parser.add_argument("--limit", type=int, help="use only so many images")
+parser.add_argument("--data-dir", help="directory of the four MNIST files (default: download)")
+parser.add_argument("--limit", type=int, help="maximum number of images")
 parser.add_argument("--epochs", type=int, default=3)
 parser.add_argument("--lr", type=float, default=0.05)
 parser.add_argument("--method", default="AllReduceSGD")  # offbeat
@@ -25,7 +25,7 @@ options = parser.parse_args()
 
 rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 torch.set_num_threads(1)  # ranks share this machine's cores
-torch.manual_seed(0)  # the same result each time
+torch.manual_seed(0)  # for reproducibility
 try:
     mnist = offbeat.problems.MNIST(data_dir=options.data_dir, limit=options.limit).data()
 except offbeat.problems.DataError as error:

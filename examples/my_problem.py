@@ -1,4 +1,4 @@
-"""A model and data of your own, as a problem.
+"""Define a problem from your own model and data.
 
 offbeat simulate --problem examples/my_problem.py:spirals --method ADPSGD
 offbeat run --problem examples/my_problem.py:spirals --problem.noise 0.1 --method AsyncSGD
@@ -22,7 +22,7 @@ class Network(nn.Module):
 
 
 def arms(samples: int, noise: float, seed: int) -> Split:
-    """Points (samples, 2) on three arms of a spiral, and the number of the arm."""
+    """Return points of shape (samples, 2) on a three-armed spiral, labelled by arm."""
     generator = torch.Generator().manual_seed(seed)
     arm = torch.arange(samples) % 3
     radius = torch.rand(samples, generator=generator)

@@ -1,5 +1,5 @@
 # A study: staleness lowers the largest stable learning rate. LeNet-5 on MNIST, momentum SGD,
-# asynchronous SGD with 1, 2, 5 and 9 equal workers, 60 runs of some ten seconds each:
+# asynchronous SGD with 1, 2, 5 and 9 identical workers, 60 runs of about ten seconds each:
 #
 #   offbeat sweep --config examples/staleness.yaml --over optimizer.lr=0.001,0.0032,0.01,0.032,0.1 \
 #       --over cluster.workers=1,2,5,9 --over seed=0,1,2 --stable optimizer.lr --light --out runs/staleness
@@ -14,7 +14,7 @@ problem:
 cluster:
   workers: 1
   compute:
-    class_path: offbeat.cluster.Constant # seconds of one gradient
+    class_path: offbeat.cluster.Constant # seconds per gradient
     init_args:
       seconds: 0.01
 optimizer:

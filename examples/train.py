@@ -13,7 +13,7 @@ import offbeat
 from offbeat.methods import StochasticGradientPush
 
 torch.set_num_threads(1)  # ranks share this machine's cores
-torch.manual_seed(0)  # the same result each time
+torch.manual_seed(0)  # for reproducibility
 rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 data = offbeat.problems.Digits().data()
 mine = torch.utils.data.TensorDataset(data.train.inputs[rank::size], data.train.targets[rank::size])
@@ -30,6 +30,6 @@ with offbeat.distribute(model, optimizer, method=StochasticGradientPush()) as op
             optimizer.step()
             optimizer.zero_grad()
 
-if rank == 0:  # after the block every rank holds the common model
+if rank == 0:  # after the block every rank holds the consensus model
     accuracy = (model(data.test.inputs).argmax(dim=1) == data.test.targets).float().mean()
     print(f"{size} ranks, test accuracy {accuracy:.1%}")

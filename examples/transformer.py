@@ -1,6 +1,6 @@
 """A small character Transformer with AdamW, mixed precision, accumulation and checkpoints.
 
-A plain PyTorch script. What offbeat adds is marked with `# offbeat`.
+A plain PyTorch script. Added lines are marked with `# offbeat`.
 
 python examples/transformer.py --text README.md
 torchrun --nproc-per-node 2 examples/transformer.py --text README.md --checkpoint job.pt
@@ -18,25 +18,25 @@ from torch import nn
 import offbeat  # offbeat
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--text", type=Path, required=True, help="a text file, UTF-8")
+parser.add_argument("--text", type=Path, required=True, help="UTF-8 text file")
 parser.add_argument("--steps", type=int, default=200)
-parser.add_argument("--length", type=int, default=64, help="characters of a sample")
-parser.add_argument("--accumulate", type=int, default=2, help="minibatches of a step")
-parser.add_argument("--checkpoint", type=Path, help="written at the end; gone on from if there")
+parser.add_argument("--length", type=int, default=64, help="sequence length in characters")
+parser.add_argument("--accumulate", type=int, default=2, help="minibatches per step")
+parser.add_argument("--checkpoint", type=Path, help="saved at the end; resumed if it exists")
 parser.add_argument("--method", default="StreamingDiLoCo")  # offbeat
 options = parser.parse_args()
 
 rank, size = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
 torch.set_num_threads(1)  # ranks share this machine's cores
-torch.manual_seed(0)  # the same result each time
+torch.manual_seed(0)  # for reproducibility
 if not options.text.is_file():
-    sys.exit(f"transformer.py: there is no file {options.text}; name a text by --text")
+    sys.exit(f"transformer.py: file {options.text} not found; pass a text file to --text")
 text = options.text.read_text(encoding="utf-8")
 symbols = sorted(set(text))
 number = {symbol: n for n, symbol in enumerate(symbols)}
 numbers = torch.tensor([number[symbol] for symbol in text])
 if len(numbers) < 10 * options.length:
-    sys.exit(f"transformer.py: {options.text} has {len(text)} characters; give a longer text")
+    sys.exit(f"transformer.py: {options.text} has {len(text)} characters; use a longer text")
 
 
 class Transformer(nn.Module):

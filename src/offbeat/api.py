@@ -1,4 +1,4 @@
-"""Python's side of the command line: simulate, run, replay."""
+"""Python equivalents of `offbeat simulate`, `offbeat run` and `offbeat replay`."""
 
 from __future__ import annotations
 
@@ -37,30 +37,31 @@ def simulate(
     progress: Progress | None = None,
     directory: Path | str | None = None,
 ) -> Run:
-    """Simulate a method under virtual time.
+    """Train with a method on a simulated cluster, in virtual time.
 
     Args:
-        method: the algorithm, such as `offbeat.methods.AsyncSGD()`.
-        problem: what is trained; the handwritten digits if not given.
-        cluster: workers, links and faults; 16 workers with 1 Gbit/s links if not given.
-        optimizer: a `torch.optim` class with its settings bound; SGD at rate 0.1 if not given.
-        budget: when the run ends; after 30,000 samples if not given.
-        schedule: of the learning rate; constant if not given.
-        partition: how samples are dealt out to the workers; IID if not given.
-        seed: decides the initial model, the order of the data and every random choice.
-        evaluate_every: samples between evaluations; a thirtieth of the budget if not given.
-        evaluate_on: the part of the data that evaluations use.
-        evaluator: how gradients are computed; chosen from the model if not given.
-        threads: that PyTorch may use.
-        device: where models, data and parameters live, such as cpu or cuda:0.
-        progress: called at each evaluation.
-        directory: where the run is saved.
+        method: The training algorithm, such as `offbeat.methods.AsyncSGD()`.
+        problem: The model, loss and data. Default: `Digits()`.
+        cluster: Workers, links and faults. Default: 16 workers with 1 Gbit/s links.
+        optimizer: A `torch.optim` class with its arguments bound by `functools.partial`.
+            Default: SGD with learning rate 0.1.
+        budget: When to stop. Default: 30,000 samples.
+        schedule: The learning rate schedule. Default: constant.
+        partition: How the training data is partitioned among workers. Default: IID.
+        seed: Seed for model initialization, data order and all other random choices.
+        evaluate_every: Samples between evaluations. Default: 1/30 of the budget.
+        evaluate_on: The data split to evaluate on.
+        evaluator: The gradient backend. By default it is selected based on the model.
+        threads: Number of PyTorch threads.
+        device: Device for models and data, such as "cpu" or "cuda:0".
+        progress: Callback that receives the metrics of each evaluation.
+        directory: If given, the run is saved here.
 
     Returns:
-        The run. If it ended badly, `error` says why; what it recorded is kept.
+        The run. A failed run keeps its partial results and has the reason in `error`.
 
     Raises:
-        ValueError: in one line, for whatever cannot work.
+        ValueError: If the configuration is invalid.
     """
     experiment = Experiment(
         method=method,
@@ -98,18 +99,20 @@ def run(
     progress: Progress | None = None,
     directory: Path | str | None = None,
 ) -> Run:
-    """Run a method for real, each node as a process on this machine.
+    """Train with a method on this machine, with one process per node. Requires Linux.
 
-    Arguments are those of `simulate`; of the cluster the workers and the faults count, with two
-    workers if it is not given. With `inject` each gradient takes at least as long as the cluster
-    says. The processes import the script: it calls this under `if __name__ == "__main__"`.
+    See `simulate` for the arguments. `cluster` sets the number of workers (default: 2) and the
+    faults. With `inject=True`, each gradient also takes at least the cluster's compute time.
+
+    Worker processes import the main script, so a script must call this function under
+    `if __name__ == "__main__":`. A notebook needs no guard.
 
     Returns:
-        The run. If it ended badly, `error` says why; what it recorded is kept.
+        The run. A failed run keeps its partial results and has the reason in `error`.
 
     Raises:
-        ValueError: in one line, for whatever cannot work.
-        RunError: the same, of a run that has not begun.
+        ValueError: If the configuration is invalid.
+        RunError: If the run could not start.
     """
     experiment = Experiment(
         method=method,
@@ -130,10 +133,10 @@ def run(
 
 
 def replay(directory: Path | str) -> Run:
-    """Repeat a real run in the simulator, from the journals in its run directory.
+    """Replay a real run in the simulator from the journals in its run directory.
 
     Raises:
-        ValueError: that is not the directory of a real run, or it cannot be read.
+        ValueError: If the directory does not contain a real run or cannot be read.
     """
     from .experiments.config import load_experiment
     from .runtime.recording.replay import replay_run
@@ -145,7 +148,7 @@ def replay(directory: Path | str) -> Run:
 def simulate_experiment(
     experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
 ) -> Run:
-    """`simulate`, of an experiment that is there already."""
+    """Like `simulate`, but takes an `Experiment`."""
     result = Simulation(experiment, progress).run()
     if directory is not None:
         result.save(Path(directory))
@@ -155,7 +158,7 @@ def simulate_experiment(
 def run_experiment(
     experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
 ) -> Run:
-    """`run`, of an experiment that is there already."""
+    """Like `run`, but takes an `Experiment`."""
     from .runtime.coordination.processes import run_processes
 
     where = None if directory is None else Path(directory)

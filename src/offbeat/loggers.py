@@ -1,6 +1,6 @@
-"""Loggers: a run's evaluations sent to TensorBoard or Weights & Biases as they come.
+"""Log metrics to TensorBoard or Weights & Biases during a run.
 
-Each is a callable for `progress=`, and a context manager that closes what it writes to:
+Pass a logger as `progress=`, and use it as a context manager to close it afterwards:
 
     with offbeat.loggers.TensorBoard("logs") as progress:
         offbeat.simulate(ADPSGD(), progress=progress)
@@ -20,19 +20,19 @@ from .experiments.runs import Metrics
 from .experiments.serialization import to_config
 
 LOGGED = ("accuracy", "loss", "consensus", "bytes")
-"""Columns of the metrics that are logged, against samples and seconds."""
+"""The metrics that are logged, against samples and seconds."""
 
 
 class Logger(ABC):
-    """Called with each evaluation of a run; closed when the run has ended."""
+    """Base class for loggers, which are called at each evaluation and closed after the run."""
 
     @abstractmethod
     def __call__(self, row: Metrics) -> None:
-        """Log one evaluation. What is not finite, such as an accuracy there is none of, is not."""
+        """Log one evaluation, skipping values that are not finite."""
 
     @abstractmethod
     def close(self) -> None:
-        """Write what is left and end whatever runs beside."""
+        """Flush pending data and stop background work."""
 
     def __enter__(self) -> Self:
         return self
@@ -42,17 +42,17 @@ class Logger(ABC):
 
 
 class TensorBoard(Logger):
-    """Event files in a directory: `tensorboard --logdir DIR`.
+    """Write TensorBoard event files, to view with `tensorboard --logdir DIR`.
 
-    The step is the number of samples; the wall time is the run's, in seconds, so that TensorBoard's
-    RELATIVE axis shows virtual seconds.
+    The step is the number of samples. The wall time is the run's own clock, so TensorBoard's
+    RELATIVE axis shows virtual seconds for a simulation.
 
     Args:
-        directory: of the event files.
-        experiment: whose settings are written as text and as hyper-parameters.
+        directory: Directory for the event files.
+        experiment: If given, its settings are logged as a text table.
 
     Raises:
-        ValueError: TensorBoard is not installed.
+        ValueError: If TensorBoard is not installed.
     """
 
     def __init__(self, directory: Path | str, experiment: Experiment | None = None) -> None:
@@ -81,16 +81,16 @@ class TensorBoard(Logger):
 
 
 class WeightsAndBiases(Logger):
-    """A run of Weights & Biases, with samples or seconds as the axis.
+    """Log to a Weights & Biases run, with samples or seconds as the x-axis.
 
     Args:
-        project: that it belongs to.
-        mode: "offline" writes below `directory`, for `wandb sync`; "online" sends.
-        directory: where its files go; the working directory if not given.
-        experiment: whose settings are its config.
+        project: The project name.
+        mode: "offline" saves under `directory` for a later `wandb sync`; "online" uploads.
+        directory: Directory for wandb's files. Default: the working directory.
+        experiment: If given, its settings become the run's config.
 
     Raises:
-        ValueError: wandb is not installed.
+        ValueError: If wandb is not installed.
     """
 
     def __init__(
@@ -123,7 +123,7 @@ class WeightsAndBiases(Logger):
 
 
 def settings(experiment: Experiment) -> dict[str, Any]:
-    """Every setting by its dotted name, as the command line would take it."""
+    """Return an experiment's settings, keyed by their dotted command-line names."""
     return _flat(to_config(experiment), "")
 
 

@@ -1,4 +1,4 @@
-"""Errors of the command line: one line that says what was wrong, the value, and what to do."""
+"""Command-line errors: one line that names the problem, the value and the remedy."""
 
 from __future__ import annotations
 
@@ -68,8 +68,8 @@ def explain(error: Exception, parser: ArgumentParser) -> str:
     foreign = re.search(r"Import path (\S+) does not correspond to a subclass of (\w+)", text)
     if foreign:
         return (
-            f"{path}: {foreign[1]} is no {foreign[2]}; name a subclass of it, or a function "
-            f"whose result is annotated `-> {foreign[2]}`"
+            f"{path}: {foreign[1]} is not a subclass of {foreign[2]}; specify a subclass, or a "
+            f"function with the return annotation `-> {foreign[2]}`"
         )
     value = re.search(r"(?:Got value|Given value): (.+?)(?:\. Got value: .*)?$", text, re.MULTILINE)
     got = f", not {one_line(value[1])!r}" if value else ""
@@ -84,9 +84,9 @@ def explain(error: Exception, parser: ArgumentParser) -> str:
 
 
 TYPES = {
-    "int": "a whole number",
+    "int": "an integer",
     "float": "a number",
-    "str": "text",
+    "str": "a string",
     "bool": "true or false",
     "dict": "a mapping",
     "NoneType": "null",
@@ -114,26 +114,26 @@ KINDS: dict[str, tuple[str, Sequence[str], str]] = {
             for name, value in vars(module).items()
             if inspect.isclass(value) and issubclass(value, torch.optim.Optimizer)
         ],
-        "give a class of torch.optim or offbeat.optim",
+        "specify a class from torch.optim or offbeat.optim",
     ),
 }
 
 
 def _unknown_class(name: str, path: str, kind: str) -> str:
     if name.endswith(".py"):
-        return f"{path}: say what in {name} is meant, as in {name}:MyClass"
+        return f"{path}: specify a class or function in {name}, as in {name}:MyClass"
     word, known, otherwise = KINDS.get(kind, (kind, [], ""))
-    listed = otherwise or f"there are {', '.join(known)}"
+    listed = otherwise or f"choose from {', '.join(known)}"
     hint = nearest(name.rpartition(".")[2], known, f"; {listed}")
     where = f"{path}: " if path and path != kind else ""
-    return f"{where}there is no {word} {name}{hint}"
+    return f"{where}unknown {word} {name}{hint}"
 
 
 def _unknown_option(option: str, parser: ArgumentParser) -> str:
     if option in METHODS and "--method" in parser._option_string_actions:
-        return f"{option} is no option; did you mean --method {option}?"
+        return f"{option} is not an option; did you mean --method {option}?"
     if not option.startswith("-"):
-        return f"{option!r} is no option; `{parser.prog} --help` lists them"
+        return f"{option!r} is not an option; `{parser.prog} --help` lists them"
     known = [
         text
         for action in parser._actions
@@ -145,10 +145,10 @@ def _unknown_option(option: str, parser: ArgumentParser) -> str:
         settings = list(inspect.signature(torch.optim.SGD).parameters)
         known += [f"--optimizer.{name}" for name in settings if name != "params"]
     within = [text for text in known if text.endswith(f".{option.lstrip('-')}")]
-    hint = nearest(option, known, f"; `{parser.prog} --help` lists all")
+    hint = nearest(option, known, f"; `{parser.prog} --help` lists all options")
     if within:
         hint = f"; did you mean {' or '.join(within)}?"
-    return f"there is no option {option}{hint}"
+    return f"unknown option {option}{hint}"
 
 
 def _unaccepted(option: str, path: str, text: str, parser: ArgumentParser) -> str:
@@ -159,7 +159,7 @@ def _unaccepted(option: str, path: str, text: str, parser: ArgumentParser) -> st
         module, _, name = classes[-1].rpartition(".")
         made: Any = getattr(__import__(module, fromlist=[name]), name)
         fields = [f for f in inspect.signature(made).parameters if f != "params"]
-        has = f"; it has {', '.join(fields)}" if fields else "; it has none"
+        has = f"; its settings are {', '.join(fields)}" if fields else "; it takes no settings"
         hint = nearest(option, fields, has)
         return f"{path}: {name} has no setting {option!r}{hint}"
     return _unknown_option(f"--{option.removesuffix('.class_path')}", parser)
@@ -168,5 +168,5 @@ def _unaccepted(option: str, path: str, text: str, parser: ArgumentParser) -> st
 def _missing(names: str, path: str) -> str:
     if names == "method" and not path:
         return "no method was given: add --method NAME; `offbeat methods` lists them"
-    where = f"{path} lacks" if path else "lacking:"
+    where = f"{path} requires" if path else "missing required argument:"
     return f"{where} {names}"

@@ -1,6 +1,6 @@
-"""`offbeat COMMAND ...`: which command, and its exit code.
+"""The `offbeat` entry point, which dispatches to a command.
 
-0: done; 1: a run ended badly; 2: bad input, and nothing was begun; 130: interrupted.
+Exit codes: 0 for success, 1 if a run failed, 2 for invalid input, 130 if interrupted.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ COMMANDS = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Carry out a command line; returns the exit code."""
+    """Run a command and return its exit code. `argv` defaults to `sys.argv[1:]`."""
     global _alone
     arguments = list(sys.argv[1:] if argv is None else argv)
     _alone = threads_here() == 1
@@ -151,8 +151,8 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
         )
     try:
         if home is None:
-            listed = f"; there are {', '.join(COMMANDS)}"
-            raise UsageError(f"there is no command {name}{nearest(name, COMMANDS, listed)}")
+            listed = f"; choose from {', '.join(COMMANDS)}"
+            raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, listed)}")
         # Whoever starts ranks ends them by SIGTERM, at once, because another has failed.
         heeds = is_command and not torchrun.present()
         with interrupted_by_sigterm() if heeds else contextlib.nullcontext():
@@ -167,7 +167,7 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
 
 def _advice(error: OSError) -> str:
     if error.errno == errno.EMFILE:
-        return ": this process may open too few; raise the limit, as by `ulimit -n 4096`"
+        return ": raise the open file limit, for example with `ulimit -n 4096`"
     if "AF_UNIX path too long" in str(error):
         return f": TMPDIR is {tempfile.gettempdir()}; set it to a shorter path, such as /tmp"
     return ""
@@ -184,5 +184,11 @@ def drop_output() -> None:
 def _usage() -> str:
     lines = [f"  {name:<12}{purpose}" for name, (_, purpose) in COMMANDS.items()]
     return "\n".join(
-        ["usage: offbeat COMMAND [OPTIONS]", "", *lines, "", "`offbeat COMMAND --help` says more."]
+        [
+            "usage: offbeat COMMAND [OPTIONS]",
+            "",
+            *lines,
+            "",
+            "Run `offbeat COMMAND --help` for examples and options.",
+        ]
     )

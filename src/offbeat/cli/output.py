@@ -1,4 +1,4 @@
-"""What the command line prints: progress, and the summary of a run."""
+"""Terminal output: progress bars and run summaries."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from .main import drop_output
 MODES = {
     "simulated": "simulated",
     "processes": "run as processes",
-    "loop": "run in a loop",
+    "loop": "run in a training loop",
     "replay": "replayed",
 }
 STOPS = {
-    "samples": "the budget of samples was spent",
-    "seconds": "the budget of seconds was spent",
-    "accuracy": "the accuracy asked for was reached",
-    "finished": "nothing was left to do",
+    "samples": "sample budget reached",
+    "seconds": "time budget reached",
+    "accuracy": "target accuracy reached",
+    "finished": "all workers finished",
     "interrupted": "interrupted",
-    "error": "an error",
-    "journal": "the run that was recorded ended here",
+    "error": "error",
+    "journal": "end of the recorded run",
 }
 
 
@@ -102,7 +102,7 @@ def nodes(method: Method, workers: int) -> str:
         return count
     word = f"server{'s' * (servers != 1)}"
     if method.colocate:
-        return f"{count}, {servers} {word} colocated with them"
+        return f"{count}, {servers} colocated {word}"
     return f"{count} + {servers} {word}"
 
 
@@ -162,7 +162,7 @@ def summary(run: Run) -> list[tuple[str, str]]:
         last = run.metrics[-1]
         lines.append(("sent", megabytes(last.bytes)))
         if run.seconds > 0 and run.mode != "replay":
-            lines.append(("idle", f"{1 - run.busy.mean():.1%} of the workers' time"))
-        lines.append(("consensus", f"workers {last.consensus:.4g} from their mean"))
+            lines.append(("idle", f"{1 - run.busy.mean():.1%} of worker time"))
+        lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
     lines.append(("stopped", STOPS.get(run.stop, run.stop)))
     return lines + [("note", note) for note in run.notes]

@@ -1,4 +1,4 @@
-"""Objects that an argument describes: `Ring`, `Torus(rows=4)`, `my_file.py:MyMethod(scale=2)`."""
+"""Build objects from arguments such as `Torus(rows=4)` or `my_file.py:MyMethod(scale=2)`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Experiments from YAML files and command-line options, by jsonargparse."""
+"""Build experiments from YAML files and command-line options with jsonargparse."""
 
 from __future__ import annotations
 
@@ -43,28 +43,32 @@ def experiment_parser(
     formatter_class: type[DefaultHelpFormatter] = DefaultHelpFormatter,
     skip: Iterable[str] = (),
 ) -> ArgumentParser:
-    """A parser with an option for every field of an experiment, `--workers` and `--config`."""
+    """Return a parser with `--config`, `--workers` and an option for each experiment field."""
     parser = ArgumentParser(
         prog=prog,
         exit_on_error=False,
         allow_abbrev=False,
         formatter_class=formatter_class,
-        description=f"{purpose} If not given, the problem is Digits, the optimizer is SGD with "
-        f"learning rate 0.1, and the budget is {DEFAULT_SAMPLES:,} samples. Classes are named "
-        "as `AsyncSGD`, `package.module.Name` or `my_file.py:Name`; their settings are options "
-        "such as `--method.servers 2`.",
+        description=f"{purpose} By default, the problem is Digits, the optimizer is SGD with learning "
+        f"rate 0.1, and the budget is {DEFAULT_SAMPLES:,} samples. Specify a class as "
+        "`AsyncSGD`, `package.module.Name` or `my_file.py:Name`, and its settings with "
+        "options such as `--method.servers 2`.",
     )
     parser.add_argument(
-        "--config", action="config", help="YAML file of any of the options; several are merged"
+        "--config",
+        action="config",
+        help="YAML file of experiment settings. Repeat to merge several files.",
     )
-    parser.add_argument("--workers", type=int | None, help="short for --cluster.workers")
+    parser.add_argument(
+        "--workers", type=int | None, help="Number of workers; short for --cluster.workers."
+    )
     parser.add_class_arguments(Experiment, None, skip=set(skip))
     for action in parser._actions:
         # `parse` gives them their defaults.
         if action.dest in DEFAULTS:
             action.required = False
         if action.dest == "cluster":
-            action.help = "a name that `offbeat clusters` lists, or a YAML file of the following"
+            action.help = "A preset from `offbeat clusters`, or a YAML file of cluster settings."
     return parser
 
 
@@ -74,11 +78,10 @@ def parse(
     defaults: Mapping[str, Any] = DEFAULTS,
     ignored: Iterable[str] = (),
 ) -> Namespace:
-    """Parse options over config files over defaults.
+    """Parse options, which override config files, which override `defaults`.
 
-    A class that is named anew starts from its own defaults: the learning rate of SGD in a file is
-    not that of `--optimizer Adam`. So does a cluster that is named: `--cluster one-straggler`.
-    Keys of `ignored` are dropped from config files.
+    Selecting another class or cluster preset resets its settings: `--optimizer Adam` does not
+    inherit the learning rate that a file sets for SGD. Keys in `ignored` are dropped from files.
     """
     config: Config = dict(defaults)
     rest: list[str] = []
@@ -116,12 +119,12 @@ def parse(
     parsed = parser.parse_args(["--config", yaml12.dump(config), *rest])
     for key in DEFAULTS:
         if parsed[key] is None:
-            raise ValueError(f"{key} is null; name a class, or leave it out for the default")
+            raise ValueError(f"{key} is null; specify a class, or omit it to use the default")
     return parsed
 
 
 def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment:
-    """The experiment that options describe; `given` are the fields that the parser skips."""
+    """Build an experiment from parsed options; `given` supplies fields the parser skips."""
     fields = parser.instantiate(parsed)
     names = inspect.signature(Experiment).parameters
     values = {name: fields[name] for name in names if name in fields} | given
@@ -129,7 +132,7 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     problem = parsed.problem
     if not isinstance(values["problem"], problems.Problem):
         made = f"{_last(problem.class_path)} returned {values['problem']!r}"
-        raise ValueError(f"problem: {made}, which is no Problem")
+        raise ValueError(f"problem: {made}, which is not a Problem")
     if not (isinstance(problem, Namespace) and isinstance(_imported(problem.class_path), type)):
         # Made by a function, or by the file itself: its fields do not say how to make it again.
         object.__setattr__(values["problem"], "made_by", _written(problem))
@@ -137,10 +140,10 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
 
 
 def load_experiment(path: Path) -> Experiment:
-    """The experiment of a YAML file, such as a run directory's experiment.yaml.
+    """Load an experiment from a YAML file, such as a run's experiment.yaml.
 
     Raises:
-        ValueError: the file is missing or says something that cannot be.
+        ValueError: If the file is missing or invalid.
     """
     parser = experiment_parser("offbeat")
     try:
@@ -149,22 +152,22 @@ def load_experiment(path: Path) -> Experiment:
         reason = str(error).strip().rpartition("\n")[2].strip()
         if _class_name(read_config(path).get("problem")) == problems.Supervised.__name__:
             reason = (
-                "its problem was made in Python, of tensors that are not saved; one that is named, "
-                "as by `--problem my_file.py:my_function`, can be made again"
+                "its problem was built in Python from tensors that were not saved; use "
+                "`--problem my_file.py:my_function` to make it reloadable"
             )
-        raise ValueError(f"{path} describes no experiment: {reason}") from error
+        raise ValueError(f"{path} is not a valid experiment: {reason}") from error
 
 
 def read_config(path: Path) -> Config:
-    """The mapping in a YAML file; `my_file.py:MyMethod` is imported where it names a class.
+    """Read a YAML config file and import references such as `my_file.py:MyMethod`.
 
     Raises:
-        ValueError: in one line, for what cannot be read.
+        ValueError: If the file cannot be read or parsed.
     """
     try:
         text = path.read_text()
     except FileNotFoundError:
-        raise ValueError(f"there is no config file {path}") from None
+        raise ValueError(f"config file {path} does not exist") from None
     except IsADirectoryError:
         own = path / "experiment.yaml"
         hint = f"; did you mean {own}?" if own.exists() else ""
@@ -183,15 +186,15 @@ def config_of(text: str, name: str) -> Config:
         mark = getattr(error, "problem_mark", None)
         where = f", line {mark.line + 1}" if mark is not None else ""
         problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
-        raise ValueError(f"config {name}{where} is no YAML: {problem}") from error
+        raise ValueError(f"config {name}{where} is not valid YAML: {problem}") from error
     if content is None:
         return {}
     if not isinstance(content, dict):
-        raise ValueError(f"config {name} holds no options: write lines such as `seed: 1`")
+        raise ValueError(f"config {name} must be a mapping, with lines such as `seed: 1`")
     try:
         return _imported_in(content)
     except RecursionError:
-        raise ValueError(f"config {name} holds something that holds itself") from None
+        raise ValueError(f"config {name} contains a circular reference") from None
 
 
 def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:

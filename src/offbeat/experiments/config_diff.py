@@ -1,4 +1,4 @@
-"""Likeness: in which settings experiments differ, by the names that a command line has for them."""
+"""Find the settings in which experiments differ, by their command-line names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Labels: the short text that says what a value is, as a command line would."""
+"""Short labels for values, in command-line syntax."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Options as they are typed, in the form that jsonargparse reads."""
+"""Normalize command-line options into the form that jsonargparse accepts."""
 
 from __future__ import annotations
 

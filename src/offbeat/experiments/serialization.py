@@ -1,4 +1,4 @@
-"""YAML form: what a config file says of an experiment, so that `--config` makes it again."""
+"""Serialize experiments to the YAML structure that `--config` loads."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from .experiment import Budget, Experiment, optimizer_class
 
 
 class Unwritable(ValueError):
-    """No config file can say this value."""
+    """The value cannot be represented in a config file."""
 
 
 def to_config(value: Any) -> Any:
-    """The YAML form of an experiment or a part of it.
+    """Convert an experiment, or a part of one, to plain data for YAML.
 
-    Of what no file can say it is `repr`. Of a lambda that holds an address: no other is known to
-    be the same.
+    Values that YAML cannot represent become their `repr`. For a lambda this includes its address,
+    so different lambdas compare as different.
     """
     try:
         return _written(value)

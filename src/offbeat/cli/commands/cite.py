@@ -33,9 +33,9 @@ def cite(options: Sequence[str]) -> int:
         type=str,
         nargs="*",
         default=[],
-        help="such as ADPSGD or my_file.py:MyMethod; all methods if not given",
+        help="Names to cite, such as ADPSGD or my_file.py:MyMethod. Defaults to all methods.",
     )
-    parser.add_argument("--bibtex", action="store_true", help="as BibTeX entries")
+    parser.add_argument("--bibtex", action="store_true", help="Print BibTeX entries.")
     parsed = parsed_options(parser, parser.parse_args, options)
     names: list[str] = parsed.names or list(METHODS)
     papers = {name: citations(_named(name)) for name in names}
@@ -61,6 +61,6 @@ def _named(name: str) -> type:
         return getattr(importlib.import_module(module), own)
     known: dict[str, type] = {**METHODS, **TOPOLOGIES, **PROBLEMS, **OTHERS}
     if name not in known:
-        listed = f"; there are {', '.join(known)}"
-        raise UsageError(f"there is nothing named {name} to cite{nearest(name, known, listed)}")
+        listed = f"; choose from {', '.join(known)}"
+        raise UsageError(f"cannot cite unknown name {name}{nearest(name, known, listed)}")
     return known[name]

@@ -16,7 +16,7 @@ def clusters(options: Sequence[str]) -> int:
     take_no_options("clusters", clusters.__doc__, options)
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("cluster", no_wrap=True)
-    table.add_column("what it is", overflow="fold")
+    table.add_column("description", overflow="fold")
     for name in preset_names():
         table.add_row(name, about(name))
     console().print(table)

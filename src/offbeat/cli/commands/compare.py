@@ -51,15 +51,15 @@ def compare(options: Sequence[str]) -> int:
     others = [text for text in parsed.methods if text not in directories]
     if others:
         raise UsageError(
-            f"{others[0]} is a method and {directories[0]} a directory: compare methods, or "
-            "saved runs"
+            f"{others[0]} is a method but {directories[0]} is a directory; compare either methods "
+            "or saved runs"
         )
     allowed = [f"--{name}" for name in OF_SAVED]
     for option in options:
         name = option.partition("=")[0]
         if name.startswith("--") and name not in allowed:
             raise UsageError(
-                f"{name} means nothing for saved runs, which are made already; there are "
+                f"{name} does not apply to saved runs; the supported options are "
                 f"{', '.join(allowed)}"
             )
     return _compare_saved(directories, parsed)
@@ -72,47 +72,54 @@ def _parser() -> ArgumentParser:
         type=str,
         nargs="*",
         default=[],
-        help="such as AsyncSGD 'LocalSGD(local_steps=16)' my_file.py:MyMethod; all methods if "
-        "none is given; or directories of saved runs",
+        help="Methods, such as AsyncSGD 'LocalSGD(local_steps=16)' my_file.py:MyMethod, or "
+        "directories of saved runs. Defaults to all methods.",
     )
     parser.add_argument(
         "--rates",
         type=str,
         default=",".join(f"{rate:g}" for rate in HALF_DECADES),
-        help="the grid of learning rates to choose from; for optuna the ends of its range",
+        help="Comma-separated learning rates to search. Optuna searches between the smallest and "
+        "the largest.",
     )
     parser.add_argument(
         "--tune",
         type=Literal["grid", "optuna", "none"],
         default="grid",
-        help="how each method's learning rate is chosen; none takes the experiment's own",
+        help="How to tune each method's learning rate; none uses --optimizer.lr.",
     )
     parser.add_argument(
-        "--trials", type=int, default=20, help="rates that optuna tries for each method"
+        "--trials", type=int, default=20, help="Number of Optuna trials per method."
     )
     parser.add_argument(
-        "--target", type=float, default=0.93, help="test accuracy that time is counted to"
+        "--target", type=float, default=0.93, help="Target test accuracy for time-to-accuracy."
     )
     parser.add_argument(
         "--at",
         type=float | None,
-        help="seconds at which runs are compared too; default: when the run that ends first ends",
+        help="Also compare runs at this time, in seconds. Defaults to the end of the shortest run.",
     )
-    parser.add_argument("--seeds", type=str, default="0", help="such as 0,1,2; runs are averaged")
+    parser.add_argument(
+        "--seeds",
+        type=str,
+        default="0",
+        help="Comma-separated seeds to average over, such as 0,1,2.",
+    )
     parser.add_argument(
         "--varying",
         type=str,
         action="append",
         default=[],
-        help="of saved runs: a setting that may differ, such as cluster.workers; repeatable",
+        help="A setting that may differ between saved runs, such as cluster.workers. Repeatable.",
     )
     parser.add_argument(
-        "--jobs", type=int, default=cores_here(), help="processes that share the work"
+        "--jobs", type=int, default=cores_here(), help="Number of parallel processes."
     )
     parser.add_argument(
         "--out",
         type=str | None,
-        help="directory of results; runs/<time>-compare for methods, nothing for saved runs",
+        help="Output directory. Defaults to runs/<time>-compare; a comparison of saved runs is "
+        "only printed by default.",
     )
     return parser
 
@@ -126,7 +133,9 @@ def names_directory(text: str) -> bool:
 
 def _compare_methods(parser: ArgumentParser, parsed: Namespace) -> int:
     if parsed.varying:
-        raise UsageError("--varying is for saved runs; methods are compared in one experiment")
+        raise UsageError(
+            "--varying applies only to saved runs; methods are compared with identical settings"
+        )
     methods = {text: spec_of(text, Method) for text in parsed.methods or METHODS}
     rates, seeds = numbers("--rates", parsed.rates, float), numbers("--seeds", parsed.seeds, int)
     if parsed.jobs < 1:
@@ -220,4 +229,4 @@ def numbers(option: str, text: str, kind: type[float] | type[int]) -> list[Any]:
     try:
         return [kind(part) for part in text.strip("[]() ").split(",")]
     except ValueError:
-        raise UsageError(f"{option} {text}: give numbers with commas between them") from None
+        raise UsageError(f"{option} {text}: expected comma-separated numbers") from None

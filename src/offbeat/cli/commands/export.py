@@ -17,14 +17,14 @@ from .single_run import parsed_options
 def export(options: Sequence[str]) -> int:
     """Write a run's trace for Perfetto, or as CSV tables."""
     parser = command_parser("export", export.__doc__)
-    parser.add_argument("directory", type=str, help="a run directory")
+    parser.add_argument("directory", type=str, help="Run directory.")
     parser.add_argument(
-        "--format", type=Literal["perfetto", "csv"], default="perfetto", help="perfetto or csv"
+        "--format", type=Literal["perfetto", "csv"], default="perfetto", help="Output format."
     )
     parser.add_argument(
         "--out",
         type=str | None,
-        help="the file, or with csv the directory; DIR/trace.json or DIR/trace if not given",
+        help="Output file, or directory for csv. Defaults to DIR/trace.json or DIR/trace.",
     )
     parsed = parsed_options(parser, parser.parse_args, options)
     directory = Path(parsed.directory)
@@ -41,6 +41,6 @@ def export(options: Sequence[str]) -> int:
             write_perfetto(run, out)
     except OSError as error:
         raise UsageError(f"cannot write --out {out}: {error.strerror or error}") from error
-    where = f"the tables in {out}" if csv else f"{out}; open it in https://ui.perfetto.dev"
+    where = f"CSV tables to {out}" if csv else f"{out}; open it in https://ui.perfetto.dev"
     console().print(f"wrote {where}", markup=False, highlight=False, soft_wrap=True)
     return 0

@@ -51,15 +51,16 @@ def hogwild(options: Sequence[str]) -> int:
     parsed = _parsed(options)
     if not parsed.problems:
         raise UsageError(
-            f"no problem was given; begin with one of {', '.join(PROBLEMS)}, for options such as "
-            "--scheme take all that follows them"
+            f"no problem was given; specify one of {', '.join(PROBLEMS)} before options that take "
+            "several values, such as --scheme"
         )
     problems = [_problem(text) for text in parsed.problems]
     asked = list(_runs(problems, parsed))
     if not asked:
         raise UsageError(
-            f"{' and '.join(UNWATCHED)} have no one vector that all threads share: there are no "
-            "collisions to watch; simulate hogwild++ to see those within its clusters"
+            f"{' and '.join(UNWATCHED)} do not share one vector among all threads, so there are "
+            "no collisions to watch; simulate hogwild++ with --workers to see collisions within "
+            "its clusters"
         )
     # Imported here: `--help` does without matplotlib.
     from ...report.hogwild import print_outcomes, write_pages
@@ -89,67 +90,83 @@ def _parsed(options: Sequence[str]) -> Any:
         type=str,
         nargs="*",
         default=[],
-        help=f"{', '.join(PROBLEMS)}; with settings as 'SparseSVM(skew=0.75)' or "
-        "'SparseSVM(train=\"my.svm\")'; or my_file.py:MyProblem",
+        help=f"Problems to train: {', '.join(PROBLEMS)} or my_file.py:MyProblem. Pass settings as "
+        "in 'SparseSVM(skew=0.75)' or 'SparseSVM(train=\"my.svm\")'.",
     )
     add(
         "--scheme",
         type=str,
         nargs="+",
         default=["serial", "hogwild"],
-        help=f"one, several, or {ALL}. {about}",
+        help=f"One or more update schemes, or {ALL}. {about}",
     )
-    add("--threads", type=int, nargs="+", default=[], help="numbers of threads; 2 if not given")
+    add(
+        "--threads",
+        type=int,
+        nargs="+",
+        default=[],
+        help="Thread counts to compare. Defaults to 2.",
+    )
     add(
         "--workers",
         type=int,
         nargs="+",
         default=[],
-        help="numbers of simulated workers, each with a core of its own; threads only if given too",
+        help="Simulated worker counts to compare, with one virtual core per worker. Real threads "
+        "then run only if --threads is also given.",
     )
-    add("--epochs", type=int, default=20, help="how often every edge is taken")
-    add("--step", type=float | None, help="gamma of the first epoch; the problem's if not given")
-    add("--decay", type=float, default=0.9, help="factor of the step from epoch to epoch")
+    add(
+        "--epochs",
+        type=int,
+        default=20,
+        help="Number of passes over the edges (training examples).",
+    )
+    add(
+        "--step",
+        type=float | None,
+        help="Initial learning rate (gamma). The default depends on the problem.",
+    )
+    add("--decay", type=float, default=0.9, help="Learning rate decay factor per epoch.")
     add(
         "--adds",
         type=str,
         default="plain",
-        help="plain: read a coordinate, add, write it; atomic: in one indivisible operation",
+        help="How a coordinate is updated: plain (read, add, write) or atomic.",
     )
     add(
         "--delay",
         type=float,
         nargs="+",
         default=[0.0],
-        help="seconds of waiting after every gradient; several are compared",
+        help="Delay after each gradient, in seconds. Several values are compared.",
     )
     add(
         "--block",
         type=int,
         default=8,
-        help="edges side by side that stay together in an epoch's random order; 1 for none",
+        help="Shuffle edges in contiguous blocks of this size; 1 is a full shuffle.",
     )
     add(
         "--clusters",
         type=int | None,
-        help="of hogwild++: how many x there are, each shared by some workers; one for each worker "
-        "or 4, whichever is less, if not given",
+        help="Number of model replicas in hogwild++, each shared by a cluster of workers. "
+        "Defaults to min(workers, 4).",
     )
     add(
         "--hold",
         type=int | None,
-        help="of hogwild++: edges that a cluster goes through from its exchange until the next "
-        "one's turn; as many as keep exchanges cheap if not given",
+        help="Edges a hogwild++ cluster processes after synchronizing before it passes the token "
+        "on. The default keeps synchronization overhead low.",
     )
-    add("--seed", type=int, default=0, help="of the orders in which edges are taken")
+    add("--seed", type=int, default=0, help="Random seed for the edge order.")
     add(
         "--watch",
         action="store_true",
-        help="note collisions of threads, which makes them slower; of simulated workers they "
-        "always are",
+        help="Record collisions between threads, which slows them down. Always on for simulated "
+        "workers.",
     )
     parser.add_class_arguments(AccessTimes, "times")
-    add("--out", type=str | None, help="directory of the results; runs/<time>-hogwild if not given")
+    add("--out", type=str | None, help="Output directory. Defaults to runs/<time>-hogwild.")
     return parsed_options(
         parser, lambda given: parser.instantiate(parser.parse_args(given)), options
     )
@@ -158,8 +175,8 @@ def _parsed(options: Sequence[str]) -> Any:
 def _problem(text: str) -> SparseProblem:
     name = text.partition("(")[0]
     if "." not in name and name not in PROBLEMS:
-        known = f"; there are {', '.join(PROBLEMS)}"
-        raise UsageError(f"there is no problem {name}{nearest(name, PROBLEMS, known)}")
+        known = f"; choose from {', '.join(PROBLEMS)}"
+        raise UsageError(f"unknown problem {name}{nearest(name, PROBLEMS, known)}")
     return spec_of(text, SparseProblem)
 
 
@@ -170,8 +187,8 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
         schemes = list(SCHEMES)
     for scheme in schemes:
         if scheme not in SCHEMES:
-            known = f"; there are {', '.join((*SCHEMES, ALL))}"
-            raise UsageError(f"there is no scheme {scheme}{nearest(scheme, SCHEMES, known)}")
+            known = f"; choose from {', '.join((*SCHEMES, ALL))}"
+            raise UsageError(f"unknown scheme {scheme}{nearest(scheme, SCHEMES, known)}")
     threads = parsed.threads or ([] if parsed.workers else [min(2, cores_here())])
     counts = [(count, False) for count in dict.fromkeys(threads)]
     counts += [(count, True) for count in dict.fromkeys(parsed.workers)]
@@ -238,4 +255,4 @@ def _in_memory(problem: SparseProblem) -> Generator[None]:
     try:
         yield
     except MemoryError as error:
-        raise UsageError(f"{label(problem)} does not fit into memory: {one_line(error)}") from error
+        raise UsageError(f"{label(problem)} does not fit in memory: {one_line(error)}") from error

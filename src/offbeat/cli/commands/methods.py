@@ -27,9 +27,9 @@ WIDE = 124
 """Characters that the roles and the papers' titles need."""
 LEGEND = f"""\
 Synchronous: each step waits for every worker.
-Stale: the most steps that a gradient which is applied may have missed, with {WORKERS} workers.
-Survives: the others go on when a worker is lost. All of these under the default settings."""
-SENT = "Sent: bytes that all nodes send for each gradient, over the model's bytes."
+Stale: maximum staleness of an applied gradient, in steps, with {WORKERS} workers.
+Tolerant: training continues when a worker fails. All values are for the default settings."""
+SENT = "Sent: total traffic per gradient, as a multiple of the model size."
 
 
 def methods(options: Sequence[str]) -> int:
@@ -40,10 +40,11 @@ def methods(options: Sequence[str]) -> int:
         type=str,
         nargs="*",
         default=[],
-        help="such as ADPSGD or 'LocalSGD(local_steps=16)'; a table of all if not given",
+        help="Methods to describe, such as ADPSGD or 'LocalSGD(local_steps=16)'. By default, "
+        "lists all methods.",
     )
     parser.add_argument(
-        "--sent", action="store_true", help="simulate each, and say in the table what it sends"
+        "--sent", action="store_true", help="Simulate each method and add its traffic to the table."
     )
     parsed = parsed_options(parser, parser.parse_args, options)
     if named := [spec_of(text, Method) for text in parsed.names]:
@@ -57,7 +58,7 @@ def methods(options: Sequence[str]) -> int:
     if sent is not None:
         out.print(SENT)
     if not wide:
-        out.print("`offbeat methods NAME` tells the roles, `offbeat cite` the papers' titles.")
+        out.print("See `offbeat methods NAME` for roles and `offbeat cite` for paper titles.")
     return 0
 
 
@@ -85,7 +86,7 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
         table.add_column("roles", no_wrap=True)
     table.add_column("synchronous" if wide else "sync", no_wrap=True)
     table.add_column("stale", justify="right")
-    table.add_column("survives a loss" if wide else "survives", no_wrap=True)
+    table.add_column("fault tolerant" if wide else "tolerant", no_wrap=True)
     if sent is not None:
         table.add_column("sent", justify="right")
     table.add_column("paper", overflow="fold")
@@ -120,9 +121,9 @@ def explanation(method: Method) -> str:
     facts = {
         "roles": _roles(method),
         "synchronous": "yes" if method.synchronous else "no",
-        "sent": f"{sent:.3g} models for each gradient, with {WORKERS} workers",
-        "stale": "any number of steps" if bound is None else f"at most {bound} steps",
-        "survives": "the loss of a worker" if method.survives_loss else "no loss of a worker",
+        "sent": f"{sent:.3g} models per gradient, with {WORKERS} workers",
+        "stale": "unbounded" if bound is None else f"at most {bound} steps",
+        "failures": f"{'tolerates' if method.survives_loss else 'does not tolerate'} worker failure",
         "settings": ", ".join(f"{name}={value}" for name, value in settings.items()) or "none",
         "file": os.path.relpath(inspect.getfile(made)),
     }

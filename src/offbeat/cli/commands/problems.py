@@ -28,7 +28,7 @@ def problems(options: Sequence[str]) -> int:
 
 def problems_tables(width: int) -> list[Table]:
     """Every problem of the registry with its default settings, in tables that fit the width."""
-    titles = ("problem", "samples", "inputs", "classes", "here", "data from")
+    titles = ("problem", "samples", "inputs", "classes", "local", "source")
     titles += ("network", "parameters")
     lines: list[tuple[str, ...]] = []
     for name, made in PROBLEMS.items():

@@ -19,15 +19,15 @@ def report(options: Sequence[str]) -> int:
         type=str,
         nargs="*",
         default=[],
-        help="run directories, or directories of those",
+        help="Run directories, or directories that contain runs.",
     )
-    parser.add_argument("--out", type=str, default="report.html", help="the file to write")
+    parser.add_argument("--out", type=str, default="report.html", help="Output file.")
     parsed = parsed_options(parser, parser.parse_args, options)
     if not parsed.directories:
-        raise UsageError("there is nothing to report on; give at least one run directory")
+        raise UsageError("nothing to report; specify at least one run directory")
     out = Path(parsed.out)
     if out.is_dir():
-        raise UsageError(f"--out {out} is a directory; give the name of a file")
+        raise UsageError(f"--out {out} is a directory; specify a file name")
     try:
         _write([Path(directory) for directory in parsed.directories], out)
     except ValueError as error:
@@ -48,8 +48,8 @@ def _write(directories: Sequence[Path], out: Path) -> None:
         return
     if len(shared) < len(directories):
         raise UsageError(
-            f"{shared[0]} is of `offbeat hogwild`, and others are not: they need reports of their "
-            "own"
+            f"{shared[0]} contains `offbeat hogwild` results, which cannot be combined with other "
+            "runs; create separate reports"
         )
     from ...hogwild import load
     from ...report.hogwild import write_page

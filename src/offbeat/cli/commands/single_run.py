@@ -77,7 +77,7 @@ def run(options: Sequence[str]) -> int:
 def replay(options: Sequence[str]) -> int:
     """Replay a real run in the simulator, and compare the parameters."""
     parser = command_parser("replay", replay.__doc__)
-    parser.add_argument("directory", type=str, help="the run directory of a real run")
+    parser.add_argument("directory", type=str, help="Directory written by `offbeat run`.")
     directory = Path(parsed_options(parser, parser.parse_args, options).directory)
     require_unclaimed(directory)  # A run that is still going on has no journals to the end.
     try:
@@ -87,11 +87,11 @@ def replay(options: Sequence[str]) -> int:
     try:
         mode = json.loads((directory / "run.json").read_text())["mode"]
     except (OSError, ValueError, KeyError, TypeError):
-        raise UsageError(f"{directory / 'run.json'} is damaged: it names no kind of run") from None
+        raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
     if mode != "processes":
         raise UsageError(
-            f"{directory} is of a run that was {mode}; only real runs are replayed, and "
-            f"`offbeat simulate --config {directory}/experiment.yaml` repeats this one"
+            f"{directory} contains a {mode} run; only real runs can be replayed. Repeat it with "
+            f"`offbeat simulate --config {directory}/experiment.yaml`"
         )
     try:
         replayed = replay_run(directory)
@@ -100,9 +100,9 @@ def replay(options: Sequence[str]) -> int:
         raise UsageError(f"cannot replay {directory}: {one_line(error)}") from error
     print_summary(replayed, None, None)
     if replayed.error is not None:
-        print(f"it ended as the run did: {one_line(replayed.error)}")
+        print(f"the replay reproduced the run's error: {one_line(replayed.error)}")
     if torch.equal(stored, replayed.vector):
-        print(f"replayed {directory}: all {stored.numel():,} parameters equal to the bit")
+        print(f"replayed {directory}: all {stored.numel():,} parameters are bitwise identical")
         return 0
     apart = (stored - replayed.vector).abs()
     say(
@@ -171,7 +171,7 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
         except OSError as error:
             reason = error.strerror or error
             if out is None:
-                where = f"{wanted.absolute()}: {reason}; name another directory by --out"
+                where = f"{wanted.absolute()}: {reason}; choose another directory with --out"
             else:
                 where = f"--out {wanted}: {reason}"
             raise UsageError(f"cannot write to {where}") from error
@@ -237,13 +237,13 @@ def logged(
 
 def _parsed(parser: ArgumentParser, options: Sequence[str], defaults: dict[str, Any]) -> Namespace:
     parser.add_argument(
-        "--out", type=str | None, help="run directory; runs/<time>-<method> if not given"
+        "--out", type=str | None, help="Output directory. Defaults to runs/<time>-<method>."
     )
-    parser.add_argument("--plots", action="store_true", help="also save plots of the run")
+    parser.add_argument("--plots", action="store_true", help="Also save plots of the run.")
     parser.add_argument(
         "--log",
         type=Literal["tensorboard", "wandb"] | None,
-        help="also log evaluations into the run directory: tensorboard or wandb (offline)",
+        help="Also log metrics to the output directory, for TensorBoard or wandb (offline).",
     )
     return parsed_options(parser, functools.partial(parse, parser, defaults=defaults), options)
 
@@ -273,7 +273,7 @@ def _carry_out(
     ):
         resumed.require_newest(directory)
         if parsed.out is None and parsed.get("checkpoint") and not parsed.get("resume"):
-            say(f"if this run is killed, `offbeat run --resume {directory}` goes on")
+            say(f"if this run is killed, resume it with `offbeat run --resume {directory}`")
         try:
             with (
                 run_progress(experiment) as report,
@@ -281,7 +281,7 @@ def _carry_out(
             ):
                 result = execute(experiment, progress, directory)
         except NotResumed as error:
-            say(f"{one_line(error)}; what is in {directory} is as it was")
+            say(f"{one_line(error)}; {directory} is unchanged")
             return 1
         if not result.metrics:
             # It has not begun, and there is nothing to save.
@@ -303,6 +303,6 @@ def _carry_out(
     with uninterrupted():  # It says where that is.
         print_summary(result, directory, again)
     if result.error is not None:
-        say(f"{one_line(result.error)}; what was recorded is in {directory}")
+        say(f"{one_line(result.error)}; partial results are in {directory}")
         return 1
     return INTERRUPTED if result.stop == "interrupted" else 0

@@ -77,7 +77,7 @@ def sweep(options: Sequence[str]) -> int:
     except KeyboardInterrupt:
         where = Path(own.out)
         done = sum(is_done(where, cell) for cell in cells)
-        say(f"interrupted: {done} of {len(cells)} cells are done; the same command does the rest")
+        say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
     _print(asked(rows), _tuned_on_test(cells), rows, directory)
     return 0
@@ -89,24 +89,26 @@ def _add_own(parser: Any) -> None:
         type=str,
         action="append",
         default=[],
-        help="FIELD=VALUE,VALUE such as cluster.workers=1,2,5 or "
-        "'method=AsyncSGD,LocalSGD(local_steps=4)'; repeatable",
+        help="A setting to sweep, as FIELD=VALUE,VALUE: for example cluster.workers=1,2,5 or "
+        "'method=AsyncSGD,LocalSGD(local_steps=4)'. Repeatable.",
     )
-    parser.add_argument("--out", type=str, help="directory of results; resumed if it has some")
     parser.add_argument(
-        "--jobs", type=int, default=cores_here(), help="processes that share the work"
+        "--out", type=str, help="Output directory (required). An existing sweep in it is resumed."
     )
-    parser.add_argument("--light", action="store_true", help="save no traces")
-    parser.add_argument("--rows", type=str, help="swept field whose values are the table's rows")
-    parser.add_argument("--columns", type=str, help="swept field whose values are its columns")
     parser.add_argument(
-        "--stable", type=str, help="report the largest stable value of this swept field"
+        "--jobs", type=int, default=cores_here(), help="Number of parallel processes."
+    )
+    parser.add_argument("--light", action="store_true", help="Do not save traces.")
+    parser.add_argument("--rows", type=str, help="Swept field to use for the table's rows.")
+    parser.add_argument("--columns", type=str, help="Swept field to use for the table's columns.")
+    parser.add_argument(
+        "--stable", type=str, help="Report the largest stable value of this swept field."
     )
     parser.add_argument(
         "--margin",
         type=float,
         default=MARGIN,
-        help="how far above chance every accuracy must be for a rate to count as stable",
+        help="Accuracy above chance that every run must exceed for a value to count as stable.",
     )
 
 
@@ -120,11 +122,11 @@ def _own(options: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
         raise UsageError(f"{error.argument_name}: {error.message}") from error
     if own.out is None and not own.over:
         raise UsageError(
-            "a sweep needs settings to go through and a directory to resume from: give "
-            "--over FIELD=VALUES and --out DIR"
+            "a sweep requires settings to vary and an output directory: add --over FIELD=VALUES "
+            "and --out DIR"
         )
     if own.out is None:
-        raise UsageError("a sweep needs a directory to resume from: give --out DIR")
+        raise UsageError("a sweep requires an output directory: add --out DIR")
     if own.jobs < 1:
         raise UsageError(f"--jobs is {own.jobs}; it must be at least 1")
     if not 0 <= own.margin < 1:
@@ -140,13 +142,13 @@ def _over(given: Sequence[str]) -> dict[str, list[str]]:
         name, equals, listed = text.partition("=")
         name = name.strip().removeprefix("--")
         if not equals:
-            raise UsageError(f"--over {text}: write FIELD=VALUE,VALUE")
+            raise UsageError(f"--over {text}: expected FIELD=VALUE,VALUE")
         head = name.partition(".")[0]
         if head not in known:
-            hint = nearest(head, known, f"; there are {', '.join(known)}")
+            hint = nearest(head, known, f"; choose from {', '.join(known)}")
             raise UsageError(f"--over {name}: an experiment has no field {head}{hint}")
         if name in over:
-            raise UsageError(f"--over {name} is given twice; list all its values in one")
+            raise UsageError(f"--over {name} is given twice; list all its values in one option")
         over[name] = values_of(text, listed)
     _refusing(check_over, over)
     return over
@@ -165,10 +167,10 @@ def values_of(option: str, listed: str) -> list[str]:
         try:
             parsed = yaml.safe_load(parts[0])
         except yaml.YAMLError:
-            raise UsageError(f"--over {option}: {parts[0]} is no YAML list") from None
+            raise UsageError(f"--over {option}: {parts[0]} is not a valid YAML list") from None
         return [value if isinstance(value, str) else label(value) for value in parsed]
     if "" in parts:
-        raise UsageError(f"--over {option} has an empty value between its commas")
+        raise UsageError(f"--over {option} has an empty value between commas")
     return parts
 
 
@@ -188,7 +190,7 @@ def _split(option: str, listed: str) -> list[str]:
             continue
         parts[-1] += character
     if open_brackets or quote:
-        raise UsageError(f"--over {option}: a {(open_brackets or [quote])[-1]} is missing")
+        raise UsageError(f"--over {option}: missing closing {(open_brackets or [quote])[-1]}")
     return [part.strip() for part in parts]
 
 
@@ -223,7 +225,9 @@ def _require_one_word(values: Mapping[str, str], rest: Sequence[str]) -> None:
         for setting in made:
             option = f"--{name}.{setting}"
             if value_of(option, rest) is not None:
-                raise UsageError(f"{option} and --over {name}={value} both say it; leave one out")
+                raise UsageError(
+                    f"{option} conflicts with --over {name}={value}; remove one of them"
+                )
 
 
 def _check_all(cells: Sequence[Cell]) -> None:
@@ -283,8 +287,8 @@ def _stable_tables(
         # Above the greatest that was tried there may be more.
         found = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
         yield (
-            f"largest stable {own.stable}: no run failed, and each has an accuracy more than "
-            f"{own.margin:.1%} above chance, which is {chance:.1%}",
+            f"largest stable {own.stable}: no run failed, and every accuracy is more than "
+            f"{own.margin:.1%} above chance ({chance:.1%})",
             [Column(title=name, cells=[at[name] for at, _ in stable]) for name in stable[0][0]],
             [Column(title=own.stable, cells=found)],
         )
@@ -300,8 +304,8 @@ def _tuned_on_test(cells: Sequence[Cell]) -> list[str]:
     if data.test is data.validation:
         return []
     return [
-        f"whoever takes the best {' and '.join(tuned)} from this tunes on test data: choose by a "
-        "sweep with --evaluate_on validation, and test what was chosen"
+        f"selecting the best {' and '.join(tuned)} from this table tunes on test data: select "
+        "with --evaluate_on validation, then test the selected values"
     ]
 
 
@@ -324,7 +328,7 @@ def _print(
     failed = [row for row in rows if row.error]
     if failed:
         first = f"{failed[0].cell}: {failed[0].error}"
-        line = f"{len(failed)} of {len(rows)} cells failed; sweep.csv says why. The first: {first}"
+        line = f"{len(failed)} of {len(rows)} cells failed; see sweep.csv. First error: {first}"
         notes = [*notes, line]
     for note in notes:
         out.print(note, markup=False, highlight=False, soft_wrap=True)

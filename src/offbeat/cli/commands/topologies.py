@@ -28,16 +28,20 @@ def topologies(options: Sequence[str]) -> int:
         type=str,
         nargs="*",
         default=[],
-        help="such as Ring 'Torus(rows=4)' my_file.py:MyTopology; all that need no settings if "
-        "not given",
+        help="Topologies, such as Ring 'Torus(rows=4)' my_file.py:MyTopology. Defaults to all "
+        "that have no required settings.",
     )
-    parser.add_argument("--workers", type=int, default=16, help="number of workers")
+    parser.add_argument("--workers", type=int, default=16, help="Number of workers.")
     parser.add_argument(
-        "--parameters", type=int, default=DIGITS, help="numbers in a message, of 4 bytes each"
+        "--parameters", type=int, default=DIGITS, help="Message size in 4-byte parameters."
     )
-    parser.add_argument("--bytes", type=int | None, help="bytes of a message, instead")
-    parser.add_argument("--draw", type=str | None, help="also draw them: a path to .png or .svg")
-    parser.add_argument("--round", type=int | None, help="draw this round only, from 0")
+    parser.add_argument(
+        "--bytes", type=int | None, help="Message size in bytes; overrides --parameters."
+    )
+    parser.add_argument(
+        "--draw", type=str | None, help="Also draw the topologies to this .png or .svg file."
+    )
+    parser.add_argument("--round", type=int | None, help="Draw only this round, counting from 0.")
     parsed: Any = parsed_options(parser, parser.parse_args, options)
     size: int = parsed.workers
     for option, least in (("workers", 1), ("parameters", 0), ("bytes", 0), ("round", 0)):
@@ -46,9 +50,9 @@ def topologies(options: Sequence[str]) -> int:
             raise UsageError(f"--{option} is {value}; it must be at least {least}")
     path = None if parsed.draw is None else Path(parsed.draw)
     if path is not None and path.suffix not in SUFFIXES:
-        raise UsageError(f"--draw {path}: give a path that ends in {' or '.join(SUFFIXES)}")
+        raise UsageError(f"--draw {path}: the path must end in {' or '.join(SUFFIXES)}")
     if parsed.round is not None and path is None:
-        raise UsageError("--round says which round to draw: add --draw PATH")
+        raise UsageError("--round requires --draw PATH")
     chosen = {text: spec_of(text, Topology) for text in parsed.names or _without_settings()}
     known, reasons = _looked_at(chosen, size)
     out = console(least=118)
@@ -65,7 +69,7 @@ def topologies(options: Sequence[str]) -> int:
     for note in [*notes(known.values()), *reasons]:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
     if path is not None:
-        out.print(f"drawn in {path}", markup=False, highlight=False, soft_wrap=True)
+        out.print(f"wrote {path}", markup=False, highlight=False, soft_wrap=True)
     return 0
 
 

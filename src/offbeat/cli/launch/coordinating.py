@@ -1,4 +1,4 @@
-"""Coordinating: how the machine that coordinates a run carries it out."""
+"""Start a run on the coordinating machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Credentials: the secret and the certificates by which machines of a run know each other."""
+"""Load the shared secret and TLS certificates that authenticate machines."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ def shared_secret(file: str | None) -> bytes:
         UsageError: there is none, it is short, or others on this machine may read it.
     """
     if file == "-":
-        origin = "the first line of the input"
+        origin = "the first line of stdin"
         try:
             # There is no input where it was closed before this program began.
             text = sys.stdin.readline().strip() if sys.stdin else ""
         except UnicodeDecodeError as error:
-            raise UsageError(f"the secret in {origin} is no text in UTF-8") from error
+            raise UsageError(f"the secret in {origin} is not valid UTF-8") from error
     elif file is not None:
         path, origin = Path(file), file
         try:
@@ -36,13 +36,13 @@ def shared_secret(file: str | None) -> bytes:
             reason = getattr(error, "strerror", None) or error
             raise UsageError(f"cannot read --secret {file}: {reason}") from error
         if mode & 0o077:
-            raise UsageError(f"--secret {file} can be read by others: chmod 600 {file}")
+            raise UsageError(f"--secret {file} is accessible to other users: run chmod 600 {file}")
     else:
         text, origin = os.environ.get(SECRET, "").strip(), SECRET
         if not text:
             raise UsageError(
-                f"machines that meet need a common secret: give --secret FILE or set {SECRET}, for "
-                "example to the output of `openssl rand -hex 32`"
+                "a multi-machine run requires a shared secret: pass --secret FILE or set "
+                f"{SECRET}, for example to the output of `openssl rand -hex 32`"
             )
     if len(text) < LEAST_SECRET:
         raise UsageError(
@@ -51,7 +51,7 @@ def shared_secret(file: str | None) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise UsageError(f"the secret in {origin} is no text in UTF-8") from error
+        raise UsageError(f"the secret in {origin} is not valid UTF-8") from error
 
 
 def certificates(folder: str | None) -> TLS | None:

@@ -1,4 +1,4 @@
-"""Claims: one run at a time in a run directory, from whichever machine."""
+"""Lock a run directory so that only one run uses it at a time, across machines."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def claimed(directory: Path) -> Generator[None]:
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise UsageError(
-            f"cannot open {path}: {error.strerror}; delete it if no run is going on there"
+            f"cannot open {path}: {error.strerror}; delete it if no run is using the directory"
         ) from error
     try:
         if not hold(file) or not _is_at(path, file):
@@ -61,5 +61,5 @@ def _is_at(path: Path, file: int) -> bool:
 
 def _going_on(directory: Path) -> UsageError:
     return UsageError(
-        f"the run in {directory} is still going on; end it first, or choose another directory"
+        f"the run in {directory} is still in progress; stop it first, or choose another directory"
     )

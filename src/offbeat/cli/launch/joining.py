@@ -1,4 +1,4 @@
-"""Joining: the same command on each machine, and an address where they meet."""
+"""`--join`: run the same command on each machine and rendezvous at one address."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def take_part(experiment: Experiment, joining: Joining) -> NoReturn:
         say(one_line(error))
         raise Elsewhere(1) from None
     ran = ", ".join(map(str, agent.hosts)) or "none"
-    say(f"took part with process {ran} of the run at {joining.coordinator}")
+    say(f"ran process {ran} of the run at {joining.coordinator}")
     for line in [*over.notes, *([over.error] if over.error else [])]:
         say(one_line(line))
     if over.error:
@@ -145,7 +145,7 @@ def turn_away(over: Ended, gathering: Gathering, needed: int) -> NoReturn:
     deadline = time.monotonic() + gathering.patience
     with (
         Line(COORDINATOR, [gathering.listen], gathering.secret, say, gathering.tls) as line,
-        noticed("other machines are awaited, to be told so; Ctrl-C ends that"),
+        noticed("waiting to notify the other machines; press Ctrl-C to stop"),
     ):
         gathering.on_listening(line.addresses[-1])
         while (awaited > 0 or present) and time.monotonic() < deadline:
@@ -171,13 +171,16 @@ def endpoint(text: str) -> str:
     try:
         ip = str(socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)[0][4][0])
     except (OSError, UnicodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "this can be no name"
-        raise UsageError(f"--join {text}: there is no host {host}: {reason}") from error
+        reason = error.strerror if isinstance(error, OSError) else "invalid host name"
+        raise UsageError(f"--join {text}: cannot resolve host {host}: {reason}") from error
     name = host.strip("[]")
     if ipaddress.ip_address(ip.partition("%")[0]).is_loopback and not name.startswith(
         ("127.", "::1", "localhost")
     ):
-        say(f"{host} is {ip} here, which no other machine reaches: give --join its address instead")
+        say(
+            f"{host} resolves to the loopback address {ip}, which other machines cannot reach; "
+            "pass its network address to --join"
+        )
     return tcp_address(ip, int(port))
 
 

@@ -1,4 +1,4 @@
-"""Machines: the options that spread `offbeat run` over several, and who carries it out then."""
+"""Multi-machine options of `offbeat run`, and the choice of launcher."""
 
 from __future__ import annotations
 
@@ -20,46 +20,45 @@ from .ranks import ranked
 
 def add_options(parser: ArgumentParser) -> None:
     """The options that spread a run over several machines."""
-    group = parser.add_argument_group("several machines")
+    group = parser.add_argument_group("Multiple machines")
     group.add_argument(
         "--join",
         type=str | None,
-        help="HOST:PORT where the machines of a run meet: give the same command on each of them, "
-        "and the one whose address it is coordinates the run",
+        help="Rendezvous address, as HOST:PORT. Run the same command on every machine; the one "
+        "with this address becomes the coordinator.",
     )
     group.add_argument(
         "--take-part",
         action="store_true",
-        help="never coordinate: wait for who does at --join, though the address be this machine's",
+        help="Join without becoming the coordinator, even if the --join address is local.",
     )
     group.add_argument(
         "--slots",
         type=int | None,
-        help="processes of the run that this machine starts; 1 if not given",
+        help="Number of processes to start on this machine. Defaults to 1.",
     )
     group.add_argument(
         "--secret",
         type=str | None,
-        help=f"file that holds what all machines know; the variable {SECRET} if not given, and "
-        "- is the first line of the input",
+        help="File containing the shared authentication secret, or - for the first line of "
+        f"stdin. Defaults to the {SECRET} environment variable.",
     )
     group.add_argument(
         "--tls",
         type=str | None,
-        help="folder with cert.pem, key.pem and the authority's ca.pem: machines show each other "
-        "certificates, and what they say is encrypted",
+        help="Directory containing cert.pem, key.pem and ca.pem. Enables mutual TLS "
+        "authentication and encryption.",
     )
     group.add_argument(
-        "--patience", type=float, default=120.0, help="seconds to wait for the other machines"
+        "--patience", type=float, default=120.0, help="Rendezvous timeout in seconds."
     )
     group.add_argument(
         "--nodes",
         type=str | None,
-        help="file that names a machine a line, as `name` or `name slots=4`: start the run on all",
+        help="Start the run on all machines in this host file, which has one `name` or `name "
+        "slots=4` per line.",
     )
-    group.add_argument(
-        "--rsh", type=str, default="ssh", help="the command by which --nodes reaches a machine"
-    )
+    group.add_argument("--rsh", type=str, default="ssh", help="Remote shell command for --nodes.")
 
 
 def are_to_come(parsed: Namespace) -> bool:
@@ -79,19 +78,21 @@ def machines(
     """
     for name in ("slots", "secret", "tls"):
         if parsed[name] is not None and parsed.join is None and parsed.nodes is None:
-            raise UsageError(f"--{name} goes with --join HOST:PORT; without it the run stays here")
+            raise UsageError(
+                f"--{name} requires --join HOST:PORT; omit it for a single-machine run"
+            )
     for name in ("slots", "secret"):
         if parsed[name] is not None and parsed.nodes is not None:
             raise UsageError(
-                f"--{name} goes with --join alone: --nodes makes a secret of its own, and its file "
-                "says `slots=` of each machine"
+                f"--{name} cannot be combined with --nodes, which generates its own secret and "
+                "reads `slots=` from the host file"
             )
     if not 0 < parsed.patience < float("inf"):
         raise UsageError(
             f"--patience is {parsed.patience:g}; it must be a positive number of seconds"
         )
     if parsed.take_part and parsed.join is None:
-        raise UsageError("--take-part goes with --join HOST:PORT, where the run is coordinated")
+        raise UsageError("--take-part requires --join HOST:PORT, the coordinator's address")
     if parsed.nodes is not None:
         with started_everywhere(parsed, experiment, options) as gathering:
             yield keeping.coordinating(gathering)

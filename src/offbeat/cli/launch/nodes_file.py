@@ -1,4 +1,4 @@
-"""Nodes file: the machines that it names, and the run started on each by a remote shell."""
+"""`--nodes`: read a host file and start the run on each machine through a remote shell."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def started_everywhere(
     needed, offered = World(experiment).host_count(), sum(machine.slots for machine in hosts)
     if offered < needed:
         raise UsageError(
-            f"the run takes {needed} processes and the machines of {parsed.nodes} have {offered} "
+            f"the run needs {needed} processes but the machines in {parsed.nodes} have {offered} "
             "slots: add machines or `slots=`, or lower --workers"
         )
     if not _words(parsed.rsh):
-        raise UsageError("--rsh is empty; name a command such as ssh")
+        raise UsageError("--rsh is empty; specify a command such as ssh")
     secret, tls = secrets.token_hex(32), certificates(parsed.tls)
     listen = (
         tcp_address(_address_for([machine.name for machine in hosts]), 0)
@@ -81,7 +81,7 @@ def started_everywhere(
         if offered - sum(machine.slots for machine, _ in ended) >= needed:
             return None
         codes = ", ".join(f"{machine.name} with exit code {code}" for machine, code in ended)
-        return f"{_words(parsed.rsh)[0]} (--rsh) has ended on {codes}"
+        return f"{_words(parsed.rsh)[0]} (--rsh) exited on {codes}"
 
     try:
         yield Gathering(
@@ -124,7 +124,7 @@ def _words(rsh: str) -> list[str]:
     try:
         return shlex.split(rsh)
     except ValueError as error:
-        raise UsageError(f"--rsh is {rsh!r}, which a shell cannot read: {error}") from error
+        raise UsageError(f"--rsh is {rsh!r}, which is not valid shell syntax: {error}") from error
 
 
 def _end(shells: Sequence[subprocess.Popen[bytes]]) -> None:
@@ -163,19 +163,19 @@ def read_machines(path: Path) -> list[Machine]:
         if not words:
             continue
         if not words[0].isprintable():
-            raise UsageError(f"{path}, line {number}: {words[0]!r} is no name of a machine")
+            raise UsageError(f"{path}, line {number}: {words[0]!r} is not a valid host name")
         machine = Machine(name=words[0], slots=1)
         for word in words[1:]:
             slots = re.fullmatch(r"slots=([1-9]\d*)", word)
             if slots is None:
                 raise UsageError(
-                    f"{path}, line {number}: {word!r} is no `slots=4`; a line is `name` or "
-                    "`name slots=4`"
+                    f"{path}, line {number}: invalid field {word!r}; expected `name` or `name "
+                    "slots=4`"
                 )
             machine = replace(machine, slots=int(slots[1]))
         found.append(machine)
     if not found:
-        raise UsageError(f"--nodes {path} names no machine")
+        raise UsageError(f"--nodes {path} lists no machines")
     return found
 
 
@@ -196,8 +196,8 @@ def _address_towards(name: str) -> str:
     except (OSError, UnicodeError):
         # A name that only --rsh knows.
         raise UsageError(
-            f"machine {name} has no address that can be found here: say by --join HOST:PORT where "
-            "the machines reach this one"
+            f"cannot resolve machine {name}: pass --join HOST:PORT with an address at which the "
+            "other machines can reach this one"
         ) from None
 
 

@@ -1,4 +1,4 @@
-"""Ranks: a run whose processes torchrun, or a cluster's own launcher, has started as ranks."""
+"""Runs whose ranks are started by torchrun or a cluster's launcher."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ def ranked(patience: float, experiment: Experiment, keeping: Keeping) -> Execute
     late = [r for r in range(experiment.cluster.workers) if experiment.cluster.begins_absent(r)]
     if late:
         raise UsageError(
-            f"worker {late[0]} begins absent by cluster.faults, and ranks are all there from the "
-            "start: leave its first join out, or start the run without ranks"
+            f"cluster.faults makes worker {late[0]} join late, but the launcher starts all ranks "
+            "together: remove its first join, or run without the launcher"
         )
     needed = World(experiment).host_count()
     try:
@@ -31,7 +31,7 @@ def ranked(patience: float, experiment: Experiment, keeping: Keeping) -> Execute
             workers, servers = experiment.cluster.workers, experiment.method.server_count
             raise UsageError(
                 f"{workers} workers and {servers} servers of {type(experiment.method).__name__} "
-                f"take {needed} processes, and there are {rank.size} ranks: start {needed} ranks, "
+                f"need {needed} processes, but there are {rank.size} ranks: start {needed} ranks, "
                 f"or change --workers"
             )
         secret = rank.share("secret", secrets.token_bytes(32))

@@ -1,4 +1,4 @@
-"""Resuming: checkpoints on the command line of `offbeat run`."""
+"""`--checkpoint` and `--resume` of `offbeat run`."""
 
 from __future__ import annotations
 
@@ -33,13 +33,14 @@ def add_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--checkpoint",
         type=float | None,
-        help="seconds between checkpoints, kept in the run directory; if not given none, or with "
-        "--resume as before",
+        help="Save a checkpoint in the run directory at this interval, in seconds. Off by "
+        "default; --resume keeps the previous interval.",
     )
     parser.add_argument(
         "--resume",
         type=str | None,
-        help="run directory: go on from its last checkpoint, with its experiment and results",
+        help="Resume the run in this directory from its latest checkpoint, keeping its settings "
+        "and results.",
     )
 
 
@@ -97,7 +98,9 @@ class Resumption:
             UsageError: one has.
         """
         if self.checkpoint is not None and checkpoints(directory) != self.there:
-            raise UsageError(f"the run in {directory} went on until just now: resume it again")
+            raise UsageError(
+                f"the checkpoints in {directory} changed during startup; resume it again"
+            )
 
     def interval(self, given: float | None) -> float | None:
         """Seconds between checkpoints: as given, or as before.
@@ -129,10 +132,10 @@ class Resumption:
         if results.error is not None and diverged is None:
             return None  # From the checkpoint it may come to better ones.
         if diverged is not None:
-            line = f"the run in {directory} is over, after {had}, with an error: {diverged}"
+            line = f"the run in {directory} already ended after {had} with an error: {diverged}"
             return Ended(line=line, code=1)
-        larger = "a larger --budget.samples or --budget.seconds lets it go on"
-        line = f"the run in {directory} is over, after {had}; {larger}"
+        larger = "increase --budget.samples or --budget.seconds to continue"
+        line = f"the run in {directory} already ended after {had}; {larger}"
         return Ended(line=line)
 
 
@@ -145,7 +148,7 @@ def is_over(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
         return f"{checkpoint.seconds:.3g} seconds"
     best = checkpoint.metrics[-1].accuracy if checkpoint.metrics else float("nan")
     if budget.accuracy is not None and best >= budget.accuracy:
-        return f"an accuracy of {best:.2%}"
+        return f"reaching an accuracy of {best:.2%}"
     return None
 
 
@@ -193,9 +196,9 @@ def resumption(options: Sequence[str]) -> tuple[Resumption, list[str]]:
             return Resumption(), list(options)
         return _latest(Path(begun)), list(options)
     if out is not None:
-        raise UsageError(f"--resume {named} goes on in that directory: leave --out {out} out")
+        raise UsageError(f"--resume {named} writes to that directory; remove --out {out}")
     if not os.path.isdir(named):
-        raise UsageError(f"--resume {named}: there is no such directory")
+        raise UsageError(f"--resume {named}: no such directory")
     found = _latest(Path(named))
     assert found.checkpoint is not None
     assert found.checkpoint.path is not None
