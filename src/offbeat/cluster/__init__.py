@@ -1,4 +1,4 @@
-"""Cluster: a description, pure data, of workers' speeds, links and faults."""
+"""Cluster descriptions: worker speeds, network links and faults, as plain data."""
 
 from __future__ import annotations
 

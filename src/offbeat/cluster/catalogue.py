@@ -1,4 +1,4 @@
-"""Catalogue: clusters that have a name, as YAML files in `presets/`."""
+"""Named cluster presets, stored as YAML files in `presets/`."""
 
 from __future__ import annotations
 
@@ -15,25 +15,24 @@ Config = dict[str, Any]
 
 
 def preset_names() -> list[str]:
-    """The names of all presets."""
+    """Return the names of all presets."""
     return sorted(file.name.removesuffix(".yaml") for file in _folder().iterdir())
 
 
 def about(name: str) -> str:
-    """What that preset is, in one line."""
+    """Return the one-line description of a preset."""
     return str(_read(name)["about"])
 
 
 def preset(name: str, *, workers: int | None = None) -> Cluster:
-    """The cluster of that name, such as `preset("one-straggler", workers=16)`.
+    """Return a preset cluster, for example `preset("one-straggler", workers=16)`.
 
     Args:
-        name: one of those that `offbeat clusters` lists.
-        workers: how many, instead of the preset's own number. With fewer of them what the preset
-            says of the others is left out.
+        name: a name listed by `offbeat clusters`.
+        workers: overrides the number of workers. Settings of removed workers are dropped.
 
     Raises:
-        ValueError: there is no such preset.
+        ValueError: if the preset is unknown.
     """
     parser = ArgumentParser(exit_on_error=False)
     parser.add_class_arguments(Cluster, "cluster")
@@ -42,7 +41,7 @@ def preset(name: str, *, workers: int | None = None) -> Cluster:
 
 
 def preset_config(name: str, workers: int | None = None) -> Config:
-    """The preset as the YAML form of a `Cluster`; arguments and errors as of `preset`."""
+    """Return a preset as a `Cluster` configuration; see `preset` for arguments and errors."""
     config: Config = _read(name)["cluster"]
     if workers is None:
         return config
@@ -72,9 +71,9 @@ def _read(name: str) -> Config:
     names = preset_names()
     if name not in names:
         close = difflib.get_close_matches(name.lower(), names, n=3, cutoff=0.5)
-        hint = f"did you mean {' or '.join(close)}?" if close else f"there are {', '.join(names)}"
-        raise ValueError(f"there is no cluster {name}; {hint}")
-    content: Config = yaml.safe_load(_folder().joinpath(f"{name}.yaml").read_text())
+        hint = f"did you mean {' or '.join(close)}?" if close else f"choose from {', '.join(names)}"
+        raise ValueError(f"unknown cluster {name}; {hint}")
+    content: Config = yaml.safe_load(_folder().joinpath(f"{name}.yaml").read_text(encoding="utf-8"))
     return content
 
 

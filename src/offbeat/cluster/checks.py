@@ -1,4 +1,4 @@
-"""What a number of a cluster's description must be, in one line if it is not."""
+"""Validation of the values in a cluster description."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ def require_seconds(what: str, value: float) -> None:
 def require_rate(what: str, value: float) -> None:
     if not value >= 1:
         raise ValueError(
-            f"{what} is {value:g} bytes/s; it must be at least 1 (.inf for a network without cost)"
+            f"{what} is {value:g} bytes/s; it must be at least 1 (.inf for unlimited bandwidth)"
         )
 
 
 def require_distinct(what: str, nodes: tuple[int, ...]) -> None:
     if not nodes:
-        raise ValueError(f"{what} names no nodes")
+        raise ValueError(f"{what} must list at least one node")
     for node in nodes:
         if node < 0:
-            raise ValueError(f"{what} names node {node}; nodes are numbered from 0")
+            raise ValueError(f"{what} lists node {node}; nodes are numbered from 0")
         if nodes.count(node) > 1:
-            raise ValueError(f"{what} names node {node} twice")
+            raise ValueError(f"{what} lists node {node} twice")

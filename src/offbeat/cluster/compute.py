@@ -1,4 +1,4 @@
-"""Compute times: how long one minibatch gradient takes, as distributions and as measured."""
+"""Distributions and recordings of the time to compute one minibatch gradient."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ from .checks import require_positive
 
 
 class ComputeTime(ABC):
-    """How long one minibatch gradient takes, in seconds."""
+    """Base class for distributions of the time per minibatch gradient, in seconds."""
 
     @abstractmethod
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
-        """That many times, in seconds, all above 0."""
+        """Draw positive compute times, in seconds."""
 
     def stream(self, rng: np.random.Generator) -> Iterator[float]:
-        """One worker's times in turn, in seconds, without end."""
+        """Yield an infinite sequence of compute times for one worker, in seconds."""
         while True:
             yield from self.sample(rng, 256).tolist()
 
@@ -44,10 +44,10 @@ class Constant(ComputeTime):
 
 @dataclass(frozen=True, kw_only=True)
 class Normal(ComputeTime):
-    """Normal with mean `seconds` and that standard `deviation`, in seconds.
+    """Normal distribution with mean `seconds` and standard deviation `deviation`, in seconds.
 
-    No gradient takes less than a hundredth of `seconds`: shorter times are raised to that. This
-    changes the mean by less than a thousandth while `deviation` is at most a third of `seconds`.
+    Times are clamped to at least 1% of `seconds`. This changes the mean by less than 0.1% if
+    `deviation` is at most a third of `seconds`.
     """
 
     seconds: float = 0.01
@@ -94,10 +94,10 @@ class Exponential(ComputeTime):
 
 @dataclass(frozen=True, kw_only=True)
 class Pareto(ComputeTime):
-    """Pareto with mean `seconds`: P(time > t) falls as t to the power of minus `shape`.
+    """Pareto distribution with mean `seconds`: P(time > t) is proportional to t^-shape.
 
-    The shortest time is seconds (shape - 1) / shape. The smaller the shape the longer the rare
-    long ones; up to 2 their variance is infinite, and up to 1 there would be no mean.
+    The minimum is seconds (shape - 1) / shape. A smaller shape gives a heavier tail: the variance
+    is infinite for shape <= 2, and the mean for shape <= 1.
     """
 
     seconds: float = 0.01
@@ -107,7 +107,7 @@ class Pareto(ComputeTime):
         require_positive("compute.seconds", self.seconds)
         if not self.shape > 1 or not math.isfinite(self.shape):
             raise ValueError(
-                f"compute.shape is {self.shape:g}; it must be more than 1, or there is no mean"
+                f"compute.shape is {self.shape:g}; it must be greater than 1 for a finite mean"
             )
 
     def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
@@ -117,14 +117,14 @@ class Pareto(ComputeTime):
 
 @dataclass(frozen=True, kw_only=True)
 class Recorded(ComputeTime):
-    """Times that were measured, in the order in which they were.
+    """Measured compute times, replayed in order.
 
-    Each worker begins at a place that the seed decides, goes on in order, and begins again at the
-    first when it has had the last. So what belongs together, such as a slow spell, stays together.
+    Each worker starts at a seeded random offset and wraps around at the end, which preserves
+    temporal correlation such as a slow period.
 
     Args:
-        seconds: the times, or the path of a text file with one number a line. The file is read
-            once, here: the experiment then holds the numbers themselves.
+        seconds: the times, or the path of a text file with one number per line. The file is read
+            once, at construction, and the experiment stores the values.
     """
 
     seconds: tuple[float, ...] | str
@@ -135,7 +135,7 @@ class Recorded(ComputeTime):
             times = _read_times(Path(times))
         object.__setattr__(self, "seconds", tuple(float(time) for time in times))
         if not self.seconds:
-            raise ValueError("compute.seconds holds no times; give at least one")
+            raise ValueError("compute.seconds is empty; provide at least one time")
         for number, time in enumerate(self.times):
             require_positive(f"compute.seconds[{number}]", time)
 
@@ -156,9 +156,9 @@ class Recorded(ComputeTime):
 def _read_times(path: Path) -> tuple[float, ...]:
     """One number a line; empty lines, and a first line of words, are passed over."""
     try:
-        lines = path.read_text().splitlines()
+        lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is no text"
+        reason = getattr(error, "strerror", None) or "not a text file"
         raise ValueError(f"cannot read compute.seconds from {path}: {reason}") from error
     times: list[float] = []
     for number, line in enumerate(lines, start=1):
@@ -168,5 +168,7 @@ def _read_times(path: Path) -> tuple[float, ...]:
         try:
             times.append(float(text))
         except ValueError:
-            raise ValueError(f"{path}, line {number}: {text!r} is no number of seconds") from None
+            raise ValueError(
+                f"{path}, line {number}: expected a number of seconds, got {text!r}"
+            ) from None
     return tuple(times)

@@ -1,4 +1,4 @@
-"""Cluster: all of the machines and the network together."""
+"""The description of a cluster's machines and network."""
 
 from __future__ import annotations
 
@@ -14,32 +14,33 @@ from .faults import Fault, comings_and_goings, require_sense
 from .links import Access, Backbone, Outage, Site, require_apart
 
 AllReduce = Literal["ring", "whole-ring", "direct", "tree", "server", "shared", "gloo", "nccl"]
-"""How `node.all_reduce` passes its messages."""
+"""Algorithms available for `node.all_reduce`."""
 ALL_REDUCES: tuple[AllReduce, ...] = get_args(AllReduce)
 MOST_WORKERS = 1_000_000
-"""A cluster keeps something of each."""
+"""Maximum number of workers; a cluster stores data per worker."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cluster:
-    """Machines and network. Nodes are numbered: workers come first, servers after them.
+    """A description of machines and their network. Workers are numbered first, then servers.
 
     Args:
-        workers: how many workers there ever are; servers are further nodes, unless colocated.
-        compute: seconds that one gradient takes on a worker of ordinary speed.
-        computes: worker -> its own distribution instead.
-        slow: worker -> how many times longer its gradients take.
+        workers: number of workers, including those that join late. Servers are additional nodes
+            unless colocated.
+        compute: distribution of the seconds per gradient on a worker of normal speed.
+        computes: per-worker overrides of `compute`, by rank.
+        slow: per-worker slowdown factors, by rank.
         latency: latency of every link, in seconds.
-        bandwidth: bandwidth of every host's outgoing and incoming side, in bytes per second.
-        access: node -> its own line, where it differs.
-        sites: places; nodes in none of them are in one further site together.
-        backbone: what joins the sites; needed where there are two or more.
-        collectives: "priced" computes a collective's timing in closed form when all have joined
-            it; "messages" passes every one of its messages (the same times, more slowly).
-        all_reduce: the algorithm of collectives.
-        server_work: seconds that a server works for each byte of a message it has received.
-        faults: what befalls nodes, and when.
-        outages: when the network falls apart, and into what.
+        bandwidth: egress and ingress bandwidth of every host, in bytes per second.
+        access: per-node overrides of bandwidth and latency, by rank.
+        sites: groups of nodes at one location. Unlisted nodes form one additional site.
+        backbone: the link between sites; required with two or more sites.
+        collectives: "priced" models a collective's timing analytically once all members have
+            joined; "messages" simulates every message (same timing, slower to simulate).
+        all_reduce: the all-reduce algorithm.
+        server_work: server processing time, in seconds per byte received.
+        faults: scheduled crashes, departures, joins and slowdowns.
+        outages: scheduled network partitions.
     """
 
     workers: int = 16
@@ -72,7 +73,7 @@ class Cluster:
             )
         if self.all_reduce not in ALL_REDUCES:
             raise ValueError(
-                f"cluster.all_reduce is {self.all_reduce!r}; it is one of {', '.join(ALL_REDUCES)}"
+                f"cluster.all_reduce is {self.all_reduce!r}; choose from {', '.join(ALL_REDUCES)}"
             )
         for rank, factor in self.slow.items():
             self._require_worker("slow", rank)
@@ -83,30 +84,36 @@ class Cluster:
         self._require_backbone(self.workers)
         require_sense(self.faults)
         if all(self.begins_absent(rank) for rank in range(self.workers)):
-            raise ValueError("cluster.faults lets every worker join late; one must be there")
+            raise ValueError(
+                "cluster.faults makes every worker join late; at least one must be present at "
+                "the start"
+            )
 
     def _require_worker(self, field_name: str, rank: int) -> None:
         if not 0 <= rank < self.workers:
-            raise ValueError(f"cluster.{field_name} names worker {rank} of {self.workers}")
+            raise ValueError(
+                f"cluster.{field_name} refers to worker {rank}, but cluster.workers is "
+                f"{self.workers} and ranks start at 0"
+            )
 
     def _require_backbone(self, nodes: int) -> None:
         if self.backbone is not None:
             if not self.sites:
-                raise ValueError("cluster.backbone joins sites; give cluster.sites too")
+                raise ValueError("cluster.backbone requires cluster.sites")
             return
         places = {self.site_of(node) for node in range(nodes)}
         places |= {self.site_of(node) for site in self.sites for node in site.nodes}
         if len(places) > 1:
             raise ValueError(
-                f"cluster.sites are {len(places)} places, and nothing joins them; give "
-                "cluster.backbone a latency and a bandwidth"
+                f"cluster.sites defines {len(places)} unconnected sites; set the latency and "
+                "bandwidth of cluster.backbone"
             )
 
     def require_nodes(self, nodes: int) -> None:
-        """Refuse what names nodes that are not among the `nodes` (workers and servers).
+        """Check that every referenced rank is below `nodes`, the number of workers and servers.
 
         Raises:
-            ValueError: naming the entry and the node.
+            ValueError: if a setting refers to a node that does not exist.
         """
         named = [("access", node) for node in self.access]
         named += [(f"sites: {site.name}", node) for site in self.sites for node in site.nodes]
@@ -114,36 +121,36 @@ class Cluster:
         for what, node in named:
             if not 0 <= node < nodes:
                 raise ValueError(
-                    f"cluster.{what} names node {node}; there are {self.workers} workers and "
-                    f"{nodes - self.workers} servers, 0 to {nodes - 1}"
+                    f"cluster.{what} refers to node {node}; valid ranks are 0 to {nodes - 1} "
+                    f"({self.workers} workers and {nodes - self.workers} servers)"
                 )
         for outage in self.outages:
             if len(outage.isolated) == nodes:
                 raise ValueError(
-                    f"cluster.outages at {outage.at:g} s isolates all {nodes} nodes, which "
-                    "separates nobody; name those on one side"
+                    f"cluster.outages at {outage.at:g} s isolates all {nodes} nodes; list only "
+                    "the nodes on one side of the partition"
                 )
         self._require_backbone(nodes)
 
     @property
     def uniform(self) -> bool:
-        """Whether every link is like every other, at all times."""
+        """Whether all links are identical at all times."""
         return not (self.access or self.sites or self.backbone or self.outages)
 
     def site_of(self, node: int) -> int:
-        """The number of that node's site; one more than the last for nodes in none."""
+        """Return the index of a node's site, or `len(sites)` for an unlisted node."""
         for number, site in enumerate(self.sites):
             if node in site.nodes:
                 return number
         return len(self.sites)
 
     def begins_absent(self, rank: int) -> bool:
-        """Whether that node is not there when the run begins."""
+        """Return whether a node is absent at the start of the run."""
         own = comings_and_goings(self.faults, rank)
         return bool(own) and own[0].kind == "join"
 
     def compute_times(self, rank: int, seed: int) -> Iterator[float]:
-        """The seconds of each of that worker's gradients in turn, slow-downs by fault left out."""
+        """Yield a worker's seconds per gradient, excluding slowdowns caused by faults."""
         rng = np.random.default_rng([seed, rank, 0x7157])
         factor = self.slow.get(rank, 1.0)
         times = self.computes.get(rank, self.compute).stream(rng)

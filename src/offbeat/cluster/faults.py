@@ -1,4 +1,4 @@
-"""Faults: what befalls single nodes, and which plans of them make sense."""
+"""Node faults and the validation of fault schedules."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ KINDS = ("crash", "leave", "join", "slow")
 
 @dataclass(frozen=True, kw_only=True)
 class Fault:
-    """Something that befalls node `rank` at `at` seconds.
+    """A fault of node `rank`, scheduled at `at` seconds.
 
-    A node may depart and join again, several times. One whose first fault of these kinds is a
-    join is absent until then.
+    A node may depart and rejoin several times. If its first membership event is a join, it is
+    absent until then.
 
     Args:
-        kind: crash (at once, with what it holds), leave (at its next round), join (with the
-            model of that moment), slow (its gradients take `factor` times as long from `at` to
-            `until`).
-        rank: the node; workers come first, servers after them.
-        at: seconds since the run began.
-        factor: only for slow.
-        until: only for slow, seconds since the run began.
+        kind: "crash" (stops immediately and loses its state), "leave" (exits at its next round),
+            "join" (starts from the current model) or "slow" (gradients take `factor` times as long
+            from `at` to `until`).
+        rank: the node's rank; workers are numbered first, then servers.
+        at: time of the fault, in seconds from the start of the run.
+        factor: slowdown factor; "slow" only.
+        until: end of the slowdown, in seconds from the start of the run; "slow" only.
     """
 
     kind: Literal["crash", "leave", "join", "slow"]
@@ -38,30 +38,34 @@ class Fault:
     def __post_init__(self) -> None:
         if self.kind not in KINDS:
             raise ValueError(
-                f"fault of node {self.rank}: kind {self.kind!r} is none of crash, leave, join, slow"
+                f"fault of node {self.rank}: unknown kind {self.kind!r}; choose from crash, "
+                "leave, join, slow"
             )
         if not self.at >= 0 or not math.isfinite(self.at):
-            raise ValueError(f"fault {self.kind} of node {self.rank}: at is {self.at:g} seconds")
+            raise ValueError(
+                f"fault {self.kind} of node {self.rank}: at is {self.at:g} seconds; it must be "
+                "finite and non-negative"
+            )
         if self.kind == "slow":
             require_positive(f"fault slow of node {self.rank}: factor", self.factor)
             if not self.until > self.at:
                 raise ValueError(
-                    f"fault slow of node {self.rank}: until is {self.until:g} seconds, and it "
-                    f"begins at {self.at:g}"
+                    f"fault slow of node {self.rank}: until is {self.until:g} seconds; it must be "
+                    f"after the start at {self.at:g}"
                 )
 
 
 def comings_and_goings(faults: Sequence[Fault], rank: int) -> list[Fault]:
-    """That node's crashes, departures and arrivals, in order of time."""
+    """Return a node's crashes, departures and joins in chronological order."""
     own = [fault for fault in faults if fault.rank == rank and fault.kind != "slow"]
     return sorted(own, key=lambda fault: fault.at)
 
 
 def require_sense(faults: Sequence[Fault]) -> None:
-    """Whoever departs is there, and whoever joins is not.
+    """Check that only present nodes depart and only absent nodes join.
 
     Raises:
-        ValueError: naming the first fault that cannot happen.
+        ValueError: for the first impossible fault.
     """
     for rank in sorted({fault.rank for fault in faults}):
         before: Fault | None = None
@@ -69,12 +73,12 @@ def require_sense(faults: Sequence[Fault]) -> None:
             if before is not None and fault.at == before.at:
                 raise ValueError(
                     f"cluster.faults: node {rank} has both a {before.kind} and a {fault.kind} at "
-                    f"{fault.at:g} s; say which comes first"
+                    f"{fault.at:g} s; use different times"
                 )
             if before is not None and (before.kind == "join") == (fault.kind == "join"):
-                there = "there already" if fault.kind == "join" else "not there any more"
+                there = "already present" if fault.kind == "join" else "already absent"
                 raise ValueError(
-                    f"cluster.faults: {fault.kind} of node {rank} at {fault.at:g} s, but since its "
-                    f"{before.kind} at {before.at:g} s it is {there}"
+                    f"cluster.faults: node {rank} cannot {fault.kind} at {fault.at:g} s; it is "
+                    f"{there} after its {before.kind} at {before.at:g} s"
                 )
             before = fault

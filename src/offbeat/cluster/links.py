@@ -1,4 +1,4 @@
-"""Links: nodes' own lines, sites with a backbone between them, and outages."""
+"""Access links, sites, the backbone between sites, and network outages."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from .checks import require_distinct, require_rate, require_seconds
 
 @dataclass(frozen=True, kw_only=True)
 class Access:
-    """A node's own line. What is not given is the cluster's.
+    """A node's access link. Omitted values default to those of the cluster.
 
     Args:
-        up: bytes per second that it sends.
-        down: bytes per second that it receives.
-        latency: seconds. Between two nodes it is the mean of theirs.
+        up: egress bandwidth, in bytes per second.
+        down: ingress bandwidth, in bytes per second.
+        latency: latency in seconds. The latency between two nodes is the mean of their values.
     """
 
     up: float | None = None
@@ -33,7 +33,7 @@ class Access:
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
-    """Nodes in one place, such as a data centre; workers come first, servers after them."""
+    """Nodes at one location, such as a data center. Workers are numbered first, then servers."""
 
     name: str
     nodes: tuple[int, ...]
@@ -44,11 +44,11 @@ class Site:
 
 @dataclass(frozen=True, kw_only=True)
 class Backbone:
-    """What all traffic from one site to another shares, on top of the nodes' own lines.
+    """The link shared by all traffic between two sites, in addition to the access links.
 
     Args:
-        latency: seconds, added to that of the nodes' lines.
-        bandwidth: bytes per second of each ordered pair of sites.
+        latency: seconds added to the latency of the access links.
+        bandwidth: bytes per second for each ordered pair of sites.
     """
 
     latency: float
@@ -61,15 +61,15 @@ class Backbone:
 
 @dataclass(frozen=True, kw_only=True)
 class Outage:
-    """From `at` to `until` nothing begins to pass between some nodes and the rest.
+    """A temporary network partition between some nodes and the rest.
 
-    What was under way still arrives, and what is sent meanwhile waits for the end. Nobody counts
-    as gone.
+    Messages in flight still arrive; new messages wait until the outage ends. No node is considered
+    failed.
 
     Args:
-        isolated: the nodes that are cut off; they still reach each other.
-        at: seconds since the run began.
-        until: seconds since the run began.
+        isolated: the disconnected nodes, which can still reach each other.
+        at: start time, in seconds from the start of the run.
+        until: end time, in seconds from the start of the run.
     """
 
     isolated: tuple[int, ...]
@@ -81,13 +81,13 @@ class Outage:
         require_seconds("outage.at", self.at)
         if not self.until > self.at or not math.isfinite(self.until):
             raise ValueError(
-                f"outage.until is {self.until:g} s; it must be a time after its beginning at "
+                f"outage.until is {self.until:g} s; it must be finite and after the start at "
                 f"{self.at:g} s"
             )
 
 
 def require_apart(sites: tuple[Site, ...]) -> None:
-    """Sites have names of their own and share no node."""
+    """Check that sites have unique names and share no nodes."""
     home: dict[int, str] = {}
     names: list[str] = []
     for site in sites:

@@ -1,4 +1,4 @@
-"""Comparing methods like with like: equal samples, equal time, the same care over every rate."""
+"""Compare methods with equal budgets and equal learning rate tuning."""
 
 from .methods import compare
 from .results import Comparison, Entry, Trial

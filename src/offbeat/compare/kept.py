@@ -1,4 +1,4 @@
-"""What a comparison's directory tells beside its runs: how rates were found, and who has none."""
+"""Read the tuning results and failures stored in a comparison's directory."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Methods: each at the learning rate that suits it best, then side by side.
+"""Tune each method's learning rate, then compare the methods.
 
-The rate is chosen on the validation part of the data, among equal budgets; the run that counts is
-a further one, under another seed and judged on the test part.
+Learning rates are selected on the validation set with equal budgets. The final runs use different
+seeds and are evaluated on the test set.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ def compare(
     if experiment.budget.accuracy is not None:
         # Of runs that stop there the last accuracy tells by how much they overshot.
         raise ValueError(
-            f"budget.accuracy is {experiment.budget.accuracy:g}, but methods are compared at equal "
-            "budgets of samples or seconds; give it as --target, which counts the time to it"
+            f"budget.accuracy is {experiment.budget.accuracy:g}, but methods are compared at "
+            "equal budgets; use --target to measure the time to that accuracy"
         )
     # Built before anything runs: what cannot work is refused here.
     for method in methods.values():
@@ -154,7 +154,7 @@ def check_goals(target: float, seconds: float | None) -> None:
         ValueError: in one line.
     """
     if not 0 < target <= 1:
-        raise ValueError(f"target is {target:g}; an accuracy is from 0 to 1")
+        raise ValueError(f"target is {target:g}; an accuracy must be above 0 and at most 1")
     if seconds is not None and not 0 < seconds < math.inf:
         raise ValueError(f"the common time is {seconds:g} s; it must be positive")
 
@@ -186,13 +186,13 @@ def _check(
     trials: int,
 ) -> None:
     if not methods:
-        raise ValueError("there is no method to compare")
+        raise ValueError("no methods to compare")
     if not rates or not all(0 < rate < math.inf for rate in rates):
-        raise ValueError(f"rates are {', '.join(map(str, rates))}; give positive numbers")
+        raise ValueError(f"rates are {', '.join(map(str, rates))}; learning rates must be positive")
     if not seeds:
-        raise ValueError("there is no seed to compare under")
+        raise ValueError("seeds is empty; provide at least one seed")
     if len(set(seeds)) < len(seeds):
-        raise ValueError(f"seeds are {', '.join(map(str, seeds))}; give each of them once")
+        raise ValueError(f"seeds are {', '.join(map(str, seeds))}; they must be distinct")
     if trials < 1:
         raise ValueError(f"trials is {trials}; it must be at least 1")
 
@@ -259,7 +259,7 @@ def _reason(
         return "interrupted"
     if rate is None:
         last = next((trial.error for trial in trials if trial.error), "the loss was not finite")
-        return f"failed at every rate: {last}"
+        return f"failed at every learning rate: {last}"
     return None
 
 

@@ -1,4 +1,4 @@
-"""Results: what a comparison has found, as data."""
+"""The results of a comparison."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
 
 Tune = Literal["grid", "optuna", "none"]
-"""How learning rates are chosen: of a grid, by Optuna, or not at all."""
+"""The learning rate search: a grid, Optuna, or no tuning."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Trial:
-    """A method at a rate under a seed, judged on the validation part."""
+    """One tuning run: a method, learning rate and seed, evaluated on the validation set."""
 
     label: str
     rate: float
@@ -29,7 +29,7 @@ class Trial:
 
     @property
     def score(self) -> tuple[float, float]:
-        """Greater is better: the accuracy, then the loss; a failed run is below all others."""
+        """Accuracy, then negative loss. Higher is better, and failed runs rank last."""
         if self.error is not None or not math.isfinite(self.loss):
             return -math.inf, -math.inf
         return (0.0 if math.isnan(self.accuracy) else self.accuracy), -self.loss
@@ -60,7 +60,7 @@ class Entry:
     varying: Mapping[str, str] = field(default_factory=dict[str, str])
 
     def row(self, run: Run) -> dict[str, float]:
-        """What one final run came to, by the columns of the CSV file."""
+        """Return the results of one final run, keyed by CSV column."""
         last, reached = run.metrics[-1], run.reached(self.target)
         stale = run.staleness
         return {
@@ -78,20 +78,20 @@ class Entry:
         }
 
     def mean(self) -> dict[str, float]:
-        """`row`, averaged over the seeds; NaN where one missed the target."""
+        """Return the mean of `row` over seeds; time to target is NaN if any seed missed it."""
         rows = [self.row(run) for run in self.runs]
         means = {key: float(np.mean([row[key] for row in rows])) for key in rows[0]}
         means["staleness_max"] = max(row["staleness_max"] for row in rows)
         return means
 
     def spread(self) -> dict[str, float]:
-        """The sample standard deviation of `row` over the seeds; NaN with one seed."""
+        """Return the sample standard deviation of `row` over seeds; NaN with one seed."""
         rows = [self.row(run) for run in self.runs]
         return {key: deviation([row[key] for row in rows]) for key in rows[0]}
 
     @property
     def reached(self) -> int:
-        """How many of the runs reached the target."""
+        """The number of runs that reached the target."""
         return sum(run.reached(self.target) is not None for run in self.runs)
 
 

@@ -1,4 +1,4 @@
-"""Saved runs, side by side, if they are like with like."""
+"""Compare saved runs after checking that they are comparable."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def compare_runs(
         target=target,
         judged_on=first.run.experiment.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
-        notes=[f"{name} is not the same for all runs" for name in noted],
+        notes=[f"{name} differs between runs" for name in noted],
     )
 
 
@@ -102,10 +102,10 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
     for text in given:
         folder = Path(text)
         if not folder.is_dir():
-            raise ValueError(f"there is no directory {folder}")
+            raise ValueError(f"directory not found: {folder}")
         here = run_directories(folder)
         if not here:
-            raise ValueError(f"{folder} is no run directory, and holds none")
+            raise ValueError(f"no runs found in {folder}")
         found += here
     places = [folder.resolve() for folder in found]
     for k, folder in enumerate(found):
@@ -117,7 +117,7 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
 def _read(where: Path) -> _Saved:
     run = load_run(where)
     if not run.metrics:
-        raise ValueError(f"{where} holds a run without any evaluation")
+        raise ValueError(f"the run in {where} has no evaluations")
     return _Saved(
         where=where, run=run, flat={"mode": run.mode} | settings(to_config(run.experiment))
     )
@@ -136,8 +136,8 @@ def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
     if told:
         more = f"; and {len(told) - LISTED} more" if len(told) > LISTED else ""
         raise ValueError(
-            f"these runs are not like with like: {'; '.join(list(told.values())[:LISTED])}{more}"
-            f" (what differs on purpose is permitted by --varying {next(iter(told))})"
+            f"these runs are not comparable: {'; '.join(list(told.values())[:LISTED])}{more} (if "
+            f"intended, pass --varying {next(iter(told))})"
         )
 
 
@@ -152,7 +152,7 @@ def _groups(found: Sequence[_Saved]) -> list[list[_Saved]]:
         for saved in group:
             twin = by_seed.setdefault(saved.run.experiment.seed, saved.where)
             if twin is not saved.where and saved.run.mode == "simulated":
-                raise ValueError(f"{twin} and {saved.where} are of one experiment and one seed")
+                raise ValueError(f"{twin} and {saved.where} have the same experiment and seed")
     return list(groups.values())
 
 
@@ -162,9 +162,9 @@ def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
         if others != seeds[0]:
             one, other = (", ".join(map(str, some)) for some in (seeds[0], others))
             raise ValueError(
-                f"these runs are not like with like: there are seeds {one} of the experiment in "
-                f"{groups[0][0].where} and {other} of that in {group[0].where} (what differs on "
-                "purpose is permitted by --varying seed)"
+                f"these runs are not comparable: the experiment in {groups[0][0].where} has seeds "
+                f"{one} and the one in {group[0].where} has seeds {other} (if intended, pass "
+                "--varying seed)"
             )
 
 

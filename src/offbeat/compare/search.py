@@ -1,4 +1,4 @@
-"""Search: which learning rates are tried, and which of them is chosen.
+"""Learning rate search and selection.
 
 A search is a generator of rounds. It yields the (label, rate) pairs to be tried next, all of which
 may run at once, and is sent the trials that came of them.

@@ -1,8 +1,8 @@
-"""Hogwild! as published: sums of costs that touch few coordinates each, trained by threads.
+"""Hogwild! as published: multithreaded SGD on sparse separable cost functions.
 
-Unlike the rest of offbeat this needs no PyTorch for its gradients: costs and threads are compiled
-by numba, for an update of a sparse model takes less than a microsecond. For dense models that
-processes train together see `offbeat.methods.Hogwild`.
+A sparse update takes less than a microsecond, so gradients and training loops are compiled with
+Numba instead of using PyTorch. For multiprocess training of dense models, see
+`offbeat.methods.Hogwild`.
 """
 
 from .completion import MatrixCompletion
@@ -30,7 +30,7 @@ PROBLEMS: dict[str, type[SparseProblem]] = {
         Perceptron,
     )
 }
-"""The problems that a command line can name."""
+"""The problems available on the command line."""
 
 __all__ = [
     "ABOUT",

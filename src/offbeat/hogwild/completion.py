@@ -1,4 +1,4 @@
-"""Matrix completion: two factors from some entries of their product."""
+"""Low-rank matrix completion."""
 
 from __future__ import annotations
 
@@ -17,26 +17,27 @@ from .ratings import Ratings, read_ratings
 
 @dataclass(frozen=True, kw_only=True)
 class MatrixCompletion(SparseProblem):
-    """Entries of a matrix Z as products of factors L R^T, from a seed or from a file of ratings.
+    """Factorize a partially observed matrix Z as L R^T, using synthetic data or a ratings file.
 
     f(L, R) = 1/|E| sum over entries (u, v) of [(L_u . R_v - Z_uv)^2 + penalty / 2 (|L_u|^2 / n_u +
     |R_v|^2 / n_v)], n_u and n_v being the entries of that row and that column.
 
-    A drawn matrix has factors of standard normal entries over rank^(1/4), so that its entries have
-    variance 1; without noise and penalty the least objective is 0.
+    The factors of a synthetic matrix are standard normal divided by rank^(1/4), so its entries have
+    variance 1. Without noise and penalty, the optimal objective is 0.
 
     Args:
-        rows: of the drawn matrix.
-        columns: of it.
-        entries: how many of its entries are known, all at different places.
-        noise: standard deviation of what is added to an entry.
-        rank: of the drawn matrix, and of L and R.
-        penalty: mu, the weight of the factors' squares.
-        held_out: fraction of the entries that the test error is measured on.
-        seed: of what is drawn, of L and R at the start, and of what is held out.
-        ratings: read this file instead: MovieLens's u.data, ratings.dat or ratings.csv.
-        least: the lowest rating that there may be in it.
-        most: the highest.
+        rows: number of rows of the synthetic matrix.
+        columns: number of columns of the synthetic matrix.
+        entries: number of distinct observed entries.
+        noise: standard deviation of the noise added to each entry.
+        rank: rank of the synthetic matrix and of L and R.
+        penalty: L2 regularization coefficient mu.
+        held_out: fraction of the entries used as the test set.
+        seed: seed for the data, the initial factors and the test split.
+        ratings: MovieLens file (u.data, ratings.dat or ratings.csv) to use instead of synthetic
+            data.
+        least: lowest valid rating.
+        most: highest valid rating.
 
     Raises:
         ValueError: if a field is out of range.
@@ -66,8 +67,8 @@ class MatrixCompletion(SparseProblem):
             raise ValueError(f"held_out is {self.held_out:g}; it must be at least 0 and below 1")
         if self.entries > self.rows * self.columns:
             raise ValueError(
-                f"entries is {self.entries:,}, and a matrix of {self.rows:,} by {self.columns:,} "
-                f"has {self.rows * self.columns:,}"
+                f"entries is {self.entries:,}, but a {self.rows:,} by {self.columns:,} matrix has "
+                f"only {self.rows * self.columns:,}"
             )
         if not self.least < self.most:
             raise ValueError(f"least is {self.least:g}; it must be below most, {self.most:g}")

@@ -1,4 +1,4 @@
-"""Graph cuts: labels of vertices that agree with their neighbours and with the terminals."""
+"""Two-way and multiway graph cuts."""
 
 from __future__ import annotations
 
@@ -22,25 +22,25 @@ CAPACITY = 10
 
 @dataclass(frozen=True, kw_only=True)
 class GraphCut(SparseProblem):
-    """The cheapest cut between terminals, as points x_v of a simplex with a corner per terminal.
+    """Minimum cut between terminals, relaxed to points x_v on a simplex.
 
-    f(x) = 1/|E| sum over edges (u, v) of w_uv |x_u - x_v|_1; the x of a terminal is its corner.
-    After each step on x_v it is projected onto the simplex. Edges are undirected. Between two
-    terminals the least objective is that of the minimum cut, by maximum flow.
+    f(x) = 1/|E| sum over undirected edges (u, v) of w_uv |x_u - x_v|_1, with each terminal fixed at
+    a corner of the simplex. x_v is projected onto the simplex after each step. With two terminals,
+    the optimal objective is computed by maximum flow.
 
-    A drawn image holds a ball for every label but the first, whose intensities are spaced evenly,
-    in noise. A pixel is joined to its neighbours the more strongly the more alike they are, and to
-    a terminal the more strongly the nearer its intensity is. Weights are whole numbers.
+    A synthetic image contains one ball per label except the first, with evenly spaced intensities
+    and added noise. The integer weight between a pixel and a neighbor or terminal grows with the
+    similarity of their intensities.
 
     Args:
-        rows: of the drawn image.
-        columns: of it.
-        depth: of it, in slices; with more than one, pixels have six neighbours instead of four.
-        ways: labels.
-        noise: standard deviation of what is added to intensities, which are from 0 to 1.
-        seed: of what is drawn.
-        image: read this picture instead, in grey.
-        graph: read this graph instead, in DIMACS's format for maximum flow; it has two terminals.
+        rows: height of the synthetic image.
+        columns: width of the synthetic image.
+        depth: number of slices. With more than one, pixels have six neighbors instead of four.
+        ways: number of labels.
+        noise: standard deviation of the noise added to the intensities, which are in [0, 1].
+        seed: random seed.
+        image: image file to use instead, converted to grayscale.
+        graph: DIMACS maximum-flow file to use instead; it has two terminals.
 
     Raises:
         ValueError: if a field is out of range.
@@ -65,9 +65,9 @@ class GraphCut(SparseProblem):
         at_least(2, ways=self.ways)
         at_least(0, noise=self.noise)
         if self.image is not None and self.graph is not None:
-            raise ValueError(f"image {self.image} and graph {self.graph}: give one of the two")
+            raise ValueError(f"image {self.image} and graph {self.graph} are mutually exclusive")
         if self.graph is not None and self.ways != 2:
-            raise ValueError(f"ways is {self.ways}; the graph of a file has two terminals")
+            raise ValueError(f"ways is {self.ways}, but a graph file has two terminals")
 
     def build(self, precision: DTypeLike) -> Instance:
         if self.graph is not None:
@@ -96,7 +96,7 @@ class GraphCut(SparseProblem):
 
 
 def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
-    """The problem of some graph."""
+    """Build the cut problem for a graph."""
     sizes = np.where(graph.terminals < 0, 2, 1)
     offsets = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
     vertices = np.empty(offsets[-1], np.int32)
@@ -115,7 +115,7 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
     start = np.full(graph.vertices * ways, 1 / ways)
 
     def rounded(x: NDArray[Any]) -> dict[str, float]:
-        """The cost of giving every vertex the label that it is nearest to."""
+        """Return the cost of assigning each vertex its nearest label."""
         labels = x.reshape(-1, ways).argmax(1)
         ends = np.where(pairs, labels[graph.ends[:, 1]], graph.terminals)
         apart = labels[graph.ends[:, 0]] != ends

@@ -1,4 +1,4 @@
-"""Graphs to be cut: grids of images, and files in DIMACS's format."""
+"""Input graphs for cut problems: image grids and DIMACS files."""
 
 from __future__ import annotations
 
@@ -106,12 +106,12 @@ def read_image(path: Path) -> NDArray[np.float64]:
     from PIL import Image, UnidentifiedImageError
 
     if not path.is_file():
-        raise DataError(f"there is no file {path}")
+        raise DataError(f"file not found: {path}")
     try:
         with Image.open(path) as picture:
             return np.asarray(picture.convert("L"), dtype=np.float64)[None] / 255
     except (UnidentifiedImageError, OSError) as error:
-        raise DataError(f"{path} is no picture that can be read") from error
+        raise DataError(f"{path} is not a readable image") from error
 
 
 def read_dimacs(path: Path) -> Graph:
@@ -124,10 +124,10 @@ def read_dimacs(path: Path) -> Graph:
         DataError: naming the line, if it says something else.
     """
     if not path.is_file():
-        raise DataError(f"there is no file {path}")
+        raise DataError(f"file not found: {path}")
     reader = _Dimacs()
     try:
-        lines = path.read_text().splitlines()
+        lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise DataError(f"{path} cannot be read as text: {error}") from error
     for number, line in enumerate(lines, 1):
@@ -139,7 +139,7 @@ def read_dimacs(path: Path) -> Graph:
         raise DataError(f"{path} {fault}")
     graph = reader.graph()
     if not len(graph.weights):
-        raise DataError(f"{path} has no arc with a capacity but between the terminals")
+        raise DataError(f"{path} has no arc with positive capacity except between the terminals")
     return graph
 
 
@@ -162,7 +162,7 @@ class _Dimacs:
             case [] | ["c", *_]:
                 return None
             case ["p", "max", *_] if self.vertices:
-                return "there is a line `p max VERTICES ARCS` already"
+                return "duplicate `p max VERTICES ARCS` line"
             case ["p", "max", count, _] if _whole(count) and int(count) > 2:
                 self.vertices = int(count)
                 return None
@@ -171,31 +171,33 @@ class _Dimacs:
             case ["a", begin, end, capacity]:
                 return self._vertex(begin) or self._vertex(end) or self._arc(begin, end, capacity)
             case _:
-                return f"{' '.join(words)[:60]!r} is no line of p max, n, a or c"
+                return f"expected a p max, n, a or c line, got {' '.join(words)[:60]!r}"
 
     def _vertex(self, name: str) -> str | None:
         if not self.vertices:
-            return "the line `p max VERTICES ARCS` has to come first"
+            return "the `p max VERTICES ARCS` line must come first"
         if not _whole(name) or not 1 <= int(name) <= self.vertices:
-            return f"there is no vertex {name[:20]}: they are 1 to {self.vertices}"
+            return f"invalid vertex {name[:20]}: expected 1 to {self.vertices}"
         return None
 
     def _terminal(self, vertex: int, kind: str) -> str | None:
         if kind in self.terminals or vertex in self.terminals.values():
-            return f"vertex {vertex} as {kind}: there is one s and one t, at two vertices"
+            return (
+                f"vertex {vertex} cannot be {kind}: expected one s and one t at distinct vertices"
+            )
         self.terminals[kind] = vertex
         return None
 
     def _arc(self, begin: str, end: str, capacity: str) -> str | None:
         if not _whole(capacity) or int(capacity) > LARGEST:
-            return f"capacity {capacity[:20]} is no whole number from 0 to {LARGEST:,}"
+            return f"capacity {capacity[:20]} is not an integer from 0 to {LARGEST:,}"
         if begin == end:
             return f"vertex {begin} has an arc to itself"
         low, high = sorted((int(begin), int(end)))
         if self.arcs.setdefault((low, high), int(capacity)) != int(capacity):
             return (
-                f"the arc from {begin} to {end} has capacity {capacity}, and one between the two "
-                f"had {self.arcs[low, high]}: cuts are of undirected graphs"
+                f"the arc from {begin} to {end} has capacity {capacity}, but an earlier arc "
+                f"between them has {self.arcs[low, high]}: the graph must be undirected"
             )
         return None
 
@@ -207,7 +209,7 @@ class _Dimacs:
         touched = set(itertools.chain.from_iterable(self.arcs))
         alone = next((v for v in range(1, self.vertices + 1) if v not in touched), None)
         if alone is not None:
-            return f"has no arc of vertex {alone}"
+            return f"has no arc incident to vertex {alone}"
         return None
 
     def graph(self) -> Graph:

@@ -1,4 +1,4 @@
-"""Which edge touches which vertex: how sparse that is, and edges with a chosen sparsity.
+"""Hypergraphs of separable costs: sparsity statistics and generators.
 
 Source: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient Descent",
 NIPS 2011, section 2.
@@ -25,13 +25,13 @@ DRAWS = 1 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class Sparsity:
-    """The paper's three numbers.
+    """The sparsity statistics of the Hogwild! paper.
 
     Args:
-        omega: the largest number of vertices that an edge touches.
-        delta: the largest fraction of the edges that one vertex is in.
-        rho: the largest fraction of the edges that one edge meets, itself among them.
-        exact: whether rho is that, or the largest that was found before the search was given up.
+        omega: maximum number of vertices in an edge.
+        delta: maximum fraction of edges that contain one vertex.
+        rho: maximum fraction of edges that intersect one edge, including itself.
+        exact: whether rho is exact, rather than a lower bound from a truncated search.
     """
 
     omega: int
@@ -46,15 +46,15 @@ class Sparsity:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Hypergraph:
-    """Edges as lists of vertices.
+    """A hypergraph stored as one list of vertices per edge.
 
     Args:
-        offsets: where each edge's vertices begin, and the last one's end (|E| + 1,) int64.
-        vertices: of all edges, one after the other (entries,) int32; increasing in each.
-        count: how many vertices there are.
+        offsets: start of each edge in `vertices`, then the end of the last; (|E| + 1,) int64.
+        vertices: concatenated vertices, increasing within each edge; (entries,) int32.
+        count: number of vertices.
 
     Raises:
-        ValueError: if an edge has no vertices, or not in increasing order.
+        ValueError: if an edge is empty or its vertices are not increasing.
     """
 
     offsets: NDArray[np.int64]
@@ -62,7 +62,7 @@ class Hypergraph:
     count: int
 
     def __post_init__(self) -> None:
-        wrong = "an edge's vertices have to increase, and there has to be one"
+        wrong = "each edge must have at least one vertex, in increasing order"
         if (np.diff(self.offsets) < 1).any():
             raise ValueError(wrong)
         inside = np.ones(len(self.vertices), bool)
@@ -76,7 +76,7 @@ class Hypergraph:
         return len(self.offsets) - 1
 
     def degrees(self) -> NDArray[np.int64]:
-        """Of each vertex, the number of edges that it is in (count,)."""
+        """The number of edges that contain each vertex, shape (count,)."""
         return np.bincount(self.vertices, minlength=self.count)
 
     def sparsity(self) -> Sparsity:
@@ -197,8 +197,8 @@ def random_edges(
     left = weights[most - 1 :].sum() / chances[-1]
     if left < RAREST:
         raise ValueError(
-            f"skew is {skew:g}: an edge of {most:,} vertices would take forever to draw, as nearly "
-            "all draws are of the same few; choose a smaller one"
+            f"skew is {skew:g}, too large to sample an edge of {most:,} distinct vertices; use a "
+            "smaller skew"
         )
     names = rng.permutation(vertices)
     offsets = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)

@@ -35,32 +35,32 @@ class Samples:
 
 @dataclass(frozen=True, kw_only=True)
 class LinearProblem(SparseProblem):
-    """A linear model of sparse samples, drawn from a seed or read from LIBSVM's files.
+    """A sparse linear model on synthetic data or LIBSVM files.
 
     f(x) = 1/N sum over samples a of [loss(x . z_a; y_a) + l2 sum over u in e_a of x_u^2 / d_u],
-    where e_a are the features that sample a has, and d_u is the number of samples with feature u:
-    so the penalty of a sample touches only its own features, and all of them make l2 |x|^2.
+    where e_a are the nonzero features of sample a and d_u is the number of samples with feature u.
+    Each sample's penalty involves only its own features, and the penalties sum to l2 |x|^2.
 
-    A drawn sample has |values| = 1. Its label is that of a hidden linear model, which `noise`
-    disturbs; without noise and penalty that model has the least objective, 0.
+    Synthetic samples have |values| = 1 and are labeled by a hidden linear model plus noise. Without
+    noise and penalty, that model attains the optimal objective, 0.
 
     Args:
-        rows: N, samples to draw.
-        features: how many there are.
-        nonzeros: features of a sample: their mean, or their number if `rho` is given.
-        skew: feature number k is drawn as often as 1 / k^skew; 0 draws all alike.
-        rho: have every feature in equally many samples, Delta = nonzeros / features, and every
-            sample meet this fraction of them; the nearest that can be had.
-        noise: standard deviation of what is added to a score, in those of all scores.
-        l2: the penalty's weight.
-        seed: of what is drawn, and of the order in which samples of a file are laid out.
-        name: read this data set of LIBSVM's page instead.
-        data_dir: folder with its files; see `offbeat problems` for where they are looked for.
-        train: read this file instead.
-        test: with it, a file to measure the test error on.
+        rows: number of synthetic samples, N.
+        features: number of features.
+        nonzeros: mean number of nonzero features per sample; exact if `rho` is set.
+        skew: feature k is sampled with probability proportional to 1 / k^skew; 0 is uniform.
+        rho: fraction of samples that each sample overlaps, matched as closely as possible. All
+            features are then equally frequent, with Delta = nonzeros / features.
+        noise: standard deviation of the score noise, relative to that of the scores.
+        l2: L2 regularization coefficient.
+        seed: seed for synthetic data and for shuffling the samples of a file.
+        name: name of a LIBSVM dataset to use instead of synthetic data.
+        data_dir: directory of the named dataset; `offbeat problems` shows the default locations.
+        train: training file to use instead of synthetic data.
+        test: test file; requires `train`.
 
     Raises:
-        ValueError: if a field is out of range, or does not go with the others.
+        ValueError: if a field is out of range or conflicts with another.
     """
 
     rows: int = 20_000
@@ -91,15 +91,15 @@ class LinearProblem(SparseProblem):
         if self.rho is not None and (self.skew or self.rows % self.features):
             wrong = "skew" if self.skew else f"{self.rows:,} rows"
             raise ValueError(
-                f"{wrong} with rho: then all features are in equally many samples, without skew "
-                f"and with a multiple of the {self.features:,} features as rows"
+                f"cannot use {wrong} with rho: it requires no skew and a number of rows that is a "
+                f"multiple of the {self.features:,} features"
             )
         if self.name is not None and self.train is not None:
-            raise ValueError(f"name {self.name} and train {self.train}: give one of the two")
+            raise ValueError(f"name {self.name} and train {self.train} are mutually exclusive")
         if self.test is not None and self.train is None:
-            raise ValueError(f"test {self.test} needs a train file to go with")
+            raise ValueError(f"test {self.test} requires a train file")
         if self.data_dir is not None and self.name is None:
-            raise ValueError(f"data_dir {self.data_dir} is for data sets by name: give a name")
+            raise ValueError(f"data_dir {self.data_dir} requires a dataset name")
 
     def build(self, precision: DTypeLike) -> Instance:
         train, test, optimum = self._samples()
@@ -174,7 +174,7 @@ class SparseSVM(LinearProblem):
 class SparseLogistic(LinearProblem):
     """Logistic regression: the loss of a sample is log(1 + exp(-y x . z)).
 
-    Differences: the penalty is the paper's, of its support vector machine.
+    Differences: uses the penalty of the paper's support vector machine.
     Reference: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient
     Descent", NIPS 2011, section 2.
     """
@@ -185,7 +185,7 @@ class SparseLogistic(LinearProblem):
 
 @dataclass(frozen=True, kw_only=True)
 class SparseLeastSquares(LinearProblem):
-    """Least squares: the loss of a sample is (x . z - y)^2 / 2, its label y the hidden score."""
+    """Least squares: the loss of a sample is (x . z - y)^2 / 2, where y is the hidden score."""
 
     loss: ClassVar[int] = SQUARED
     step: ClassVar[float] = 0.5
@@ -195,8 +195,8 @@ class SparseLeastSquares(LinearProblem):
         super().__post_init__()
         if self.name is not None or self.train is not None:
             raise ValueError(
-                f"{self.name or self.train} holds samples of two classes: they are for SparseSVM "
-                "and SparseLogistic"
+                f"{self.name or self.train} is a binary classification dataset: use SparseSVM or "
+                "SparseLogistic"
             )
 
 

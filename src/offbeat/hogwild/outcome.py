@@ -1,4 +1,4 @@
-"""What came out of a run: its progress, and who met whom where."""
+"""Results of a Hogwild! run: progress and collision statistics."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ FILE, ARRAYS = "hogwild.json", "collisions.npz"
 
 @dataclass(frozen=True, kw_only=True)
 class Epoch:
-    """The state after an epoch; the first is that before all.
+    """Metrics after an epoch. The first entry of a run is the state before training.
 
     Args:
-        seconds: of training so far, measured or virtual; without evaluations.
+        seconds: cumulative training time, measured or virtual, excluding evaluation.
         objective: f(x).
-        errors: what else was measured, by its name.
+        errors: other metrics, keyed by name.
     """
 
     seconds: float
@@ -39,16 +39,16 @@ class Epoch:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Collisions:
-    """How workers met in x, over a whole run.
+    """Statistics of conflicting updates to x over a run.
 
     Args:
-        updates: of each vertex (vertices,) int64.
-        collided: of those, the ones before which another worker had updated the vertex since this
-            one had read it (vertices,) int64.
-        lost: updates that are not in x at the end, as another worker wrote over them (vertices,)
-            int64. Exact if simulated; on threads, what counters lost that were added to beside x.
-        mean_lag: updates that others finished while one was computed.
-        max_lag: the most of them.
+        updates: number of updates per vertex; (vertices,) int64.
+        collided: updates for which another worker wrote the vertex after it was read; (vertices,)
+            int64.
+        lost: updates overwritten by another worker; (vertices,) int64. Exact in simulation; with
+            threads, estimated from counters incremented alongside x.
+        mean_lag: mean number of updates by other workers during one update.
+        max_lag: maximum number of such updates.
     """
 
     updates: NDArray[np.int64]
@@ -64,27 +64,27 @@ class Collisions:
 
     @property
     def loss_rate(self) -> float:
-        """Fraction of them that was lost."""
+        """Fraction of the vertices' updates that were lost."""
         return float(self.lost.sum() / max(self.updates.sum(), 1))
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Outcome:
-    """A run of a problem under a scheme.
+    """The result of training a problem with one scheme.
 
     Args:
-        problem: its name and settings, as text.
-        settings: of the run; the step is the one that was used.
-        simulated: whether the workers, and seconds, are virtual.
-        edges: |E|.
-        width: coordinates of a vertex.
-        sparsity: of the problem.
-        optimum: of the objective, where it is known.
-        epochs: the start, and the state after each epoch.
-        x: at the end (d,).
-        collisions: None if nothing was noted.
-        machine: processor and cores of a run on threads.
-        notes: what a reader of the figures has to know.
+        problem: the problem's name and settings, as text.
+        settings: the run's settings, including the step size used.
+        simulated: whether workers and time were simulated.
+        edges: number of edges, |E|.
+        width: number of coordinates per vertex.
+        sparsity: the problem's sparsity statistics.
+        optimum: the optimal objective, if known.
+        epochs: metrics before training and after each epoch.
+        x: final parameters, shape (d,).
+        collisions: collision statistics, or None if not recorded.
+        machine: processor and core count of a threaded run.
+        notes: caveats about the results.
     """
 
     problem: str
@@ -114,7 +114,7 @@ class Outcome:
 
     @property
     def label(self) -> str:
-        """The scheme with what a comparison varies: "hogwild, 2 threads"."""
+        """A short description of the run, such as "hogwild, 2 threads"."""
         kind = "simulated worker" if self.simulated else "thread"
         settings = self.settings
         parts = [settings.scheme, f"{settings.workers} {kind}{'s' * (settings.workers != 1)}"]
@@ -169,7 +169,7 @@ def _from_json(data: dict[str, Any], met: dict[str, Any]) -> Outcome:
 
 
 def save(outcomes: list[Outcome], directory: Path) -> None:
-    """Write hogwild.json and collisions.npz, in a directory that is there."""
+    """Write hogwild.json and collisions.npz to an existing directory."""
     arrays = {
         f"{name}_{k}": getattr(outcome.collisions, name)
         for k, outcome in enumerate(outcomes)
@@ -179,20 +179,20 @@ def save(outcomes: list[Outcome], directory: Path) -> None:
     with whole(directory / ARRAYS) as part, part.open("wb") as file:
         np.savez_compressed(file, **arrays)
     with whole(directory / FILE) as part:
-        part.write_text(json.dumps(list(map(_to_json, outcomes)), indent=1))
+        part.write_text(json.dumps(list(map(_to_json, outcomes)), indent=1), encoding="utf-8")
 
 
 def load(directory: Path) -> list[Outcome]:
-    """Read them back, without their x.
+    """Load saved outcomes, without their parameters x.
 
     Raises:
-        ValueError: in one line, if there are none, or they are damaged.
+        ValueError: if the files are missing or corrupt.
     """
     path = directory / FILE
     try:
-        written: Any = json.loads(path.read_text())
+        written: Any = json.loads(path.read_text(encoding="utf-8"))
         if not isinstance(written, list) or not written:
-            raise ValueError("it holds no list of outcomes")
+            raise ValueError("expected a list of outcomes")
         with np.load(directory / ARRAYS) as arrays:
             outcomes = list[Outcome]()
             for k, data in enumerate(written):
@@ -200,7 +200,7 @@ def load(directory: Path) -> list[Outcome]:
                 outcomes.append(_from_json(data, {name: arrays[f"{name}_{k}"] for name in names}))
             return outcomes
     except (OSError, EOFError, ValueError, KeyError, TypeError, BadZipFile) as error:
-        raise ValueError(f"{path} is no result of `offbeat hogwild`: {error}") from error
+        raise ValueError(f"{path} is not a valid `offbeat hogwild` result: {error}") from error
 
 
 @functools.cache

@@ -1,4 +1,4 @@
-"""A small dense network, as the case that Hogwild! was not made for."""
+"""A small dense network, which violates the sparsity assumption of Hogwild!."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Perceptron(SparseProblem):
     f(x) = the mean cross-entropy. Every sample touches every parameter: Omega = d, Delta = rho = 1.
 
     Args:
-        hidden: units of the hidden layer.
-        seed: of the parameters at the start, and of which fifth of the samples is for testing.
+        hidden: number of hidden units.
+        seed: seed for the initial parameters and the 20% test split.
 
     Raises:
         ValueError: if a field is out of range.

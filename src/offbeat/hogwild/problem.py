@@ -1,4 +1,4 @@
-"""What every problem with separable costs offers."""
+"""The interface of problems with separable costs."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ Errors = Callable[[NDArray[Any]], dict[str, float]]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Instance:
-    """A problem with its data.
+    """A problem together with its data.
 
     Args:
-        costs: as the compiled functions take them.
-        hypergraph: which edge touches which vertex; None where each touches all.
-        edges: |E|.
-        vertices: how many there are.
-        start: where training begins (d,); d is the number of vertices times their width.
-        errors: what else than the objective is measured, such as "train error", by its name.
-        optimum: the least value of the objective, where it is known.
+        costs: the cost data passed to the compiled kernels.
+        hypergraph: the vertices of each edge, or None for a dense problem.
+        edges: number of edges, |E|.
+        vertices: number of vertices.
+        start: initial parameters (d,), where d is the number of vertices times their width.
+        errors: metrics other than the objective, keyed by names such as "train error".
+        optimum: the optimal objective, if known.
     """
 
     costs: Costs
@@ -41,49 +41,49 @@ class Instance:
     optimum: float | None = None
 
     def objective(self, x: NDArray[Any]) -> float:
-        """f(x), the mean over edges, at x (d,)."""
+        """Return f(x), the mean cost over edges, for x of shape (d,)."""
         return float(mean_cost(self.costs, self.edges, x))
 
     @functools.cached_property
     def sparsity(self) -> Sparsity:
-        """Omega, Delta and rho, measured."""
+        """The measured Omega, Delta and rho."""
         if self.hypergraph is None:
             return Sparsity(omega=self.vertices, delta=1.0, rho=1.0)
         return self.hypergraph.sparsity()
 
     def sizes(self) -> NDArray[np.int64]:
-        """Of each edge, how many vertices it touches (|E|,)."""
+        """The number of vertices in each edge, shape (|E|,)."""
         if self.hypergraph is None:
             return np.full(self.edges, self.vertices)
         return np.diff(self.hypergraph.offsets)
 
     @functools.cached_property
     def most(self) -> int:
-        """Coordinates of the edge that touches most."""
+        """The number of coordinates in the largest edge."""
         return int(self.sizes().max()) * self.width
 
     @property
     def width(self) -> int:
-        """Coordinates of a vertex."""
+        """The number of coordinates per vertex."""
         return len(self.start) // self.vertices
 
 
 class SparseProblem(ABC):
-    """A sum of costs that touch few coordinates each. Subclasses are frozen dataclasses."""
+    """Base class of sparse separable objectives. Subclasses are frozen dataclasses."""
 
     step: ClassVar[float]
-    """A step that does well with the default settings."""
+    """A step size suited to the default settings."""
 
     @abstractmethod
     def build(self, precision: DTypeLike) -> Instance:
-        """Draw or read the data, as floats of that precision.
+        """Generate or load the data in the given floating-point precision.
 
         Raises:
-            ValueError: in one line, if the data is missing or damaged.
+            ValueError: if the data is missing or corrupt.
         """
 
     def instance(self, precision: DTypeLike = np.float32) -> Instance:
-        """The problem with its data; equal problems share the last few."""
+        """Return the problem with its data. Recent instances are cached."""
         return _built(self, np.dtype(precision))
 
 

@@ -61,7 +61,7 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
             two ratings of a user.
     """
     if not path.is_file():
-        raise DataError(f"there is no file {path}")
+        raise DataError(f"file not found: {path}")
     try:
         text = path.read_bytes().replace(b"::", b"\t")
         if not (text.partition(b"\n")[2] if _named(text) else text).strip():
@@ -87,7 +87,7 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
     _, column = np.unique(items, return_inverse=True)
     rows, columns = int(row.max()) + 1, int(column.max()) + 1
     if len(np.unique(row * columns + column)) < len(row):
-        raise DataError(_first_fault(path, least, most) or f"{path} has an entry twice")
+        raise DataError(_first_fault(path, least, most) or f"{path} has a duplicate entry")
     return Ratings(row=row, column=column, values=values, rows=rows, columns=columns)
 
 
@@ -113,11 +113,14 @@ def _first_fault(path: Path, least: float, most: float) -> str | None:
             user, item, rating = int(words[0]), int(words[1]), float(words[2])
         except (ValueError, IndexError):
             shown = line[:60].decode(errors="backslashreplace")
-            return f"{path}, line {number}: {shown!r} is no user, item and rating"
+            return f"{path}, line {number}: expected user, item and rating, got {shown!r}"
         if not math.isfinite(rating) or not least <= rating <= most:
-            return f"{path}, line {number}: rating {rating:g} is not from {least:g} to {most:g}"
+            return (
+                f"{path}, line {number}: rating {rating:g} is outside the range {least:g} to "
+                f"{most:g}"
+            )
         if (user, item) in seen:
             first = seen[user, item]
-            return f"{path}, line {number}: user {user} has rated item {item} in line {first}"
+            return f"{path}, line {number}: user {user} already rated item {item} on line {first}"
         seen[user, item] = number
     return None

@@ -1,4 +1,4 @@
-"""How threads share x, and the settings of a run."""
+"""Synchronization schemes and training settings."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ SCHEMES: tuple[Scheme, ...] = get_args(Scheme)
 ABOUT: dict[Scheme, str] = {
     "serial": "one thread",
     "hogwild": "no locks",
-    "hogwild++": "no locks; clusters of threads have an x each, and exchange changes around a ring",
-    "locked": "locks all vertices of an edge around its update (AIG)",
-    "round-robin": "threads update in turn, one after the other (RR)",
-    "vector-lock": "one lock on all of x around an update",
-    "averaging": "every thread trains an x of its own on all edges; the mean counts",
+    "hogwild++": "no locks; each cluster of threads has a model replica and passes updates around a ring",
+    "locked": "locks all vertices of an edge during its update (AIG)",
+    "round-robin": "threads update in round-robin order (RR)",
+    "vector-lock": "one global lock held during each update",
+    "averaging": "each thread trains a replica on all edges; the replicas are averaged",
 }
 LOCKED: dict[Scheme, int] = {
     "serial": NOTHING,
@@ -44,30 +44,29 @@ LONGEST = 3600.0
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How a problem with separable costs is trained.
+    """Training settings for a problem with separable costs.
 
-    In every epoch each edge is taken once, in a new random order of blocks; workers take the next
-    ones as they go, simulated ones in turn, and at the end they wait for each other. The step is
-    the same within an epoch.
+    Each epoch visits every edge once, in a new random order of blocks, with a constant step size.
+    Threads claim blocks dynamically and simulated workers take them in turn. Workers synchronize at
+    the end of each epoch.
 
     Args:
-        scheme: what is locked around an update.
-        workers: threads, or simulated ones; "serial" has one.
-        epochs: how often each edge is taken.
-        step: gamma, of the first epoch; None for the problem's own.
-        decay: what the step is multiplied by after each epoch.
-        adds: "plain": a coordinate is read, and then written, so that what others write to it in
-            between is lost; "atomic": it is added to in one indivisible operation, as in the paper.
-        delay: seconds that are waited after every gradient.
-        block: edges that lie side by side and stay together in the order of an epoch. With 1 the
-            order is random altogether, which takes up to twice as long where the data does not fit
-            into the cache.
-        clusters: how many x there are for "hogwild++", each of which some workers share. None for
-            one for each worker, or 4 if those are more: of many, the changes add up to too much.
-        hold: tau_0 of "hogwild++": edges that a cluster goes through from an exchange until it
-            passes the token on. None for as many as keep exchanges cheap, and at least 64.
-        seed: of the orders.
-        watch: note collisions, lost updates and the lag; on threads this costs time.
+        scheme: the synchronization scheme.
+        workers: number of threads or simulated workers; must be 1 for "serial".
+        epochs: number of passes over the edges.
+        step: initial step size gamma, or None for the problem's default.
+        decay: factor applied to the step size after each epoch.
+        adds: "plain" reads and then writes a coordinate, so concurrent writes can be lost; "atomic"
+            uses atomic addition, as in the paper.
+        delay: artificial delay after each gradient, in seconds.
+        block: number of consecutive edges kept together when shuffling. 1 gives a full shuffle,
+            which takes up to twice as long if the data does not fit in the cache.
+        clusters: number of model replicas for "hogwild++". Defaults to one per worker, up to 4,
+            because the summed updates of many replicas overshoot.
+        hold: tau_0 of "hogwild++", the number of edges a cluster processes between an exchange and
+            passing the token. The default amortizes the exchange cost and is at least 64.
+        seed: seed for shuffling.
+        watch: record collisions, lost updates and lag. This slows down threaded runs.
 
     Raises:
         ValueError: if a field is out of range.
@@ -94,16 +93,18 @@ class Settings:
 
     def __post_init__(self) -> None:
         if self.scheme not in SCHEMES:
-            raise ValueError(f"there is no scheme {self.scheme}; there are {', '.join(SCHEMES)}")
+            raise ValueError(f"unknown scheme {self.scheme}; choose from {', '.join(SCHEMES)}")
         for name in ("workers", "epochs", "block", "clusters", "hold"):
             value = getattr(self, name)
             if value is not None and value < 1:
                 raise ValueError(f"{name} is {value}; it must be at least 1")
         too_many = self.clusters is not None and self.clusters > self.workers
         if self.scheme == "hogwild++" and too_many:
-            raise ValueError(f"{self.clusters} clusters of {self.workers} workers: choose fewer")
+            raise ValueError(
+                f"{self.clusters} clusters exceed the {self.workers} workers: use fewer clusters"
+            )
         if self.scheme == "serial" and self.workers != 1:
-            raise ValueError(f"serial with {self.workers} workers; it has one")
+            raise ValueError(f"the serial scheme requires 1 worker, got {self.workers}")
         if self.step is not None and not (self.step > 0 and math.isfinite(self.step)):
             raise ValueError(f"step is {self.step:g}; it must be positive and finite")
         if not 0 < self.decay <= 1:
@@ -115,23 +116,25 @@ class Settings:
         if self.adds not in get_args(Adds):
             raise ValueError(f"adds is {self.adds!r}; it must be plain or atomic")
         if self.watch and self.scheme in UNWATCHED:
-            raise ValueError(f"{self.scheme} has several x: there is nothing to watch")
+            raise ValueError(
+                f"watch is not supported with {self.scheme}, which uses several model replicas"
+            )
 
     @property
     def copies(self) -> int:
-        """How many x there are."""
+        """The number of model replicas."""
         if self.scheme == "hogwild++":
             return self.clusters or min(self.workers, MOST_CLUSTERS)
         return self.workers if self.scheme == "averaging" else 1
 
     @property
     def rules(self) -> tuple[int, bool, int]:
-        """What is locked, whether adds are atomic, and the delay in nanoseconds."""
+        """The locking mode, whether additions are atomic, and the delay in nanoseconds."""
         return LOCKED[self.scheme], self.adds == "atomic", round(self.delay * 1e9)
 
 
 def orders(edges: int, settings: Settings, rng: np.random.Generator) -> list[NDArray[np.int64]]:
-    """Of one epoch, the order of all edges; "averaging" has one for each worker."""
+    """Return the edge order for one epoch; "averaging" has one order per worker."""
     count = settings.workers if settings.scheme == "averaging" else 1
     return [_order(edges, settings.block, rng) for _ in range(count)]
 
@@ -145,9 +148,9 @@ def _order(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64
 
 
 def dealt(found: list[NDArray[np.int64]], settings: Settings) -> list[NDArray[np.int64]]:
-    """What `orders` found as the edges of each worker; those of a block stay together.
+    """Partition the result of `orders` among the workers, keeping blocks together.
 
-    In turns every n-th edge is a worker's.
+    In round-robin order, each worker gets every n-th edge.
     """
     workers = settings.workers
     if settings.scheme == "averaging" or workers == 1:

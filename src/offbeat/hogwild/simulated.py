@@ -1,4 +1,4 @@
-"""Training by any number of workers under virtual time."""
+"""Simulated Hogwild! training with any number of workers, in virtual time."""
 
 from __future__ import annotations
 
@@ -32,23 +32,23 @@ WILDEST = 10.0
 
 @dataclass(frozen=True, kw_only=True)
 class AccessTimes:
-    """What a worker's accesses to x take, in seconds; nominal, of the order of a present core's.
+    """Simulated memory access times in seconds. Defaults are nominal values for a modern core.
 
     Args:
-        read: of reading a vertex before the gradient.
-        compute: of the gradient, for each vertex; its median.
-        load: from an update's reading a vertex to its writing it; what others write to it in
-            between is lost, unless adds are atomic.
-        store: of writing it.
-        transfer: beside a read, a load or a lock of a vertex that another worker wrote last, as
-            that one's cache holds it; what of it is not hidden by fetching ahead.
-        lock: of taking a lock that is free.
-        handoff: beside the lock of all of x, or the turn, when another worker had it last.
-        exchange: of a coordinate in an exchange of "hogwild++"; all are exchanged at one instant.
-        jitter: standard deviation of the logarithm of a gradient's time.
+        read: time to read a vertex before computing the gradient.
+        compute: median gradient time per vertex.
+        load: time between an update's read and write of a vertex. Concurrent writes in this
+            interval are lost unless additions are atomic.
+        store: time to write a vertex.
+        transfer: extra cache transfer time, after prefetching, to read, load or lock a vertex last
+            written by another worker.
+        lock: time to acquire an uncontended lock.
+        handoff: extra time to take the global lock or the round-robin turn from another worker.
+        exchange: time per coordinate of a "hogwild++" exchange, which is applied atomically.
+        jitter: standard deviation of the logarithm of the gradient time.
 
     Raises:
-        ValueError: if one of them is negative, or the jitter above 10.
+        ValueError: if a value is negative or `jitter` exceeds 10.
     """
 
     read: float = 1e-9
@@ -76,22 +76,22 @@ def simulate(
     times: AccessTimes | None = None,
     report: Report | None = None,
 ) -> Outcome:
-    """Train a problem by simulated workers, each with a core of its own.
+    """Train a problem with simulated workers, each on its own virtual core.
 
-    A worker reads the vertices of its edge at distinct instants, computes, and then loads and
-    stores them at distinct instants, while the others do the same; a block of coordinates is read
-    or written at one instant. The same settings give the same result to the bit. Collisions are
-    always noted, and lost updates are counted exactly.
+    Each worker reads the vertices of an edge one at a time, computes the gradient, then loads and
+    stores each vertex, interleaved with the other workers. Access to one block of coordinates is
+    atomic. The same settings give bitwise identical results. Collisions are always recorded and
+    lost updates are counted exactly.
 
     Args:
-        problem: what to train.
-        settings: scheme, number of workers and the rest.
-        times: of accesses.
-        report: called with the number of each epoch and the state after it.
+        problem: the problem to train.
+        settings: the training settings.
+        times: the simulated access times.
+        report: called after each epoch with its number and metrics.
 
     Raises:
-        ValueError: in one line, if the problem's data is damaged, or it cannot be trained so.
-        Diverged: x is not finite any more.
+        ValueError: if the data is corrupt or the settings do not support the problem.
+        Diverged: if the parameters become non-finite.
     """
     training = Training(problem, settings)
     instance, settings = training.instance, training.settings

@@ -14,17 +14,17 @@ from .hypergraph import Sparsity
 
 @dataclass(frozen=True, kw_only=True)
 class Conditions:
-    """What the proposition asks of a problem and a run.
+    """The constants in the assumptions of proposition 4.1.
 
     Args:
         convexity: c, the modulus of strong convexity of f.
-        smoothness: L, the Lipschitz constant of f's gradient.
-        gradient: M, the largest norm of the gradient of |E| times an edge's part of f.
-        lag: tau, updates that others make at most while one is computed.
+        smoothness: L, the Lipschitz constant of the gradient of f.
+        gradient: M, a bound on the gradient norm of |E| times one edge's term of f.
+        lag: tau, the maximum number of updates by other workers during one update.
         sparsity: Omega, Delta and rho.
 
     Raises:
-        ValueError: if one of them is out of range.
+        ValueError: if a value is out of range.
     """
 
     convexity: float
@@ -40,8 +40,7 @@ class Conditions:
                 raise ValueError(f"{name} is {value:g}; it must be positive and finite")
         if self.convexity > self.smoothness:
             raise ValueError(
-                f"convexity {self.convexity:g} is more than smoothness {self.smoothness:g}; "
-                "no function is such"
+                f"convexity {self.convexity:g} must not exceed smoothness {self.smoothness:g}"
             )
         if not self.lag >= 0:
             raise ValueError(f"lag is {self.lag:g}; it must not be negative")
@@ -51,9 +50,9 @@ def step_size(conditions: Conditions, error: float, theta: float = 1.0) -> float
     """gamma = theta eps c / (2 L M^2 Omega (1 + 6 rho tau + 4 tau^2 Omega Delta^(1/2))).
 
     Args:
-        conditions: of the problem and the run.
-        error: eps, of the expected f(x) - f* that is asked for.
-        theta: share of the largest step, in (0, 1].
+        conditions: the constants of the problem and run.
+        error: eps, the target for the expected f(x) - f*.
+        theta: fraction of the maximum step size, in (0, 1].
 
     Raises:
         ValueError: if the error or theta is out of range.
@@ -65,15 +64,15 @@ def step_size(conditions: Conditions, error: float, theta: float = 1.0) -> float
 
 
 def updates(conditions: Conditions, error: float, distance: float, theta: float = 1.0) -> int:
-    """After so many updates with that step size the expected f(x) - f* is at most eps.
+    """Return the number of updates at `step_size` that ensures E[f(x) - f*] <= eps.
 
     k = 2 L M^2 Omega (1 + 6 tau rho + 6 tau^2 Omega Delta^(1/2)) log(L D_0 / eps) /
-    (c^2 theta eps), rounded up. An update is of one random coordinate of a random edge.
+    (c^2 theta eps), rounded up. Each update changes one random coordinate of a random edge.
 
     Args:
-        conditions: of the problem and the run.
-        error: eps.
-        distance: D_0, the squared distance of the start from the optimum.
+        conditions: the constants of the problem and run.
+        error: eps, the target for the expected f(x) - f*.
+        distance: D_0, the initial squared distance to the optimum.
         theta: as in `step_size`.
 
     Raises:

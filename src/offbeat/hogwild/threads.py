@@ -1,4 +1,4 @@
-"""Training by threads that share x."""
+"""Multithreaded training on shared parameters."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ LEAST_TURNS = 64
 
 
 def train(problem: SparseProblem, settings: Settings, report: Report | None = None) -> Outcome:
-    """Train a problem on threads of this machine.
+    """Train a problem with threads on this machine.
 
-    Seconds are those of drawing the order, and of the threads' going through the edges.
+    Reported times include shuffling and processing the edges.
 
     Args:
-        problem: what to train.
-        settings: scheme, number of threads and the rest.
-        report: called with the number of each epoch and the state after it.
+        problem: the problem to train.
+        settings: the training settings.
+        report: called after each epoch with its number and metrics.
 
     Raises:
-        ValueError: in one line, if the problem's data is damaged, or it cannot be trained so.
-        Diverged: x is not finite any more.
+        ValueError: if the data is corrupt or the settings do not support the problem.
+        Diverged: if the parameters become non-finite.
     """
     require_threads(settings.workers)
     training = Training(problem, settings)
@@ -97,15 +97,11 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
 
 
 def require_threads(count: int) -> None:
-    """Refuse more threads than can be of use.
-
-    Raises:
-        ValueError: in one line, if there are more than 1,024.
-    """
+    """Raise ValueError for more than 1,024 threads."""
     if count > MOST_THREADS:
         raise ValueError(
-            f"{count:,} threads; at most {MOST_THREADS:,}, and this machine has {cores_here()} "
-            "cores: simulate more"
+            f"{count:,} threads exceed the limit of {MOST_THREADS:,} (this machine has "
+            f"{cores_here()} cores): use simulated workers instead"
         )
 
 
@@ -138,9 +134,9 @@ def _notes(settings: Settings) -> list[str]:
     cores = cores_here()
     if settings.workers > cores:
         notes.append(
-            f"{settings.workers} threads on {cores} core{'s' * (cores != 1)}: they take turns, and "
-            "one that waits for a lock may wait for a core"
+            f"{settings.workers} threads on {cores} core{'s' * (cores != 1)}: the CPU is "
+            "oversubscribed, so lock waits may include scheduling delays"
         )
     if settings.watch:
-        notes.append("collisions were noted, which makes updates slower")
+        notes.append("collisions were recorded, which slows down updates")
     return notes

@@ -1,4 +1,4 @@
-"""What training by threads and by simulated workers have in common."""
+"""The epoch loop shared by threaded and simulated training."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Report = Callable[[int, Epoch], None]
 
 
 class Diverged(ValueError):
-    """x is not finite any more; the text is one line for the user."""
+    """Raised when the parameters become non-finite."""
 
 
 def instance_for(problem: SparseProblem, settings: Settings) -> Instance:
@@ -33,7 +33,8 @@ def instance_for(problem: SparseProblem, settings: Settings) -> Instance:
     instance = problem.instance()
     if settings.adds == "atomic" and isinstance(instance.costs, CutCosts):
         raise ValueError(
-            "atomic adds on a graph cut: a projection onto the simplex is no addition; use plain"
+            "graph cuts do not support atomic adds, because updates project onto the simplex; "
+            "use plain"
         )
     return instance
 
@@ -80,7 +81,7 @@ class Training:
             if not np.isfinite(self.epochs[-1].objective):
                 raise Diverged(
                     f"{self.settings.scheme} diverged in epoch {number + 1} with step "
-                    f"{self.step:g}; choose a smaller one"
+                    f"{self.step:g}; use a smaller step size"
                 )
 
     def _state(self, seconds: float) -> Epoch:

@@ -1,1 +1,1 @@
-"""What is made out of runs: tables and plots."""
+"""Tables, plots, HTML reports and trace exports."""

@@ -1,4 +1,4 @@
-"""Columns, put into as few tables as fit the terminal."""
+"""Split columns into tables that fit the terminal."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run's trace for other programs: Perfetto and chrome://tracing, or CSV."""
+"""Export a run's trace to Perfetto, chrome://tracing or CSV."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ PROCESS = 1
 
 
 def write_perfetto(run: Run, path: Path) -> Path:
-    """Write the trace in Google's Trace Event Format, as JSON; times in microseconds.
+    """Write the trace as JSON in Google's Trace Event Format, with times in microseconds.
 
-    Every node has threads for what it computes and waits for, for what it sends and for what it
-    receives; messages are flows between them, staleness is a counter, faults are instants. For
-    ui.perfetto.dev and chrome://tracing.
+    Each node has tracks for computing and waiting, sending, and receiving. Messages are flow
+    events, staleness is a counter and faults are instant events. Open the file in ui.perfetto.dev
+    or chrome://tracing.
 
     Format: https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
     """
@@ -36,7 +36,7 @@ def write_perfetto(run: Run, path: Path) -> Path:
 
 
 def trace_events(run: Run) -> Iterator[dict[str, Any]]:
-    """The events of `write_perfetto`, one by one."""
+    """Yield the events that `write_perfetto` writes."""
     name = type(run.experiment.method).__name__
     yield _metadata("process_name", 0, f"{name} on {type(run.experiment.problem).__name__}")
     names, trace = node_names(run), run.trace
@@ -96,15 +96,15 @@ class _Threads:
 
 
 def write_csv_tables(run: Run, directory: Path) -> list[Path]:
-    """Write each table of the trace as a CSV file, with kinds and outcomes in words.
+    """Write each trace table as a CSV file, with kinds and outcomes as names.
 
-    Columns are those of `offbeat.core.trace.TABLES`, in nanoseconds since the run began.
+    The columns follow `offbeat.core.trace.TABLES`. Times are nanoseconds from the start of the run.
     """
     directory.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []
     for name, columns in TABLES.items():
         path = directory / f"{name}.csv"
-        with path.open("w", newline="") as file:
+        with path.open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file)
             names = [column for column, _ in columns]
             writer.writerow(names)

@@ -1,4 +1,4 @@
-"""Pictures of topologies: small multiples, a panel for each round that is shown."""
+"""Topology drawings, with one panel per round."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ NUMBERED = 32
 def draw_topologies(
     topologies: Mapping[str, Topology], size: int, path: Path, round: int | None = None
 ) -> Path:
-    """Draw each topology among `size` workers to a file, as PNG or SVG by its ending.
+    """Draw topologies of `size` workers to a PNG or SVG file, chosen by its extension.
 
-    Time-varying ones get a panel for each round of the period, up to `ROUNDS`; or `round` alone.
-    Edges without arrows go both ways.
+    A time-varying topology gets one panel per round of its period, up to `ROUNDS`, unless `round`
+    selects one. Edges without arrows are bidirectional.
     """
     panels = [
         (label, topology, k)

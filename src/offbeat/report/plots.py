@@ -1,4 +1,4 @@
-"""Plots of runs, as PNG: accuracy against time, and what each worker did when."""
+"""Matplotlib plots of training curves and worker timelines."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ GRADIENTS = 36
 
 
 def plot_run(run: Run, directory: Path) -> list[Path]:
-    """accuracy.png (or loss.png) and timeline.png of one run."""
+    """Write a run's accuracy.png (or loss.png) and timeline.png."""
     name = type(run.experiment.method).__name__
     return [plot_metric({name: [run]}, directory), plot_timelines({name: run}, directory)]
 
 
 def plot_comparison(comparison: Comparison, directory: Path) -> list[Path]:
-    """accuracy.png (or loss.png) and timeline.png of all methods that have a result."""
+    """Write the metric plot and timeline.png for all methods that have a result."""
     runs = {entry.label: entry.runs for entry in comparison.entries if entry.runs}
     return [
         plot_metric(runs, directory, comparison.target),
@@ -118,7 +118,7 @@ def plot_metric(
 
 
 def plot_timelines(runs: Mapping[str, Run], directory: Path) -> Path:
-    """What each node did when, in a part of each run: a panel per run, a row per node."""
+    """Write timeline.png: node activity in a window of each run, with one row per node."""
     columns = min(2, len(runs))
     lines = math.ceil(len(runs) / columns)
     shown = max(min(_nodes(run), ROWS) for run in runs.values())

@@ -1,4 +1,4 @@
-"""The comparison as tables and as CSV files."""
+"""Terminal tables and CSV files for a comparison."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .columns import Column, fitted
 
 
 def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
-    """What asynchrony buys and costs, one line per method: the fewest tables of that width."""
+    """Return one row per method, split into as few tables as fit in `width`."""
     entries = comparison.entries
     varying = dict.fromkeys(name for entry in entries for name in entry.varying)
     head = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
@@ -38,29 +38,31 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
 
 
 def footnotes(comparison: Comparison) -> list[str]:
-    """What the table's marks mean, and why a method has no result."""
+    """Return notes that explain the table's symbols and missing results."""
     notes: list[str] = []
     entries, seconds = comparison.entries, comparison.seconds
     if any(len(entry.runs) > 1 for entry in entries):
         notes.append(
-            f"± is the sample standard deviation over {len(comparison.seeds)} seeds; other numbers "
-            "are means over them, and the greatest staleness"
+            f"± is the sample standard deviation over {len(comparison.seeds)} seeds; values are "
+            "means, except for the maximum staleness"
         )
     notes += rate_notes(entries)
     if seconds is not None and any(_ended_before(entry, seconds) for entry in entries):
-        notes.append(f"† ended before {_seconds(seconds)} s: its last evaluation")
+        notes.append(f"† finished before {_seconds(seconds)} s; the final evaluation is shown")
     missed = [e.label for e in entries if e.runs and e.reached < len(e.runs)]
     if missed and comparison.measure == "accuracy":
         goal = f"{comparison.target:.0%} {comparison.judged_on} accuracy"
-        notes.append(f"not reached: {', '.join(missed)} did not get to {goal} within the budget")
+        notes.append(f"not reached: {', '.join(missed)} did not reach {goal} within the budget")
     return notes + list(comparison.notes)
 
 
 def rate_notes(entries: Sequence[Entry]) -> list[str]:
-    """What is to be known of how rates were chosen, and which methods failed."""
+    """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append("* at the edge of the grid: a better rate may lie beyond; widen --rates")
+        notes.append(
+            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates"
+        )
     notes += [f"{e.label}: {e.error}" for e in entries if e.error]
     for entry in entries:
         lost = sorted({trial.rate for trial in entry.trials if trial.error})
@@ -71,9 +73,9 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
 
 
 def write_csv(comparison: Comparison, directory: Path) -> None:
-    """comparison.csv, a row per final run, and grid.csv, a row per run of the search if any.
+    """Write comparison.csv (one row per final run) and grid.csv (one row per tuning run).
 
-    An error that no run tells has a row of its own, without a seed.
+    A failure that produced no run gets a row without a seed.
     """
     seconds = comparison.seconds
     rows: list[dict[str, object]] = [
@@ -122,7 +124,7 @@ def _row_at(run: Run, seconds: float) -> dict[str, float]:
 
 def _write(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
     names = list(max(rows, key=len, default={}))
-    with path.open("w", newline="") as file:
+    with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, names)
         writer.writeheader()
         writer.writerows(rows)

@@ -1,4 +1,4 @@
-"""What topologies cost and how fast they mix, as a table."""
+"""A table of the communication cost and mixing speed of topologies."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from ..topology.spectra import are_doubly_stochastic, contraction_of, first_matr
 
 @dataclass(frozen=True, kw_only=True)
 class Properties:
-    """What is known of a topology among so many workers.
+    """Properties of a topology for a given number of workers.
 
     Args:
-        degree: least and greatest number of workers that one sends to in a round.
-        diameter: hops between the two farthest, over the edges of one period; None if random.
-        period: rounds until it repeats; None if random.
-        contraction: factor on the consensus distance per round; None where it is not known.
-        doubly_stochastic: whether rows of W sum to 1 as well, in every round looked at.
-        sends: mean number of messages in a round, of the busiest worker and of all together.
+        degree: minimum and maximum out-degree in a round.
+        diameter: diameter of the union of one period's edges; None if random.
+        period: period in rounds; None if random.
+        contraction: per-round factor on the consensus distance; None if unknown.
+        doubly_stochastic: whether W is doubly stochastic in every round examined.
+        sends: mean messages per round, for the busiest worker and in total.
     """
 
     degree: tuple[int, int]
@@ -92,11 +92,13 @@ def topologies_table(known: Mapping[str, Properties | None], size: int, message:
 def notes(known: Iterable[Properties | None]) -> list[str]:
     """What the table's figures mean."""
     found = [entry for entry in known if entry is not None]
-    lines = ["eigenvalue and gap are per round; bytes are the busiest worker's, and all workers'"]
+    lines = [
+        "eigenvalue and gap are per round; bytes are given for the busiest worker and in total"
+    ]
     if any(entry.period is None for entry in found):
-        lines.append("random: the root of the second eigenvalue of E[W'W], estimated")
+        lines.append("random: estimated square root of the second eigenvalue of E[W'W]")
     if any(entry.contraction is not None and not entry.doubly_stochastic for entry in found):
-        lines.append("where W is not doubly stochastic, only push-sum methods reach the mean")
+        lines.append("if W is not doubly stochastic, only push-sum methods converge to the mean")
     return lines
 
 

@@ -1,4 +1,4 @@
-"""Sweeps: an experiment at every combination of some of its settings."""
+"""Parameter sweeps: simulate an experiment over a grid of settings."""
 
 from .cells import Cell, grid, replaced
 from .execute import run_cells, sweep

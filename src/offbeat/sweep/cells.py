@@ -1,4 +1,4 @@
-"""Cells: the runs of a sweep, each with its values of the swept settings."""
+"""Sweep cells: one run per combination of the swept settings."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Cell:
     """One run of a sweep.
 
     Args:
-        values: the text of each swept setting's value, by the setting's name.
+        values: the value of each swept setting as text, keyed by setting name.
     """
 
     name: str
@@ -33,15 +33,15 @@ class Cell:
 
     @property
     def config(self) -> dict[str, Any]:
-        """The YAML form of the experiment."""
+        """The experiment's configuration."""
         return to_config(self.experiment)
 
 
 def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell]:
-    """Every combination of the values of `over`, the last name's varying fastest.
+    """Return a cell for every combination of `over`; the last setting varies fastest.
 
     Raises:
-        ValueError: in one line, for a name or a value that cannot be.
+        ValueError: if a setting name or value is invalid.
     """
     labels = {name: [label(value) for value in values] for name, values in over.items()}
     check_over(labels)
@@ -60,14 +60,14 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
 
 
 def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
-    """A copy of an experiment or a part of it with some settings changed.
+    """Return a copy of an experiment, or of one of its components, with changed settings.
 
     Args:
-        changes: by names such as "seed", "cluster.workers" or "optimizer.lr". A part and its own
-            parts may both be named.
+        changes: new values keyed by names such as "seed", "cluster.workers" or "optimizer.lr". A
+            component and its fields can be changed together.
 
     Raises:
-        ValueError: there is no such setting, or its value cannot be.
+        ValueError: if a setting name or value is invalid.
     """
     own = {name: value for name, value in changes.items() if "." not in name}
     below: dict[str, dict[str, Any]] = {}
@@ -93,26 +93,22 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
 
 
 def check_over(labels: Mapping[str, Sequence[str]]) -> None:
-    """Refuse a sweep over nothing, over no value, or over one value twice.
-
-    Raises:
-        ValueError: in one line.
-    """
+    """Raise ValueError if there are no settings, no values or duplicate values."""
     if not labels:
-        raise ValueError("there is nothing to sweep over: give --over FIELD=VALUE,VALUE")
+        raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
     for name, values in labels.items():
         if not values:
-            raise ValueError(f"--over {name} names no value")
+            raise ValueError(f"--over {name} has no values")
         twice = next((value for k, value in enumerate(values) if value in values[:k]), None)
         if twice is not None:
-            raise ValueError(f"--over {name} names {twice} twice")
+            raise ValueError(f"--over {name} lists {twice} twice")
 
 
 def check_cells(cells: Sequence[Cell]) -> list[Cell]:
-    """The cells, under names that differ.
+    """Return the cells with unique names.
 
     Raises:
-        ValueError: in one line, if two of them are the same experiment.
+        ValueError: if two cells describe the same experiment.
     """
     made: dict[str, Cell] = {}
     named: list[Cell] = []

@@ -1,4 +1,4 @@
-"""Execution: every cell that is not yet done is simulated and saved, whole or not at all."""
+"""Sweep execution: simulate unfinished cells and save each one atomically."""
 
 from __future__ import annotations
 
@@ -37,21 +37,22 @@ def sweep(
     light: bool = False,
     progress: Callable[[str], None] | None = None,
 ) -> list[Row]:
-    """Simulate an experiment at every combination of some of its settings.
+    """Simulate an experiment for every combination of the given settings.
 
     Args:
-        experiment: what all cells have in common.
-        over: values by the setting's name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
-        directory: where the cells are saved. What is done already is not done again.
-        jobs: processes that share the work; more than one under `if __name__ == "__main__"` only.
-        light: whether cells are saved without their traces.
-        progress: called with the name of each cell that has ended.
+        experiment: the base experiment.
+        over: values keyed by setting name: `{"cluster.workers": [1, 2], "seed": [0, 1, 2]}`.
+        directory: output directory. Cells already completed there are skipped.
+        jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
+            guard in scripts.
+        light: if True, traces are not saved.
+        progress: called with the name of each finished cell.
 
     Returns:
-        A row per cell, the last setting's value varying fastest.
+        One row per cell; the last setting varies fastest.
 
     Raises:
-        ValueError: in one line, for whatever cannot work.
+        ValueError: if the settings or the directory are invalid.
     """
     cells = grid(experiment, over)
     return run_cells(cells, Path(directory), jobs=jobs, light=light, progress=progress)
@@ -65,11 +66,11 @@ def run_cells(
     light: bool = False,
     progress: Callable[[str], None] | None = None,
 ) -> list[Row]:
-    """`sweep`, of cells that are there already. It also writes sweep.csv.
+    """Simulate the given cells as `sweep` does, and write sweep.csv.
 
     Raises:
-        ValueError: the directory holds another sweep, or another process is at it.
-        KeyboardInterrupt: what was done by then is kept.
+        ValueError: if the directory contains a different sweep or is in use.
+        KeyboardInterrupt: if interrupted; completed cells are kept.
     """
     (directory / CELLS).mkdir(parents=True, exist_ok=True)
     claim(directory, cells, light)
@@ -92,10 +93,10 @@ def run_cells(
 
 
 def claim(directory: Path, cells: Sequence[Cell], light: bool) -> None:
-    """Write down which sweep this directory is of, or see that it is of this one.
+    """Write the sweep's manifest, or check that the existing manifest matches.
 
     Raises:
-        ValueError: in one line that says what differs.
+        ValueError: if the directory contains a different sweep.
     """
     mine: dict[str, Any] = {
         "over": columns_of(cells),
@@ -110,24 +111,26 @@ def claim(directory: Path, cells: Sequence[Cell], light: bool) -> None:
     path = directory / MANIFEST
     if not path.exists():
         with whole(path) as part:
-            part.write_text(yaml12.dump(mine))
+            part.write_text(yaml12.dump(mine), encoding="utf-8")
         return
     theirs, there, here = _read(path, mine)
     if list(theirs["over"]) != list(mine["over"]):
         raise ValueError(
-            f"{directory} holds another sweep: over {', '.join(theirs['over'])} there and over "
-            f"{', '.join(mine['over'])} here, in that order; choose another directory"
+            f"{directory} contains a different sweep: saved over {', '.join(theirs['over'])}, "
+            f"requested over {', '.join(mine['over'])} (order matters); choose another directory"
         )
     found = differing(there, here)
     if found:
         name = found[0]
         if within(name, "files"):
             raise ValueError(
-                f"{directory} holds a sweep from before {name.removeprefix('files.')} was changed; "
-                "choose another directory"
+                f"{directory} contains a sweep from before {name.removeprefix('files.')} was "
+                "changed; choose another directory"
             )
         told = _difference(there, here, found)
-        raise ValueError(f"{directory} holds another sweep: {told}; choose another directory")
+        raise ValueError(
+            f"{directory} contains a different sweep: {told}; choose another directory"
+        )
     _require_same(directory, cells)
 
 
@@ -143,16 +146,20 @@ def _require_same(directory: Path, cells: Sequence[Cell]) -> None:
         found = [name for name in differing(there, here) if name != "evaluator"]
         if found:
             raise ValueError(
-                f"{folder} was made with other settings: {_difference(there, here, found)}; "
-                "delete it to have it made again, or choose another directory"
+                f"{folder} was run with different settings: {_difference(there, here, found)}; "
+                "delete it to rerun the cell, or choose another directory"
             )
 
 
 def _read(path: Path, mine: dict[str, Any]) -> tuple[dict[str, Any], ...]:
     """What a file holds; its settings by name, and those of `mine` as they would be read."""
     try:
-        theirs = yaml.safe_load(path.read_text())
-        return theirs, settings(theirs), settings(yaml.safe_load(yaml12.dump(mine)))
+        theirs = yaml.safe_load(path.read_text(encoding="utf-8"))
+        return (
+            theirs,
+            settings(theirs),
+            settings(yaml.safe_load(yaml12.dump(mine), encoding="utf-8")),
+        )
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
 
@@ -160,26 +167,26 @@ def _read(path: Path, mine: dict[str, Any]) -> tuple[dict[str, Any], ...]:
 def _difference(there: Mapping[str, Any], here: Mapping[str, Any], found: Sequence[str]) -> str:
     name = found[0]
     more = f" (and {len(found) - 1} more settings differ)" if len(found) > 1 else ""
-    told = f"{name.removeprefix('experiment.')} is {shown(there, name)} there"
-    return f"{told} and {shown(here, name)} here{more}"
+    told = f"{name.removeprefix('experiment.')} was {shown(there, name)}"
+    return f"{told} and is now {shown(here, name)}{more}"
 
 
 def is_done(directory: Path, cell: Cell) -> bool:
-    """Whether that cell was saved, whole."""
+    """Return whether a cell was saved completely."""
     return (directory / CELLS / cell.name / RESULT).is_file()
 
 
 def read_rows(directory: Path, cells: Sequence[Cell]) -> list[Row]:
-    """The rows of all cells, as they were saved.
+    """Read the saved results of all cells.
 
     Raises:
-        ValueError: in one line that names the file that is damaged.
+        ValueError: if a result file is corrupt.
     """
     rows: list[Row] = []
     for cell in cells:
         path = directory / CELLS / cell.name / RESULT
         try:
-            stored = json.loads(path.read_text())
+            stored = json.loads(path.read_text(encoding="utf-8"))
             measured = {k: math.nan if v is None else v for k, v in stored["measured"].items()}
             rows.append(Row(cell=cell.name, values=cell.values, error=stored["error"], **measured))
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -197,8 +204,8 @@ def _run_cell(directory: Path, light: bool, cell: Cell) -> str:
         if light:
             (part / "trace.npz").unlink()
     else:
-        (part / "experiment.yaml").write_text(yaml12.dump(cell.config))
-    (part / RESULT).write_text(json.dumps(_stored(outcome), indent=2) + "\n")
+        (part / "experiment.yaml").write_text(yaml12.dump(cell.config), encoding="utf-8")
+    (part / RESULT).write_text(json.dumps(_stored(outcome), indent=2) + "\n", encoding="utf-8")
     # A cell that has its name is whole; what has it and is not done was damaged.
     shutil.rmtree(directory / CELLS / cell.name, ignore_errors=True)
     os.replace(part, directory / CELLS / cell.name)
@@ -231,7 +238,7 @@ def _drop_parts(directory: Path) -> None:
 @contextmanager
 def _alone(directory: Path) -> Generator[None]:
     """Hold the sweep's manifest locked; the lock ends with this process."""
-    with (directory / MANIFEST).open("r+") as file:
+    with (directory / MANIFEST).open("r+", encoding="utf-8") as file:
         if not hold(file.fileno()):
-            raise ValueError(f"another process is at the sweep in {directory}")
+            raise ValueError(f"another process is running the sweep in {directory}")
         yield

@@ -1,4 +1,4 @@
-"""Pivot: a sweep's means and spreads as tables of rows and columns."""
+"""Pivot tables of a sweep's means and standard deviations."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ class Pivot:
     """A table of groups: one row per value of a setting, one column per value of another.
 
     Args:
-        fixed: the values of the further settings, which all groups share.
-        columns: the other setting's name; None if there is but one setting.
-        groups: by (row's value, column's value); the column's is "" if there is but one setting.
+        fixed: values of the remaining settings, shared by all groups.
+        columns: name of the column setting, or None if only one setting is swept.
+        groups: groups keyed by (row value, column value); the latter is "" without columns.
     """
 
     fixed: Mapping[str, str]
@@ -30,19 +30,21 @@ class Pivot:
 def pivot(
     results: Sequence[Row], rows: str | None = None, columns: str | None = None
 ) -> list[Pivot]:
-    """A table for every combination of the settings that are neither rows, columns nor the seed.
+    """Return one table per combination of the settings other than rows, columns and seed.
 
     Args:
-        rows: a swept setting; the first that is not the seed if not given.
-        columns: another one; the next if not given.
+        rows: the row setting. Defaults to the first swept setting other than the seed.
+        columns: the column setting. Defaults to the next swept setting.
 
     Raises:
-        ValueError: that setting is not swept over.
+        ValueError: if `rows` or `columns` is not a swept setting.
     """
     over = columns_of(results)
     for option, name in (("rows", rows), ("columns", columns)):
         if name is not None and name not in over:
-            raise ValueError(f"--{option} {name} is not swept over; there are {', '.join(over)}")
+            raise ValueError(
+                f"--{option} {name} is not a swept setting; choose from {', '.join(over)}"
+            )
     if rows is not None and rows == columns:
         raise ValueError(f"--rows and --columns are both {rows}")
     free = [name for name in [*(n for n in over if n != SEED), SEED] if name in over]
@@ -71,12 +73,12 @@ def pivot(
 
 
 def measure_of(results: Sequence[Row]) -> str:
-    """What a sweep's tables show: "accuracy", or "loss" where the problem has none."""
+    """Return the metric to tabulate: "accuracy", or "loss" for problems without accuracy."""
     return "loss" if all(math.isnan(row.accuracy) for row in results) else "accuracy"
 
 
 def text_of(group: Group | None, measure: str) -> str:
-    """A group's mean and spread, accuracies in percent; or how many of its runs failed."""
+    """Format a group's mean and standard deviation, or its number of failed runs."""
     if group is None:
         return ""
     if group.failed:
@@ -94,6 +96,6 @@ def text_of(group: Group | None, measure: str) -> str:
 
 
 def markdown(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A Markdown table."""
+    """Format a pivot table as Markdown."""
     lines = [head, ["---"] * len(head), *rows]
     return "".join(f"| {' | '.join(line)} |\n" for line in lines)

@@ -1,4 +1,4 @@
-"""Results of a sweep: a row per cell, and rows that differ in their seed only."""
+"""Sweep results, per cell and grouped over seeds."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ SEED = "seed"
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """What one cell came to, at its last evaluation; NaN where a cell that failed has none.
+    """The final evaluation of one cell. Values missing after a failure are NaN.
 
     Args:
-        values: the text of each swept setting's value, by the setting's name.
-        seconds: virtual, of the whole run.
-        bytes: sent by all nodes.
-        error: why the run ended badly, if it did.
+        values: the value of each swept setting as text, keyed by setting name.
+        seconds: virtual duration of the run.
+        bytes: bytes sent by all nodes.
+        error: the error message, if the run failed.
     """
 
     cell: str
@@ -41,13 +41,13 @@ class Row:
 
     @property
     def measured(self) -> float:
-        """The accuracy, or the loss where the problem has none."""
+        """The accuracy, or the loss for problems without accuracy."""
         return self.loss if math.isnan(self.accuracy) else self.accuracy
 
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """Rows that differ in their seed only."""
+    """Rows that differ only in their seed."""
 
     rows: Sequence[Row]
 
@@ -61,7 +61,7 @@ class Group:
 
     @property
     def spread(self) -> float:
-        """The sample standard deviation; NaN of a single row."""
+        """The sample standard deviation, or NaN for a single row."""
         return deviation([row.measured for row in self.rows])
 
 
@@ -72,9 +72,9 @@ def columns_of(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
 
 
 def write_csv(rows: Sequence[Row], path: Path) -> None:
-    """The rows in long form: the swept settings, what was measured, the error."""
+    """Write one CSV row per cell with its settings, metrics and error."""
     measured = [f.name for f in fields(Row) if f.name not in ("cell", "values")]
-    with whole(path) as part, part.open("w", newline="") as file:
+    with whole(path) as part, part.open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(["cell", *rows[0].values, *measured])
         for row in rows:

@@ -1,4 +1,4 @@
-"""The largest learning rate that is stable."""
+"""Find the largest stable learning rate in a sweep."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from ..experiments.experiment import Experiment
 from .results import SEED, Row, columns_of
 
 MARGIN = 0.1
-"""How far above chance a stable accuracy is, if nothing else is said."""
+"""Default margin by which a stable run must exceed chance accuracy."""
 
 
 def stable_rates(
     results: Sequence[Row], rate: str, chance: float, margin: float = MARGIN
 ) -> list[tuple[dict[str, str], str | None]]:
-    """The largest stable rate for every combination of the other settings but the seed.
+    """Return the largest stable learning rate per combination of the other non-seed settings.
 
-    A rate is stable if no run at it failed, and the accuracy of each exceeds `chance` by more than
-    `margin`. None where no rate is. Where it is the greatest that was tried, larger ones may be
-    stable too.
+    A learning rate is stable if no run failed and every run's accuracy exceeds `chance` by more
+    than `margin`. The result is None if none is stable. If it is the largest value tried, larger
+    values may also be stable.
 
     Args:
-        rate: the swept setting that is the learning rate, such as "optimizer.lr".
-        chance: the accuracy of the best constant answer.
+        rate: name of the learning rate setting, such as "optimizer.lr".
+        chance: accuracy of the best constant prediction.
 
     Raises:
-        ValueError: `rate` is not swept over, or not by numbers.
+        ValueError: if `rate` is not a swept setting with numeric values.
     """
     over = columns_of(results)
     if rate not in over:
-        raise ValueError(f"--stable {rate} is not swept over; there are {', '.join(over)}")
+        raise ValueError(f"--stable {rate} is not a swept setting; choose from {', '.join(over)}")
     try:
         ordered = sorted(over[rate], key=float)
     except ValueError:
@@ -53,10 +53,10 @@ def _is_stable(rows: Sequence[Row], least: float) -> bool:
 
 
 def chance_of(experiment: Experiment) -> float:
-    """The accuracy of the best constant answer: the share of the most frequent class.
+    """Return chance accuracy: the frequency of the most common class.
 
     Raises:
-        ValueError: the problem has no classes.
+        ValueError: if the problem is not a classification problem.
     """
     targets = getattr(experiment.problem.data(), experiment.evaluate_on).targets
     if targets.is_floating_point():

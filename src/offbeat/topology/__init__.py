@@ -1,7 +1,7 @@
-"""Topologies: who may send to whom at each round, and with which weights.
+"""Communication topologies: the edges and mixing weights of each round.
 
-A topology is pure data: it can be built, compared, printed and tested with nothing running. Methods
-read it through `neighbors`; `offbeat.topology.mixing` turns it into mixing matrices.
+A topology is plain data that can be built, compared and printed without a runtime. Methods query it
+through `neighbors`; `offbeat.topology.mixing` converts it to mixing matrices.
 """
 
 from __future__ import annotations

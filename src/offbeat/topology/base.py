@@ -1,4 +1,4 @@
-"""What a topology is: who may send to whom at each round, and with which weights."""
+"""The base class of communication topologies."""
 
 from __future__ import annotations
 
@@ -9,44 +9,44 @@ import networkx as nx
 
 
 class Topology(ABC):
-    """Who sends to whom among `size` workers, ranked from 0, at each round.
+    """A communication graph over `size` workers, ranked from 0, that may change each round.
 
-    Subclasses are frozen, hashable dataclasses that define `out_neighbors` and `in_neighbors`;
-    those that vary with the round define `period`, those with weights of their own `column`,
-    those that do not exist for every size `require_size`.
+    Subclasses are frozen, hashable dataclasses that define `out_neighbors` and `in_neighbors`.
+    Override `period` for a time-varying graph, `column` for custom weights, and `require_size` to
+    restrict the number of workers.
     """
 
     @abstractmethod
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        """Ranks that `rank` sends to at `round`; never itself."""
+        """Return the ranks that `rank` sends to at `round`, excluding itself."""
 
     @abstractmethod
     def in_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
-        """Ranks that send to `rank` at `round`; never itself."""
+        """Return the ranks that send to `rank` at `round`, excluding itself."""
 
     def period(self, size: int) -> int | None:
-        """Rounds after which the topology repeats: 1 if static, None if random."""
+        """Return the period in rounds: 1 if static, None if random."""
         return 1
 
     def typical_rounds(self, size: int) -> range:
-        """Rounds of which each other one is the like: a period; of what is drawn, the first."""
+        """Return representative rounds: one period, or the start of a random sequence."""
         return range(self.period(size) or 1)
 
     def column(self, rank: int, size: int, round: int) -> Mapping[int, float]:
-        """Column `rank` of the mixing matrix, {receiver: weight} with `rank` itself; sums to 1.
+        """Return column `rank` of the mixing matrix as {receiver: weight}, including `rank`.
 
-        Uniform, 1 / (out-degree + 1), unless the topology says otherwise.
+        The weights sum to 1. By default they are uniform: 1 / (out-degree + 1).
         """
         receivers = (rank, *self.out_neighbors(rank, size, round))
         return dict.fromkeys(receivers, 1 / len(receivers))
 
     def require_size(self, size: int) -> None:
-        """Raise ValueError unless the topology exists for `size` workers, connected or not."""
+        """Raise ValueError if `size` workers are unsupported. Connectivity is not checked."""
 
     def validate(self, size: int) -> None:
-        """Raise ValueError unless the edges of one period, taken together, connect `size` workers.
+        """Raise ValueError unless the union of one period's edges connects `size` workers.
 
-        A random topology has no period to go through: only its size is checked here.
+        A random topology has no period, so only its size is checked.
         """
         if size < 1:
             raise ValueError(f"size is {size}: a topology needs at least one worker")
@@ -74,7 +74,7 @@ class Topology(ABC):
         )
 
     def graph(self, size: int, round: int = 0) -> nx.DiGraph[int]:
-        """The directed graph of that round, with nodes 0 to size - 1."""
+        """Return the directed graph of a round, with nodes 0 to size - 1."""
         graph: nx.DiGraph[int] = nx.DiGraph()
         graph.add_nodes_from(range(size))
         for rank in range(size):

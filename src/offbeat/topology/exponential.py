@@ -1,4 +1,4 @@
-"""Exponential graphs: all hops of a power of two, at once or in turn."""
+"""Static and one-peer exponential graphs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Static graphs whose edges or weights are listed."""
+"""Static graphs defined by explicit edges or weights."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .base import Topology
 
 
 class Listed(Topology):
-    """A static graph whose edges are listed, so that adjacency and hash are computed once."""
+    """A static graph with explicit edges, whose adjacency and hash are cached."""
 
     @abstractmethod
     def _key(self) -> object:
@@ -49,9 +49,9 @@ class Listed(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Graph(Listed):
-    """Any static graph, by its edges (i, j): i sends to j, and j to i too unless `directed`.
+    """A static graph defined by edges (i, j): i sends to j, and j to i unless `directed`.
 
-    Repeated edges count once, and self-loops not at all.
+    Duplicate edges and self-loops are ignored.
     """
 
     edges: Sequence[tuple[int, int]]
@@ -62,7 +62,7 @@ class Graph(Listed):
 
     @classmethod
     def from_networkx(cls, graph: nx.Graph[Any]) -> Graph:
-        """The same edges, with nodes renumbered from 0 in `node_order`; attributes are ignored."""
+        """Convert a networkx graph, numbering nodes in `node_order` and ignoring attributes."""
         rank = {node: k for k, node in enumerate(node_order(graph))}
         edges = {(rank[i], rank[j]) for i, j in graph.edges()}
         if not graph.is_directed():
@@ -83,13 +83,13 @@ class Graph(Listed):
 
 @dataclass(frozen=True, kw_only=True)
 class EdgeList(Listed):
-    """A static graph from a text file: a line `i j` for each edge, from rank i to rank j.
+    """A static graph read from a text file with one line `i j` per edge from rank i to rank j.
 
-    Ranks are separated by blanks or a comma; `#` begins a comment. j sends to i too unless
-    `directed`. The file is read when the topology is built, and `path` becomes absolute. The file
-    is not watched: two that name the same file are equal.
+    Ranks are separated by whitespace or a comma; `#` starts a comment. Edges are bidirectional
+    unless `directed`. The file is read once, at construction, and `path` is made absolute. Equality
+    compares the path, not the file's contents.
 
-    Raises ValueError, with the number of the line, for what cannot be read.
+    Raises ValueError, with the line number, if the file is malformed.
     """
 
     path: str
@@ -119,10 +119,10 @@ class EdgeList(Listed):
 
 @dataclass(frozen=True, kw_only=True)
 class WeightedGraph(Listed):
-    """Any static graph, by its mixing matrix W of shape (n, n).
+    """A static graph defined by its mixing matrix W of shape (n, n).
 
-    weights[i][j] is the weight with which j's vector enters i: columns sum to 1 (push-sum), and
-    rows too where the method needs a doubly stochastic W.
+    weights[i][j] is the weight that worker i applies to worker j's vector. Columns must sum to 1
+    (push-sum), and so must rows if the method needs a doubly stochastic W.
     """
 
     weights: Sequence[Sequence[float]]
@@ -148,12 +148,12 @@ class WeightedGraph(Listed):
             if len(row) != len(self.weights):
                 raise ValueError(
                     f"row {i} of WeightedGraph has {len(row)} weights but there are "
-                    f"{len(self.weights)} rows: give a square matrix"
+                    f"{len(self.weights)} rows: expected a square matrix"
                 )
         if len(self.weights) != size:
             raise ValueError(
-                f"WeightedGraph is for {len(self.weights)} workers but there are {size}: "
-                f"give a ({size}, {size}) matrix or change the number of workers"
+                f"WeightedGraph is for {len(self.weights)} workers but there are {size}: use a "
+                f"({size}, {size}) matrix or change the number of workers"
             )
 
     def validate(self, size: int) -> None:
@@ -162,7 +162,7 @@ class WeightedGraph(Listed):
 
 
 def node_order(graph: nx.Graph[Any]) -> list[Any]:
-    """Nodes of a networkx graph in rank order: sorted, or as inserted where they do not sort."""
+    """Return a networkx graph's nodes in rank order: sorted if possible, else as inserted."""
     try:
         return sorted(graph.nodes)
     except TypeError:
@@ -172,17 +172,17 @@ def node_order(graph: nx.Graph[Any]) -> list[Any]:
 def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -> None:
     """Raise ValueError unless W (n, n) is square, non-negative and its columns sum to 1."""
     if W.ndim != 2 or W.shape[0] != W.shape[1]:
-        raise ValueError(f"mixing matrix has shape {W.shape}: give a square (n, n) matrix")
+        raise ValueError(f"mixing matrix has shape {W.shape}: expected a square (n, n) matrix")
     sums = W.sum(axis=0)
     for i, j in np.argwhere(~(W >= 0)):  # nan too
         raise ValueError(
-            f"column {j} of the mixing matrix has weight {float(W[i, j])} in row {i} "
-            f"(the column sums to {float(sums[j])}): give weights >= 0"
+            f"column {j} of the mixing matrix has weight {float(W[i, j])} in row {i} (the column "
+            f"sums to {float(sums[j])}): weights must be >= 0"
         )
     for j in np.flatnonzero(~(np.abs(sums - 1) <= tolerance)):
         raise ValueError(
             f"column {j} of the mixing matrix sums to {float(sums[j])}, not 1: divide it by its "
-            "sum (W[i][j] is the weight with which j's vector enters i)"
+            "sum (W[i][j] is the weight that worker i applies to worker j's vector)"
         )
 
 
@@ -210,9 +210,9 @@ def _require_ranks(name: str, edges: Iterable[tuple[int, int]], size: int) -> No
 
 def _read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     try:
-        lines = path.read_text().splitlines()
+        lines = path.read_text(encoding="utf-8").splitlines()
     except FileNotFoundError:
-        raise ValueError(f"there is no edge list {path}") from None
+        raise ValueError(f"edge list not found: {path}") from None
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"cannot read edge list {path}: {error}") from error
     edges: list[tuple[int, int]] = []
@@ -222,9 +222,9 @@ def _read_edges(path: Path) -> tuple[tuple[int, int], ...]:
             continue
         if len(ranks) != 2 or not all(rank.isdecimal() for rank in ranks):
             raise ValueError(
-                f"{path}, line {number} is {line.strip()!r}: write two ranks such as `0 1`"
+                f"{path}, line {number} is {line.strip()!r}: expected two ranks such as `0 1`"
             )
         edges.append((int(ranks[0]), int(ranks[1])))
     if not edges:
-        raise ValueError(f"edge list {path} has no edges: write lines such as `0 1`")
+        raise ValueError(f"edge list {path} has no edges: expected lines such as `0 1`")
     return tuple(edges)

@@ -1,4 +1,4 @@
-"""Random matchings: at each round every worker has one partner at most."""
+"""Random matchings, in which each worker has at most one partner per round."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from .base import Topology
 
 @dataclass(frozen=True, kw_only=True)
 class Matching(Topology):
-    """At each round every worker has one partner at most, as `partners` says.
+    """Base class of topologies with at most one partner per worker and round.
 
-    The same seed, size and round give the same matching everywhere.
+    The matching depends only on the seed, size and round.
     """
 
     seed: int = 0
 
     def __post_init__(self) -> None:
         if self.seed < 0:
-            raise ValueError(f"seed is {self.seed}: give an integer >= 0")
+            raise ValueError(f"seed is {self.seed}: expected an integer >= 0")
 
     @abstractmethod
     def partners(self, size: int, round: int) -> NDArray[np.int32]:
-        """(n,): the partner of each rank, or the rank itself where it is left out."""
+        """Return each rank's partner, shape (n,). An unmatched rank is its own partner."""
 
     def period(self, size: int) -> None:
         return None
@@ -42,9 +42,10 @@ class Matching(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class BipartiteMatching(Matching):
-    """At each round a random matching of even with odd ranks; an odd size leaves one even rank out.
+    """A random matching of even ranks with odd ranks in each round.
 
-    The ranks left out take turns. The same seed, size and round give the same matching everywhere.
+    With an odd size, the even ranks take turns being unmatched. The matching depends only on the
+    seed, size and round.
 
     Raises ValueError if `seed` is negative.
     """
@@ -55,9 +56,9 @@ class BipartiteMatching(Matching):
 
 @dataclass(frozen=True, kw_only=True)
 class RandomMatching(Matching):
-    """At each round a random matching of all ranks; an odd size leaves one of them out.
+    """A random matching of all ranks in each round; an odd size leaves one rank unmatched.
 
-    The same seed, size and round give the same matching everywhere.
+    The matching depends only on the seed, size and round.
 
     Raises ValueError if `seed` is negative.
 

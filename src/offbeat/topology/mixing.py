@@ -1,8 +1,8 @@
-"""Mixing matrices: W (n, n) float64, where W[i, j] is the weight with which j's vector enters i.
+"""Mixing matrices: float64 W (n, n), where W[i, j] is the weight that i applies to j's vector.
 
-One round of gossip is x <- W x on the stacked vectors x (n, d). Columns that sum to 1 conserve the
-sum over workers (push-sum); rows that do so too keep consensus (gossip averaging). How fast they
-average is in `spectra.py`.
+One gossip round computes x <- W x on the stacked vectors x (n, d). A column-stochastic W conserves
+the sum over workers (push-sum); a doubly stochastic W also preserves consensus (gossip averaging).
+See `spectra.py` for convergence rates.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Matrix = NDArray[np.float64]
 
 
 def mixing_matrix(topology: Topology, size: int, round: int = 0) -> Matrix:
-    """Column-stochastic W (n, n) of `topology` at `round`, everyone live."""
+    """Return the column-stochastic W (n, n) of `topology` at `round`, with all workers live."""
     rows, columns, weights = mixing_entries(topology, size, round)
     W = np.zeros((size, size))
     W[rows, columns] = weights
@@ -30,7 +30,7 @@ def mixing_matrix(topology: Topology, size: int, round: int = 0) -> Matrix:
 def mixing_entries(
     topology: Topology, size: int, round: int
 ) -> tuple[list[int], list[int], list[float]]:
-    """The entries of that matrix which are not 0: rows, columns and weights."""
+    """Return the rows, columns and weights of the mixing matrix's nonzero entries."""
     rows, columns, weights = list[int](), list[int](), list[float]()
     for j in range(size):
         peers = neighbors(topology, size, j, round)
@@ -41,12 +41,12 @@ def mixing_entries(
 
 
 def metropolis_hastings(graph: nx.Graph[Any]) -> Matrix:
-    """Symmetric doubly stochastic weights of an undirected graph, rows in its `node_order`:
+    """Return symmetric doubly stochastic weights for an undirected graph, in `node_order`:
 
         W_ij = 1 / (1 + max(degree_i, degree_j)) on edges,  W_ii = 1 - sum_j W_ij.
 
-    A directed graph will do if every edge goes both ways, otherwise ValueError. Self-loops and edge
-    attributes are ignored. `WeightedGraph(weights=...)` makes a topology of the result.
+    A directed graph raises ValueError unless every edge has a reverse edge. Self-loops and edge
+    attributes are ignored. Pass the result to `WeightedGraph(weights=...)` to get a topology.
 
     Reference: Xiao, Boyd, Lall, "A Scheme for Robust Distributed Sensor Fusion Based on Average
     Consensus", IPSN 2005.
@@ -59,7 +59,8 @@ def metropolis_hastings(graph: nx.Graph[Any]) -> Matrix:
         for b in peers[a]:
             if a not in peers[b]:
                 raise ValueError(
-                    f"edge {a} -> {b} has no edge back: symmetric weights need an undirected graph"
+                    f"edge {a} -> {b} has no reverse edge: symmetric weights need an undirected "
+                    "graph"
                 )
             W[rank[a], rank[b]] = 1 / (1 + max(len(peers[a]), len(peers[b])))
     np.fill_diagonal(W, 1 - W.sum(axis=1))
@@ -73,6 +74,6 @@ def require_doubly_stochastic(W: Matrix, tolerance: float = 1e-9) -> None:
     for i in np.flatnonzero(np.abs(sums - 1) > tolerance):
         raise ValueError(
             f"row {i} of the mixing matrix sums to {float(sums[i])}, not 1: use "
-            "MetropolisHastings(topology=...), or a push-sum method, which needs stochastic "
-            "columns only"
+            "MetropolisHastings(topology=...), or a push-sum method, which only needs a "
+            "column-stochastic matrix"
         )

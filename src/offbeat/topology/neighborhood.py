@@ -1,4 +1,4 @@
-"""A worker's neighbours and their weights, among those that are live."""
+"""A worker's live neighbors and their mixing weights."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from .base import Topology
 
 @dataclass(frozen=True)
 class Neighbors:
-    """A worker's live neighbours at one round; self_weight and the weights of `out` sum to 1."""
+    """A worker's live neighbors in one round; `self_weight` and the `out` weights sum to 1."""
 
     out: Mapping[int, float]
-    """rank -> weight with which this worker's vector enters that rank's"""
+    """The weight that each receiving rank applies to this worker's vector."""
     into: tuple[int, ...]
-    """ranks that send to this worker"""
+    """The ranks that send to this worker."""
     self_weight: float
 
 
@@ -28,11 +28,11 @@ def neighbors(
     round: int,
     live: Callable[[int], bool] | None = None,
 ) -> Neighbors:
-    """Neighbours of `rank` at `round`, without those for which `live` is False.
+    """Return the neighbors of `rank` at `round`, excluding those for which `live` is False.
 
-    The weight of departed peers is shared out over the rest of the column in proportion, so what
-    the worker keeps and sends still sums to 1; a worker left alone keeps all. Columns stay
-    stochastic, hence sums over workers are conserved; a doubly stochastic W loses its row sums.
+    The remaining weights are renormalized to sum to 1; an isolated worker has self-weight 1. W
+    stays column-stochastic, so sums over workers are conserved, but it may no longer be doubly
+    stochastic.
     """
     period = topology.period(size)
     if period is None:

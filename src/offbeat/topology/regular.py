@@ -1,4 +1,4 @@
-"""Static graphs that a formula gives."""
+"""Standard static graphs: ring, complete graph, star, path, tree, torus and hypercube."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .base import Topology
 
 @dataclass(frozen=True, kw_only=True)
 class Ring(Topology):
-    """Undirected ring: both neighbours."""
+    """Undirected ring: each worker is connected to the previous and the next rank."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         if size <= 2:
@@ -23,7 +23,7 @@ class Ring(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Complete(Topology):
-    """Everyone with everyone."""
+    """Complete graph: all pairs of workers are connected."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         ranks = _ranks(size)
@@ -34,7 +34,7 @@ class Complete(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Star(Topology):
-    """Everyone with rank 0, the centre."""
+    """Star graph with rank 0 at the center."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         return (0,) if rank else tuple(range(1, size))
@@ -55,7 +55,7 @@ class DirectedRing(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Line(Topology):
-    """A ring that is cut between the last worker and the first."""
+    """Path graph: a ring without the edge between the last and the first worker."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         return tuple(peer for peer in (rank - 1, rank + 1) if 0 <= peer < size)
@@ -68,7 +68,7 @@ class Tree(Topology):
     """A full tree, filled level by level: worker i is the parent of b i + 1 to b i + b.
 
     Args:
-        branching: b, children of a worker.
+        branching: number of children per worker, b.
 
     Raises ValueError if `branching` is below 1.
     """
@@ -77,7 +77,7 @@ class Tree(Topology):
 
     def __post_init__(self) -> None:
         if self.branching < 1:
-            raise ValueError(f"branching is {self.branching}: give an integer >= 1")
+            raise ValueError(f"branching is {self.branching}: expected an integer >= 1")
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         parent = ((rank - 1) // self.branching,) if rank else ()
@@ -89,10 +89,11 @@ class Tree(Topology):
 
 @dataclass(frozen=True, kw_only=True)
 class Torus(Topology):
-    """Rows and columns that each close to a ring; worker i is in row i // columns.
+    """A two-dimensional grid with wraparound; worker i is in row i // columns.
 
     Args:
-        rows: by default as many as make it most square, so a prime number of workers is a ring.
+        rows: number of rows. Defaults to the most nearly square grid, which is a ring for a prime
+            number of workers.
 
     Raises ValueError if `rows` is below 1.
     """
@@ -101,10 +102,10 @@ class Torus(Topology):
 
     def __post_init__(self) -> None:
         if self.rows is not None and self.rows < 1:
-            raise ValueError(f"rows is {self.rows}: give an integer >= 1")
+            raise ValueError(f"rows is {self.rows}: expected an integer >= 1")
 
     def shape(self, size: int) -> tuple[int, int]:
-        """(rows, columns)."""
+        """Return the numbers of rows and columns."""
         rows = self.rows or _squarest(size)
         return rows, size // rows
 
@@ -128,13 +129,13 @@ class Torus(Topology):
             near = [multiple for multiple in (below, below + self.rows) if multiple]
             raise ValueError(
                 f"Torus(rows={self.rows}) needs a multiple of {self.rows} workers, not {size}: "
-                f"take {' or '.join(map(str, near))}"
+                f"use {' or '.join(map(str, near))}"
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Hypercube(Topology):
-    """The d-cube of n = 2^d workers: neighbours are the ranks that differ in one bit."""
+    """Hypercube of n = 2^d workers: ranks that differ in one bit are neighbors."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         return tuple(rank ^ (1 << k) for k in range(size.bit_length() - 1))
@@ -145,8 +146,8 @@ class Hypercube(Topology):
         if size & (size - 1):
             below = 1 << (size.bit_length() - 1)
             raise ValueError(
-                f"Hypercube needs a power of two of workers, not {size}: "
-                f"take {below} or {2 * below}"
+                f"Hypercube needs a power-of-two number of workers, not {size}: use {below} or "
+                f"{2 * below}"
             )
 
 

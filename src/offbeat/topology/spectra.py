@@ -1,4 +1,4 @@
-"""Spectra of mixing matrices: how fast gossip averages."""
+"""Spectra of mixing matrices and convergence rates of gossip averaging."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ DENSE = 512
 
 
 def sparse_mixing_matrix(topology: Topology, size: int, round: int = 0) -> Sparse:
-    """`mixing_matrix`, for large n."""
+    """Return `mixing_matrix` in sparse form, for large n."""
     rows, columns, weights = mixing_entries(topology, size, round)
     return Sparse((weights, (rows, columns)), shape=(size, size))
 
 
 def second_eigenvalue(W: Matrix | Sequence[Matrix]) -> float:
-    """Largest modulus among the eigenvalues of a column-stochastic W (n, n), one 1 left out.
+    """Return the second-largest eigenvalue modulus of a column-stochastic W (n, n).
 
-    W may be a period of T matrices (T, n, n), applied first to last: then that of their product.
-    0 averages exactly, 1 never reaches consensus. Raises ValueError if W is not column-stochastic.
+    For a period of T matrices (T, n, n), applied first to last, their product is used. 0 means
+    exact averaging and 1 no consensus. Raises ValueError if W is not column-stochastic.
     """
     period = np.asarray(W, dtype=np.float64)
     if period.ndim == 2:
@@ -43,19 +43,19 @@ def second_eigenvalue(W: Matrix | Sequence[Matrix]) -> float:
 
 
 def spectral_gap(W: Matrix | Sequence[Matrix]) -> float:
-    """1 - second_eigenvalue(W): per round for one matrix, per period for several."""
+    """Return 1 - second_eigenvalue(W): per round for one matrix, per period for several."""
     return 1 - second_eigenvalue(W)
 
 
 def contraction(topology: Topology, size: int) -> float:
-    """Factor by which a round of gossip shrinks the consensus distance, in the long run.
+    """Return the asymptotic factor by which one gossip round shrinks the consensus distance.
 
-    With a period of T rounds the T-th root of `second_eigenvalue`: exact. 0 averages exactly in a
-    period, 1 never reaches consensus.
+    For a period of T rounds, this is exactly the T-th root of `second_eigenvalue`. 0 means exact
+    averaging within a period and 1 no consensus.
 
-    Of a random topology the root of the second eigenvalue of E[W^T W]: the mean square of the
-    consensus distance shrinks by that eigenvalue per round or faster. It is estimated over the
-    first rounds, 2,000 of them, or fewer for large n, and needs doubly stochastic W.
+    For a random topology, it is the square root of the second eigenvalue of E[W^T W]. That
+    eigenvalue bounds the per-round factor on the mean squared consensus distance. It is estimated
+    from the first 2,000 rounds (fewer for large n).
 
     Raises ValueError if a random W is not doubly stochastic.
 
@@ -65,21 +65,21 @@ def contraction(topology: Topology, size: int) -> float:
     found = contraction_of(first_matrices(topology, size), random=topology.period(size) is None)
     if found is None:
         raise ValueError(
-            f"{type(topology).__name__} has random matrices whose rows do not sum to 1: "
-            "their contraction is not known"
+            f"cannot compute the contraction of {type(topology).__name__}: it has random matrices "
+            "whose rows do not sum to 1"
         )
     return found
 
 
 def first_matrices(topology: Topology, size: int) -> list[Sparse]:
-    """One period of them, or as many of a random topology as are looked at."""
+    """Return the matrices of one period, or of the sampled rounds of a random topology."""
     period = topology.period(size)
     rounds = sampled_rounds(size) if period is None else period
     return [sparse_mixing_matrix(topology, size, round) for round in range(rounds)]
 
 
 def contraction_of(matrices: Sequence[Sparse], *, random: bool) -> float | None:
-    """`contraction` of the topology whose `first_matrices` they are; None if it is not known."""
+    """Return the contraction factor given `first_matrices`, or None if it is unknown."""
     if not random:
         return _second(matrices) ** (1 / len(matrices))
     if not are_doubly_stochastic(matrices):
@@ -93,7 +93,7 @@ def are_doubly_stochastic(matrices: Sequence[Sparse]) -> bool:
 
 
 def sampled_rounds(size: int) -> int:
-    """Rounds over which random topologies are looked at; an even number."""
+    """Return the even number of rounds sampled from a random topology."""
     return max(20, min(2000, 200_000 // size // 2 * 2))
 
 

@@ -1,4 +1,4 @@
-"""Topologies taken in turn."""
+"""A topology that cycles through other topologies."""
 
 from __future__ import annotations
 
@@ -11,12 +11,11 @@ from .base import Topology
 
 @dataclass(frozen=True, kw_only=True)
 class TimeVarying(Topology):
-    """Several topologies in turn: round k is round k // m of number k mod m, of m in all.
+    """Cycle through m topologies: round k uses round k // m of topology k mod m.
 
-    So each goes through its own rounds without gaps. Together they must connect the workers; each
-    alone need not.
+    Each topology advances through its own rounds consecutively. Only their union must be connected.
 
-    Raises ValueError if there is none.
+    Raises ValueError if `topologies` is empty.
     """
 
     topologies: Sequence[Topology]
@@ -24,7 +23,7 @@ class TimeVarying(Topology):
     def __post_init__(self) -> None:
         object.__setattr__(self, "topologies", tuple(self.topologies))
         if not self.topologies:
-            raise ValueError("TimeVarying has no topologies: give at least one")
+            raise ValueError("TimeVarying has no topologies: provide at least one")
 
     def period(self, size: int) -> int | None:
         periods = [topology.period(size) for topology in self.topologies]
@@ -48,7 +47,7 @@ class TimeVarying(Topology):
         return topology.column(rank, size, own_round)
 
     def at(self, round: int) -> tuple[Topology, int]:
-        """The topology of that round, and which of its own rounds it is."""
+        """Return the topology used in a round, and its own round number."""
         own_round, k = divmod(round, len(self.topologies))
         return self.topologies[k], own_round
 

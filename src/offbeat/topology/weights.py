@@ -1,4 +1,4 @@
-"""Other weights for the edges of a topology."""
+"""Wrappers that reweight the edges of a topology."""
 
 from __future__ import annotations
 
@@ -59,15 +59,15 @@ class MetropolisHastings(_Reweighted):
 
 @dataclass(frozen=True, kw_only=True)
 class SelfWeight(_Reweighted):
-    """A topology in which each worker keeps a given weight of its own vector.
+    """A topology in which each worker gives its own vector a fixed weight.
 
-    The rest of its column goes to its neighbours in the proportions of that topology. Who has no
-    neighbour in a round keeps all. Columns still sum to 1; rows do too if those of the topology do
-    and every worker kept the same weight there.
+    The remaining weight goes to the neighbors in the proportions of the wrapped topology. An
+    isolated worker has self-weight 1. Columns still sum to 1, and so do rows if the wrapped
+    topology is doubly stochastic with equal self-weights.
 
     Args:
-        topology: whose edges and proportions these are.
-        weight: W_ii, one number for all workers or one for each, in [0, 1).
+        topology: the topology that provides the edges and relative weights.
+        weight: the self-weight W_ii in [0, 1), either one value or one per worker.
 
     Raises ValueError for other weights.
     """
@@ -79,7 +79,7 @@ class SelfWeight(_Reweighted):
             object.__setattr__(self, "weight", tuple(float(weight) for weight in self.weight))
         for weight in self.weight if isinstance(self.weight, Sequence) else (self.weight,):
             if not 0 <= weight < 1:
-                raise ValueError(f"weight is {weight}: give a number >= 0 and below 1")
+                raise ValueError(f"weight is {weight}: expected a number >= 0 and below 1")
 
     def column(self, rank: int, size: int, round: int) -> Mapping[int, float]:
         column = dict(self.topology.column(rank, size, round))
@@ -94,8 +94,8 @@ class SelfWeight(_Reweighted):
         super().require_size(size)
         if isinstance(self.weight, Sequence) and len(self.weight) != size:
             raise ValueError(
-                f"SelfWeight has {len(self.weight)} weights but there are {size} workers: "
-                "give one number, or one for each worker"
+                f"SelfWeight has {len(self.weight)} weights but there are {size} workers: provide "
+                "one value, or one per worker"
             )
 
 
@@ -109,8 +109,8 @@ def _degrees(topology: Topology, size: int, round: int) -> tuple[int, ...]:
         back = set(topology.in_neighbors(rank, size, round))
         if lost := sorted(set(out) - back):
             raise ValueError(
-                f"MetropolisHastings needs an undirected topology, but "
-                f"{type(topology).__name__} has an edge {rank} -> {lost[0]} and none back"
+                f"MetropolisHastings needs an undirected topology, but {type(topology).__name__} "
+                f"has an edge {rank} -> {lost[0]} with no reverse edge"
             )
         degrees.append(len(out))
     return tuple(degrees)

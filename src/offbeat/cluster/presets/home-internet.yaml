@@ -1,10 +1,9 @@
-# Median Mbit/s down and up of fixed-line providers in the USA at the end of 2022, and 14 ms as the
-# median there (Ookla, Speedtest Global Index): AT&T 187.1 / 142.8, Verizon 183.2 / 104.9, Altice
-# 190.8 / 29.8, Comcast 226.1 / 20.4, Charter 225.3 / 11.8, Cox 212.3 / 10.7. Ookla's latency is there
-# and back from a near server, so 14 ms stands for one way from one home to another, whose latency is
-# the mean of both. Servers have the cluster's own line, 1 Gbit/s in a data centre. Home computers
-# differ in speed: the factors are a choice.
-about: 8 home computers on cable and fibre lines that send far more slowly than they receive
+# Median download / upload Mbit/s of US fixed broadband providers at the end of 2022 (Ookla,
+# Speedtest Global Index): AT&T 187.1 / 142.8, Verizon 183.2 / 104.9, Altice 190.8 / 29.8, Comcast
+# 226.1 / 20.4, Charter 225.3 / 11.8, Cox 212.3 / 10.7. Ookla's median round trip to a nearby server,
+# 14 ms, is used as the one-way latency between two homes. Servers use the default link, 1 Gbit/s
+# in a data center. The slowdown factors are illustrative.
+about: 8 home computers on cable and fiber links, with much slower upload than download
 cluster:
   workers: 8
   compute: {class_path: offbeat.cluster.Lognormal, init_args: {seconds: 0.01, sigma: 0.5}}

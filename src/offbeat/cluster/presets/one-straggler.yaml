@@ -1,5 +1,5 @@
-# The factor is a choice: four times slower is what asynchronous methods are usually shown against.
-about: 8 workers on links of 1 Gbit/s, one of them four times slower than the others
+# The factor is illustrative: asynchronous methods are often evaluated with a 4x straggler.
+about: 8 workers on 1 Gbit/s links, one of them four times slower than the others
 cluster:
   workers: 8
   compute: {class_path: offbeat.cluster.Lognormal, init_args: {seconds: 0.01, sigma: 0.2}}

@@ -1,7 +1,7 @@
-# Amazon EC2 gives notice two minutes before it takes a spot instance back, which is time to leave
-# properly; what goes without notice crashes. Real instances stay for hours. Here they come and go
-# within two seconds, so that a short run sees it all.
-about: 8 workers, some of which leave, crash, and come back later; needs a method that survives a loss
+# Amazon EC2 gives two minutes' notice before reclaiming a spot instance, enough to leave cleanly;
+# an instance lost without notice is a crash. Real instances last for hours. The events here are
+# compressed into two seconds so that a short run includes all of them.
+about: 8 workers, some of which leave, crash and rejoin; requires a fault-tolerant method
 cluster:
   workers: 8
   compute: {class_path: offbeat.cluster.Lognormal, init_args: {seconds: 0.01, sigma: 0.2}}

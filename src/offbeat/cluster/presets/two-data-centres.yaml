@@ -1,7 +1,7 @@
-# Bandwidth between data centres is about 15 times smaller than within one: the average that Hsieh et
-# al. 2017 (Gaia, NSDI) found between 11 regions of Amazon EC2. Latency is that across North America:
-# some 4,500 km of fibre at 5 microseconds per km, and routers, one way.
-about: 4 workers in each of two data centres a continent apart; servers are in the second
+# Bandwidth between data centers is about 15 times lower than within one, the average that Hsieh et
+# al. 2017 (Gaia, NSDI) measured across 11 Amazon EC2 regions. The latency is one way across North
+# America: about 4,500 km of fiber at 5 microseconds per km, plus routing.
+about: 4 workers in each of two data centers a continent apart; servers are in the second
 cluster:
   workers: 8
   compute: {class_path: offbeat.cluster.Lognormal, init_args: {seconds: 0.01, sigma: 0.2}}

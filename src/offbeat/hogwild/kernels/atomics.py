@@ -1,4 +1,4 @@
-"""What threads need that numba lacks: atomic operations, prefetching, yielding and a clock.
+"""Numba intrinsics for atomic operations, prefetching, yielding and reading the clock.
 
 Each is one instruction or one call of the C library, written in LLVM's terms. Arrays are
 one-dimensional and contiguous; an index is not checked.
@@ -6,6 +6,7 @@ one-dimensional and contiguous; an index is not checked.
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from llvmlite import ir
@@ -14,7 +15,8 @@ from numba.core import cgutils
 from numba.extending import intrinsic as _intrinsic
 
 _I8, _I32, _I64 = ir.IntType(8), ir.IntType(32), ir.IntType(64)
-CLOCK_MONOTONIC = 1
+# The id differs between Linux and macOS. Windows has none, but must be able to import this module.
+CLOCK_MONOTONIC: int = getattr(time, "CLOCK_MONOTONIC", -1)
 
 # The decorator takes the first parameter away, which no annotation says.
 intrinsic: Any = _intrinsic

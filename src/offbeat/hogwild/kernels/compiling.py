@@ -1,4 +1,4 @@
-"""Compiled functions, and where their machine code is kept."""
+"""Numba compilation and its on-disk cache."""
 
 from __future__ import annotations
 

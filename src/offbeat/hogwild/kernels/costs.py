@@ -1,4 +1,4 @@
-"""The separable costs, compiled: f(x) = mean over edges e of f_e(x_e).
+"""Compiled separable costs: f(x) = mean over edges e of f_e(x_e).
 
 An edge touches some vertices, and a vertex is one coordinate of x or a block of them: a row of a
 factor, the label of a pixel. The vertices of edge e are `vertices[begin(costs, e):end(costs, e)]`.

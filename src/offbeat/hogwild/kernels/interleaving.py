@@ -1,4 +1,4 @@
-"""Workers under virtual time, compiled: one access to one vertex after the other.
+"""Compiled simulation of interleaved vertex accesses in virtual time.
 
 A worker goes through its edges as a thread does in `loops`, but each of its accesses is an event
 with a time of its own. The events of all workers are taken in the order of their times.

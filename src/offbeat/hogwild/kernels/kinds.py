@@ -1,4 +1,4 @@
-"""The kinds of separable costs: their arrays, and their gradients and values, compiled.
+"""Data layouts, gradients and values for each kind of separable cost.
 
 `costs` says what the functions mean, and finds the ones of a kind.
 """

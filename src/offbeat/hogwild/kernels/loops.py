@@ -1,4 +1,4 @@
-"""What a thread does, compiled: the paper's algorithm 1 and what it is compared with.
+"""Compiled per-thread training loops: the paper's algorithm 1 and its baselines.
 
     for each edge e that the thread takes:
         read x_e

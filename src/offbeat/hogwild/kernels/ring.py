@@ -1,4 +1,4 @@
-"""HogWild++: clusters of workers with an x each, between which a token goes around.
+"""HogWild++: per-cluster model replicas synchronized by a token ring.
 
 A core that writes to a cache line takes it from all others, so that workers that share x wait for
 each other's lines even where they never touch the same coordinate. Here workers share x with their

@@ -1,4 +1,4 @@
-"""What is shown of runs of `offbeat hogwild`: a table, pictures, a page."""
+"""Tables, plots and the HTML report of `offbeat hogwild`."""
 
 from .page import write_page, write_pages
 from .table import print_outcomes

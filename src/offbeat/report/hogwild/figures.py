@@ -1,4 +1,4 @@
-"""What the pictures show, as numbers: drawn by Plotly on the page and by matplotlib as PNG."""
+"""Figure data shared by the Plotly and Matplotlib renderers."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def _delays(rows: Sequence[Row]) -> Chart:
     )
     return Chart(
         name="delay",
-        title="Speed-up against a delay per gradient",
+        title="Speedup vs. delay per gradient",
         x="delay (us)",
         y="speed-up",
         lines=lines,
@@ -122,12 +122,12 @@ def _workers(rows: Sequence[Row]) -> Chart:
         _workers_of,
         lambda row: row.speed_up,
     )
-    return _log("speed-up", "Speed-up against workers", "workers", "speed-up", lines)
+    return _log("speed-up", "Speedup vs. workers", "workers", "speed-up", lines)
 
 
 def _collisions_by_workers(rows: Sequence[Row]) -> Chart:
     lines = _grouped(_met(rows), _run_of, _workers_of, _percent)
-    title = "Updates that collided, against workers"
+    title = "Collision rate vs. workers"
     return _log("collisions-by-workers", title, "workers", "collided (%)", lines)
 
 
@@ -143,8 +143,8 @@ def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
         lambda row: row.outcome.sparsity.rho,
         _percent,
     )
-    axis = "rho: the fraction of edges that an edge meets at most"
-    title = "Updates that collided, against rho"
+    axis = "rho: maximum fraction of edges that intersect one edge"
+    title = "Collision rate vs. rho"
     return _log("collisions-by-sparsity", title, axis, "collided (%)", lines)
 
 

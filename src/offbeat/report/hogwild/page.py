@@ -1,4 +1,4 @@
-"""The page: tables and pictures of runs of `offbeat hogwild` in one HTML file."""
+"""The self-contained HTML report of `offbeat hogwild`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DASHES = ("solid", "dash", "dot")
 
 
 def write_pages(outcomes: Sequence[Outcome], directory: Path, command: str) -> list[Path]:
-    """report.html and a PNG for each picture, in a directory that is there."""
+    """Write report.html and one PNG per figure to an existing directory."""
     every = rows(outcomes)
     written = [write_page(outcomes, directory / "report.html", command)]
     written += [draw_chart(chart, directory) for chart in charts(every)]
@@ -37,12 +37,12 @@ def write_pages(outcomes: Sequence[Outcome], directory: Path, command: str) -> l
 
 
 def write_page(outcomes: Sequence[Outcome], path: Path, command: str | None = None) -> Path:
-    """Write one HTML file that shows these outcomes, and needs no network and no other file.
+    """Write a self-contained HTML report that works offline.
 
     Args:
-        outcomes: at least one.
-        path: of the file. It takes this name only once it is whole.
-        command: what repeats them.
+        outcomes: one or more results.
+        path: output file, written atomically.
+        command: the command that reproduces the results.
 
     Raises:
         OSError: the file cannot be written.

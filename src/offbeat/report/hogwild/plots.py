@@ -1,4 +1,4 @@
-"""The pictures as PNG."""
+"""Hogwild! figures as PNG files."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def draw_maps(maps: Sequence[Map], directory: Path) -> Path:
             drawn = axes.imshow(rates, cmap=colours, norm=scale, interpolation="nearest")
             axes.set_title(shown.title.replace(", ", ",\n", 1), fontsize=8.5)
             axes.set(xticks=[], yticks=[])
-        figure.colorbar(drawn, ax=every, label="of a coordinate's updates, collided", shrink=0.8)
+        figure.colorbar(drawn, ax=every, label="collision rate per coordinate", shrink=0.8)
         return _saved(figure, directory / "collisions.png")
 
 

@@ -1,4 +1,4 @@
-"""The paper's own figures, to stand beside ours.
+"""Published Hogwild! results, shown for reference.
 
 Source: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient Descent",
 NIPS 2011, figure 2.
@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 MACHINE = "10 cores of two Xeon X650 with 6 cores each, 20 epochs"
 NOTE = (
-    "By definition rho is at least Delta, so the pair of RCV1 cannot be as it is printed; the two "
-    "are probably exchanged."
+    "By definition rho is at least Delta, so the two published values for RCV1 are probably "
+    "swapped."
 )
 
 

@@ -1,4 +1,4 @@
-"""The table of outcomes, and what is said beside it."""
+"""The table of Hogwild! results and its footnotes."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
 
 def about(outcome: Outcome) -> str:
     """How large and how sparse the problem is."""
-    optimum = "" if outcome.optimum is None else f", least objective {outcome.optimum:.4g}"
+    optimum = "" if outcome.optimum is None else f", optimal objective {outcome.optimum:.4g}"
     return f"{outcome.edges:,} edges, {outcome.sparsity}{optimum}"
 
 
@@ -91,9 +91,11 @@ def notes(group: Sequence[Row]) -> list[str]:
     machines = [row.outcome.machine for row in group if not row.outcome.simulated]
     said = [f"threads on {machine}" for machine in dict.fromkeys(machines)]
     if any(row.outcome.simulated for row in group):
-        said.append("seconds of simulated workers are virtual, by the access times of --times")
+        said.append(
+            "simulated workers report virtual seconds, based on the access times in --times"
+        )
     if any(row.outcome.settings.adds == "plain" and _lost_by_threads(row) for row in group):
-        said.append("what threads lost is an estimate, by counters that are added to beside x")
+        said.append("lost updates of threads are estimated from counters incremented alongside x")
     said += [note for row in group for note in row.outcome.notes]
     return list(dict.fromkeys(said))
 
@@ -103,7 +105,7 @@ def _lost_by_threads(row: Row) -> bool:
 
 
 def print_outcomes(outcomes: Sequence[Outcome], out: Console) -> None:
-    """The table of each problem."""
+    """Print one table per problem."""
     for problem, group in by_problem(outcomes).items():
         # A setting may hold brackets, which are no markup.
         out.print(f"[bold]{escape(problem)}[/bold]: {about(group[0].outcome)}", highlight=False)

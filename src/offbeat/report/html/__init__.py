@@ -1,4 +1,4 @@
-"""The report: one HTML file of one run or several, which needs nothing else."""
+"""Self-contained HTML reports of one or more runs."""
 
 from .page import write_report
 from .sources import find_runs

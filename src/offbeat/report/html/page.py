@@ -1,4 +1,4 @@
-"""The page: sections put together, with their scripts and styles, in one file."""
+"""Assemble the report's sections, scripts and styles into one HTML file."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ def _group_view(entries: Sequence[Named]) -> dict[str, Any]:
     known, without = kept_of(entry.directory for entry in entries if entry.directory)
     edges = {directory for directory, kept in known.items() if kept.at_edge}
     return {
-        "title": f"{type(experiment.problem).__name__}, {experiment.evaluate_on} part",
+        "title": f"{type(experiment.problem).__name__}, {experiment.evaluate_on} set",
         # Runs under several seeds have the same to tell.
         "notes": list(dict.fromkeys(rate_notes([*known.values(), *without]))),
         "runs": [

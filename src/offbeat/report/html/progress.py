@@ -1,4 +1,4 @@
-"""Accuracy, loss and consensus distance as the run goes on."""
+"""Data for the report's training curves."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def fault_list(run: Run) -> list[dict[str, Any]]:
         word = FAULT_KINDS[kind]
         where = node_names(run)[node]
         if word == "slow":
-            word = f"{factor:g} times slower" if factor != 1 else "at its own speed again"
+            word = f"{factor:g} times slower" if factor != 1 else "back to normal speed"
         what = f"{where}: {word}"
         listed.append(
             {

@@ -13,7 +13,7 @@ from .sources import Named
 def settings_text(named: Named) -> str:
     """The run's experiment.yaml."""
     if named.directory is not None:
-        return (named.directory / "experiment.yaml").read_text()
+        return (named.directory / "experiment.yaml").read_text(encoding="utf-8")
     config = to_config(named.run.experiment) | named.run.resolved
     return yaml12.dump(config)
 

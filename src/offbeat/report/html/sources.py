@@ -1,4 +1,4 @@
-"""Which runs a report is of, and in which order."""
+"""Find, load and name the runs of a report."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class Named:
 
 
 def find_runs(directories: Iterable[Path | str]) -> list[Path]:
-    """The run directories among and directly below these, and below their `cells`.
+    """Find runs in these directories, their direct subdirectories and their `cells` folders.
 
-    Those of a comparison are in the order of its comparison.csv, all others in that of their names.
+    Runs are ordered as in comparison.csv if present, and otherwise by name.
 
     Raises:
-        ValueError: in one line, if one of them holds no finished run.
+        ValueError: if a directory contains no finished run.
     """
     found: list[Path] = []
     for given in map(Path, directories):
         if not given.is_dir():
-            raise ValueError(f"there is no directory {given}")
+            raise ValueError(f"directory not found: {given}")
         order = {name: k for k, name in enumerate(kept_entries(given))}
         # Sorting keeps the order of what is not in the table.
         inside = sorted(run_directories(given), key=lambda p: order.get(p.name, len(order)))
@@ -63,7 +63,7 @@ def named_runs(runs: Mapping[str, Run | Path | str] | Iterable[Run | Path | str]
             for name, (run, directory) in zip(names, loaded, strict=True)
         ]
     if not named:
-        raise ValueError("there is no run to report on; give at least one run directory")
+        raise ValueError("no runs to report; pass at least one run directory")
     keys = [(entry.name, problem_key(entry.run)) for entry in named]
     seen: Counter[tuple[str, str]] = Counter()
     for k, (entry, key) in enumerate(zip(named, keys, strict=True)):

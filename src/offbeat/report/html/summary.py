@@ -1,4 +1,4 @@
-"""The table: what each run came to."""
+"""The report's table of final results per run."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from ...experiments.runs import Metrics, Run
 MODES = {
     "simulated": "simulated, virtual time",
     "processes": "real processes, wall time",
-    "loop": "the user's loop, wall time",
+    "loop": "custom training loop, wall time",
     "replay": "replay of a real run, wall time",
 }
 STOPS = {
     "samples": "samples",
     "seconds": "seconds",
     "accuracy": "accuracy reached",
-    "finished": "nothing left",
+    "finished": "method finished",
     "interrupted": "interrupted",
     "error": "error",
-    "journal": "record ended",
+    "journal": "end of journal",
 }
 NONE = "\u2013"
 
@@ -43,16 +43,16 @@ COLUMNS = (
 TITLES = {
     "lr": "base learning rate of the workers' optimizer",
     "accuracy": "at the last evaluation",
-    "loss": "at the last evaluation, mean over the evaluated part",
+    "loss": "mean over the evaluation set, at the last evaluation",
     "seconds": "until the last gradient was computed",
-    "samples": "in gradients computed, by all workers",
+    "samples": "training samples processed by all workers",
     "steps": "gradients applied, by all nodes",
     "sent": "bytes of all messages",
     "staleness mean": "optimizer steps between a gradient's snapshot and its use",
     "staleness max": "optimizer steps between a gradient's snapshot and its use",
-    "idle": "share of the workers' time not spent computing",
+    "idle": "fraction of worker time not spent computing",
     "consensus": "root mean square distance of the workers' parameters to their mean",
-    "stopped": "which end of the budget came first, or what else ended the run",
+    "stopped": "the budget limit or event that ended the run",
 }
 
 

@@ -5,7 +5,7 @@ function drawStaleness(figure, run) {
   const plot = figure.querySelector(".plot");
   const hint = figure.querySelector(".hint");
   const s = run.staleness;
-  const uncounted = s?.averaging ? " Averaging with neighbours is no optimizer step, and is not counted." : "";
+  const uncounted = s?.averaging ? " Averaging with neighbors does not count as an optimizer step." : "";
   const none = s === null ? "No gradient was applied." : s.max === 0 ? `Staleness was 0 throughout.${uncounted}` : "";
   plot.hidden = none !== "";
   if (none) {
@@ -13,8 +13,8 @@ function drawStaleness(figure, run) {
     return;
   }
   hint.textContent = s.by_worker
-    ? "Rows: the worker that computed the gradient. Shades: the share of its gradients."
-    : "Rows: the node that applied the gradient; its messages do not tell whose it was.";
+    ? "Rows: the worker that computed the gradient. Color: the fraction of its gradients."
+    : "Rows: the node that applied the gradient; the trace does not identify the worker that computed it.";
   const from = Array.from(unpack(s.from));
   const label = (k) => (s.width === 1 ? `${from[k]}` : `${from[k]} to ${from[k] + s.width - 1}`);
   const total = Array.from(unpack(s.total));
@@ -132,7 +132,7 @@ function drawNetwork(figure, run) {
       height: TOP + inner + BOTTOM,
       hovermode: "closest",
       margin: nodeMargin(n.nodes),
-      annotations: [heading("out of each node", 2 * band + gap), heading("into each node", band)],
+      annotations: [heading("egress per node", 2 * band + gap), heading("ingress per node", band)],
       xaxis: axis({ anchor: "y3", tickformat: "~s", ticksuffix: "s", showgrid: false, title: { text: run.virtual ? "virtual time" : "wall time", standoff: 6 } }),
       yaxis: axis({ domain: [(2 * (band + gap)) / inner, 1], tickformat: "~s", ticksuffix: "B/s", nticks: 5, rangemode: "tozero" }),
       yaxis2: nodeAxis(band + gap),

@@ -68,7 +68,7 @@ class Progress {
       hint.textContent =
         name === "consensus"
           ? "The workers' parameters were equal at every evaluation."
-          : "No evaluation gave a finite number.";
+          : "No finite values were recorded.";
       return;
     }
     const decades = name === "accuracy" ? 0 : this.decades(name, least);
@@ -132,7 +132,7 @@ class Progress {
 
   title(against) {
     if (against === "seconds") return this.group.second_word;
-    return against === "samples" ? "samples, in gradients of all workers" : "bytes sent";
+    return against === "samples" ? "samples processed by all workers" : "bytes sent";
   }
 
   /** Runs that end at very different times need a logarithmic axis. */

@@ -245,13 +245,13 @@ class Timeline {
     if (!kept) {
       const held = `${secondsText(t.kept[0])} to ${secondsText(t.kept[1])}`;
       return (
-        `${window}: shades are shares of the time spent computing. This file holds ` +
-        `${t.events_kept.toLocaleString("en")} of ${count(t.events, "event")} one by one, those of ${held}.`
+        `${window}: color shows the fraction of time spent computing. This report includes ` +
+        `${t.events_kept.toLocaleString("en")} of ${count(t.events, "event")} in detail, from ${held}.`
       );
     }
     if (!each) {
       const all = events + found.messages.length;
-      return `${window}: ${count(all, "event")} are too many to draw. Shades are shares of the time spent computing; zoom in to see each event.`;
+      return `${window}: ${count(all, "event")} are too many to draw. Color shows the fraction of time spent computing; zoom in to see each event.`;
     }
     const total = found.messages.length;
     const arrows =
