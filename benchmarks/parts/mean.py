@@ -10,11 +10,11 @@ import statistics
 from dataclasses import dataclass
 from typing import ClassVar
 
+from baselines import floor, gloo
 from common import ours
 from common.figures import Part
 from common.groups import Group
 from common.workloads import RandomData
-from rivals import floor, gloo
 
 from offbeat.core.method import Method
 from offbeat.core.node import Node

@@ -7,11 +7,11 @@ import statistics
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from baselines import floor
 from common import ours
 from common.figures import Part
 from common.groups import Group
 from common.workloads import RandomData
-from rivals import floor
 
 from offbeat.core.node import Node
 from offbeat.methods import AsyncSGD
@@ -66,7 +66,7 @@ def _updates(rounds: int, quick: bool) -> Part:
         rivals: dict[str, Group] = {}
         if importlib.util.find_spec("ray"):
             # Imported here: it takes a second.
-            from rivals import ray_server
+            from baselines import ray_server
 
             rivals = {
                 name: stack.enter_context(Group(ray_server.updates, problem, WORKERS, size=1))

@@ -22,13 +22,13 @@ from contextlib import ExitStack
 from itertools import chain
 from typing import Any
 
+from baselines import by_hand, decent, floor, gloo
 from common import ours
 from common.blocks import Life, counted, quiet, take
 from common.figures import Part
 from common.groups import Group
 from common.running import Running
 from common.workloads import RandomData
-from rivals import by_hand, decent, floor, gloo
 
 from offbeat.core.method import Method
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
