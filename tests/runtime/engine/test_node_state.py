@@ -410,7 +410,9 @@ def test_a_worker_that_waits_for_those_who_are_further_is_helped_by_one_more_rou
         statuses = [host.status() for host in team.hosts]
         assert [status.rounds for status in statuses[:3]] == [{0: 1}, {1: 5}, {2: 5}]
         assert [status.paused for status in statuses[:3]] == [set(), {1}, {2}]
-        with pytest.raises(CaptureError, match=r"^node 0 \(worker\) awaits recv\(Pull.* middle"):
+        with pytest.raises(
+            CaptureError, match=r"^node 0 \(worker\) is waiting for recv\(Pull.* middle"
+        ):
             team.hosts[0].capture()
         assert team.pause() == [0, {0: 2, 1: 6, 2: 6}]
         states = [read_state(data) for _, data in sorted(team.capture().items())]
@@ -462,10 +464,14 @@ def test_who_waits_for_good_is_not_waited_for_for_ever():
 
 def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
     with held_apart(digits(SyncSGD()), tmp_path) as team:
-        with pytest.raises(CaptureError, match=r"^node 0 \(worker\) awaits recv\(Pull.* middle"):
+        with pytest.raises(
+            CaptureError, match=r"^node 0 \(worker\) is waiting for recv\(Pull.* middle"
+        ):
             team.hosts[0].capture()
         # It has read one of three gradients already.
-        with pytest.raises(CaptureError, match=r"^node 3 \(server\) awaits recv\(Push, source=1\)"):
+        with pytest.raises(
+            CaptureError, match=r"^node 3 \(server\) is waiting for recv\(Push, source=1\)"
+        ):
             team.hosts[3].capture()
         assert list(team.hosts[1].capture()) == [1]
 
@@ -475,7 +481,7 @@ def test_what_a_worker_started_must_have_ended(tmp_path: Path):
     with held_apart(digits(method), tmp_path, at_round=2) as team:
         statuses = [host.status() for host in team.hosts]
         assert [status.paused for status in statuses] == [{0}, {1}, {2}]
-        with pytest.raises(CaptureError, match=r"^node 0 \(_reduce\) awaits recv\("):
+        with pytest.raises(CaptureError, match=r"^node 0 \(_reduce\) is waiting for recv\("):
             team.hosts[0].capture()
         assert next_pause(statuses, team.method) == 3
         assert team.pause(3) == [3]
@@ -487,7 +493,7 @@ def test_what_a_worker_started_must_have_ended(tmp_path: Path):
 def quota_team(experiment: Experiment, folder: Path, allowed: int, saved=None) -> Team:
     team = Team(experiment, folder, saved or {})
     for host in team.hosts:
-        host._may_compute = lambda node, request: request.step < allowed
+        host.executor._may_compute = lambda node, request: request.step < allowed
     team.begin()
     team.settle()
     return team
@@ -557,7 +563,7 @@ class Announcing(Courteous):
 def test_what_was_sent_before_the_budget_was_spent_is_not_sent_again(tmp_path: Path):
     with quota_team(digits(Courteous(), 2), tmp_path / "a", 3) as team:
         assert sorted(team.capture()) == [0, 1]
-    text = r"node 0 \(worker\) awaits gradient\(\) in the middle of a round, and cannot be captured"
+    text = r"node 0 \(worker\) is waiting for gradient\(\) in the middle of a round, and cannot be captured"
     with (
         quota_team(digits(Courteous(lazy=False), 2), tmp_path / "b", 3) as team,
         pytest.raises(CaptureError, match=text),
@@ -568,7 +574,9 @@ def test_what_was_sent_before_the_budget_was_spent_is_not_sent_again(tmp_path: P
 def test_a_background_role_that_speaks_first_is_not_begun_anew(tmp_path: Path):
     with (
         quota_team(digits(Announcing(), 2), tmp_path, 3) as team,
-        pytest.raises(CaptureError, match=r"node 0 \(answer\) awaits recv\(Ask\) in the middle"),
+        pytest.raises(
+            CaptureError, match=r"node 0 \(answer\) is waiting for recv\(Ask\) in the middle"
+        ),
     ):
         team.hosts[0].capture()
 
@@ -595,7 +603,9 @@ def test_a_background_role_that_has_read_what_was_there_is_not_begun_anew(tmp_pa
         scheduler.deliver(0, 1, Ask(2))
         scheduler.drain()
         assert scheduler.mailboxes[0].unread() == []
-        with pytest.raises(CaptureError, match=r"node 0 \(answer\) awaits recv\(Ask\) in the mid"):
+        with pytest.raises(
+            CaptureError, match=r"node 0 \(answer\) is waiting for recv\(Ask\) in the mid"
+        ):
             capture(scheduler, 0)
 
 
@@ -617,7 +627,9 @@ class Starting(Courteous):
 def test_what_was_started_before_the_budget_was_spent_is_not_started_again(tmp_path: Path):
     with (
         quota_team(digits(Starting(), 2), tmp_path, 3) as team,
-        pytest.raises(CaptureError, match=r"node 0 \(worker\) awaits gradient\(\) in the middle"),
+        pytest.raises(
+            CaptureError, match=r"node 0 \(worker\) is waiting for gradient\(\) in the middle"
+        ),
     ):
         team.hosts[0].capture()
 
@@ -625,7 +637,7 @@ def test_what_was_started_before_the_budget_was_spent_is_not_started_again(tmp_p
 def test_the_round_after_a_pause_can_be_begun_anew(tmp_path: Path):
     with Team(digits(AllReduceSGD()), tmp_path) as team:
         for host in team.hosts:
-            host._may_compute = lambda node, request: request.step < 3
+            host.executor._may_compute = lambda node, request: request.step < 3
             host.pause(3)
         team.begin()
         assert team.pause(3) == [3]
@@ -715,10 +727,10 @@ def test_a_state_of_other_numbers_or_of_another_node_is_refused():
     state = read_state(data)
     halves = {name: saved.half() for name, saved in state.parameters.items()}
     with pytest.raises(
-        CaptureError, match=r"is of torch.float\d\d here and torch.float16 in the ch"
+        CaptureError, match=r"has dtype torch.float\d\d here and torch.float16 in the ch"
     ):
         restore(simulation.scheduler, replace(state, parameters=halves))
-    with pytest.raises(CaptureError, match="this is the state of node 7, which is elsewhere"):
+    with pytest.raises(CaptureError, match="belongs to node 7, which is not in this process"):
         restore(simulation.scheduler, replace(state, rank=7))
 
 
@@ -734,7 +746,7 @@ def test_a_state_of_other_optimizers_is_refused():
 
 
 def test_what_is_no_state_is_refused():
-    with pytest.raises(CaptureError, match="this is a dict, and no state of a node"):
+    with pytest.raises(CaptureError, match="expected a node state, got dict"):
         read_state(encode({}))
     with pytest.raises(EncodingError):
         read_state(b"")
@@ -757,7 +769,7 @@ def test_states_declared_in_functions_are_found_by_type():
 def test_what_cannot_be_kept_is_refused_by_name():
     simulation, _ = a_state()
     simulation.nodes[0].states[Counted] = Ask(1)
-    with pytest.raises(CaptureError, match="node 0 keeps a Ask as its Counted"):
+    with pytest.raises(CaptureError, match="node 0 stores a Ask as its Counted"):
         capture(simulation.scheduler, 0)
     simulation.nodes[0].states = {Counted: Counted(asked=threading.Lock())}  # type: ignore[arg-type]
     with pytest.raises(EncodingError, match=r"^states.0.asked: _thread.lock cannot be encoded"):

@@ -306,8 +306,8 @@ def test_a_deadlock_ends_at_once_with_each_node_role_and_type():
     assert result.stop == "error"
     assert result.error == (
         "deadlock at 0 s: every role waits and no message is on its way: "
-        "node 0 (worker) awaits recv(Never, source=1); node 0 (listen) awaits recv(Other); "
-        "node 1 (worker) awaits recv(Never, source=0); node 1 (listen) awaits recv(Other)"
+        "node 0 (worker) is waiting for recv(Never, source=1); node 0 (listen) is waiting for recv(Other); "
+        "node 1 (worker) is waiting for recv(Never, source=0); node 1 (listen) is waiting for recv(Other)"
     )
     assert len(result.metrics) >= 1
 
@@ -331,8 +331,8 @@ class Later(ServerMethod):
 def test_a_deadlock_in_the_middle_says_when_and_names_the_server():
     result = run(Later(), workers=3)
     assert "deadlock at 0.0" in result.error
-    assert "node 2 (worker) awaits recv(Never)" in result.error
-    assert "node 3 (server) awaits recv(Note)" in result.error
+    assert "node 2 (worker) is waiting for recv(Never)" in result.error
+    assert "node 3 (server) is waiting for recv(Note)" in result.error
 
 
 def test_a_deadlock_of_many_nodes_names_some(script):
@@ -340,7 +340,7 @@ def test_a_deadlock_of_many_nodes_names_some(script):
         await node.recv(Never)
 
     assert error_of(script(worker, workers=12)).endswith(
-        "node 7 (worker) awaits recv(Never); and 4 more"
+        "node 7 (worker) is waiting for recv(Never); and 4 more"
     )
 
 
@@ -349,7 +349,7 @@ def test_a_collective_that_one_worker_does_not_join_is_a_deadlock(script):
         if node.rank:
             await node.all_reduce(torch.ones(1))
 
-    assert "node 1 (worker) awaits all_reduce(group of 2)" in error_of(script(worker))
+    assert "node 1 (worker) is waiting for all_reduce(group of 2)" in error_of(script(worker))
 
 
 def test_the_end_of_the_budget_is_no_deadlock():
@@ -410,7 +410,7 @@ class Hasty(Method):
 
 def test_a_step_that_awaits_nothing_is_refused():
     assert run(Hasty(), workers=2).error == (
-        "Hasty on node 0 (worker) repeats for ever without awaiting anything that takes time; "
+        "Hasty on node 0 (worker) loops forever without suspending; "
         "await node.gradient(), node.recv(...) or node.sleep(...) in it, and read the messages "
         "that cancel"
     )
@@ -450,7 +450,7 @@ class Deaf(Method):
 def test_no_role_spins_for_ever(method, role):
     error = run(method, workers=1).error
     assert error is not None
-    assert f"({role}) repeats for ever without awaiting anything that takes time" in error
+    assert f"({role}) loops forever without suspending" in error
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,14 +25,14 @@ DIFFERENT = {
     "int64 of shape (3,) on rank 1",
     "frozen": "the models differ: teacher.weight is missing on rank 0 and "
     "float32 of shape (1, 2) on rank 1",
-    "method": "the methods differ: AsyncSGD on rank 0 and SyncSGD on rank 1",
-    "setting": "the methods differ: LocalSGD(local_steps=4) on rank 0 and "
+    "method": "method differs between ranks: AsyncSGD on rank 0 and SyncSGD on rank 1",
+    "setting": "method differs between ranks: LocalSGD(local_steps=4) on rank 0 and "
     "LocalSGD(local_steps=5) on rank 1",
-    "optimizer": "the optimizers differ: SGD on rank 0 and LARS on rank 1",
-    "seed": "the seeds differ: 0 on rank 0 and 1 on rank 1",
+    "optimizer": "optimizer differs between ranks: SGD on rank 0 and LARS on rank 1",
+    "seed": "seed differs between ranks: 0 on rank 0 and 1 on rank 1",
     "groups": "the optimizers differ: 1 parameter groups on rank 0 and 2 on rank 1",
-    "rate": "the optimizers differ: lr is 0.1 on rank 0 and 0.2 on rank 1, and AllReduceSGD has "
-    "all ranks step alike",
+    "rate": "the optimizers differ: lr is 0.1 on rank 0 and 0.2 on rank 1; AllReduceSGD "
+    "requires the same hyperparameters on all ranks",
 }
 
 
@@ -139,7 +139,7 @@ def left(out: Path) -> None:
         model(torch.ones(1, 3)).sum().backward()
         optimizer.step()
     # At once, where they would wait for ranks that are elsewhere by now.
-    with pytest.raises(RunError, match=r"^consensus\(\) after the with block has ended"):
+    with pytest.raises(RunError, match=r"^consensus\(\) was called after the with block ended"):
         optimizer.consensus().__enter__()
     optimizer.load_state_dict(optimizer.state_dict())
 

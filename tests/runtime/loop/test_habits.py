@@ -17,12 +17,14 @@ import torch
 from torch import nn
 
 from offbeat.methods import ADPSGD, SGD, LocalSGD, StreamingDiLoCo
-from offbeat.runtime.launch.restarts import store_of_start
+from offbeat.runtime.launch.torchrun import store_of_start
 from offbeat.runtime.loop import DistributedOptimizer, distribute
 from offbeat.runtime.loop.optimizer_state import Memories
 from offbeat.runtime.loop.protocol.channel import RankGone
 from offbeat.runtime.loop.protocol.control_messages import Copy, Counts, Paused, Sent
-from offbeat.runtime.loop.protocol.rank_host import RankHost
+from offbeat.runtime.loop.protocol.departures import Departures
+from offbeat.runtime.loop.protocol.quiescence import Quiescence
+from offbeat.runtime.worker.router import Router
 from offbeat.util.errors import RunError
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 
@@ -46,7 +48,7 @@ def test_a_notebook_s_cell_may_run_again():
     for _ in range(2):
         with distribute(model, optimizer, method=LocalSGD()) as optimizer:
             train(model, optimizer)
-            with pytest.raises(ValueError, match="is distributed already; leave its with block"):
+            with pytest.raises(ValueError, match="is already distributed; exit its with block"):
                 distribute(model, optimizer, method=LocalSGD())
     assert optimizer.inner is sgd
     state = optimizer.state_dict()
@@ -64,12 +66,12 @@ def test_what_the_workers_would_not_learn_of_is_refused():
     state, weights = sgd.state_dict(), {k: v.clone() for k, v in model.state_dict().items()}
     with distribute(model, sgd, method=LocalSGD()) as optimizer:
         train(model, optimizer)
-        with pytest.raises(RunError, match=r"state is with the workers .* call state_dict\(\) and"):
+        with pytest.raises(RunError, match=r"state is unavailable .* call state_dict\(\) and"):
             sgd.load_state_dict(state)
-        with pytest.raises(RunError, match="state is with the workers"):
+        with pytest.raises(RunError, match="state is unavailable"):
             sgd.state_dict()
         model.load_state_dict(weights)
-        with pytest.raises(ValueError, match=r"parameter (weight|bias) was written to inside the"):
+        with pytest.raises(ValueError, match=r"parameter (weight|bias) was modified in place"):
             train(model, optimizer)
     sgd.load_state_dict(state)
 
@@ -135,14 +137,14 @@ def test_a_job_whose_means_gloo_carries_can_be_saved_at_any_step(tmp_path: Path)
 
 def die_as_all_leave(out: Path) -> None:
     rank, _ = rank_and_size()
-    settle = RankHost.settle
+    settle = Quiescence.settle
 
-    def settling(self: RankHost, what: str) -> None:
-        if rank == 1 and what == "the end":
+    def settling(self: Quiescence, what: str) -> None:
+        if rank == 1 and what == "the final synchronization":
             os.kill(os.getpid(), signal.SIGKILL)
         settle(self, what)
 
-    RankHost.settle = settling
+    Quiescence.settle = settling
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=LocalSGD(), timeout=60) as optimizer:
@@ -153,7 +155,7 @@ def test_a_rank_that_dies_as_all_leave_is_missed(tmp_path: Path):
     left, died = run_ranks(die_as_all_leave, 2, tmp_path)
     assert died.returncode == -signal.SIGKILL
     assert left.returncode == 1
-    assert "RunError: rank 1 is gone" in left.output
+    assert "RunError: rank 1 disconnected" in left.output
 
 
 def interrupt_as_others_train(out: Path) -> None:
@@ -167,7 +169,7 @@ def interrupt_as_others_train(out: Path) -> None:
         with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
             train(model, optimizer)
             if rank == 1:
-                while 0 not in optimizer.host.departed:
+                while 0 not in optimizer.host.router.departed:
                     train(model, optimizer, 1)
     except KeyboardInterrupt:
         train(model, sgd)
@@ -179,21 +181,23 @@ def test_an_interrupt_while_the_block_is_left_gives_the_optimizer_back(tmp_path:
 
 def die_before_telling(kind: type, host: int) -> None:
     """Have this rank be killed before it tells another that, when all it has said is heard."""
-    tell = RankHost.tell
+    tell = Router.tell
 
-    def telling(self: RankHost, to: int, message: object) -> None:
+    def telling(self: Router, to: int, message: object) -> None:
         if isinstance(message, kind) and to == host:
             self.transport.wait_outbox(1, 10)
             time.sleep(0.5)
             os.kill(os.getpid(), signal.SIGKILL)
         tell(self, to, message)
 
-    RankHost.tell = telling
+    Router.tell = telling
 
 
 def fail_to_save(optimizer: DistributedOptimizer) -> None:
     """Rank 2 is gone; whoever notices it first waits for the other before it goes on."""
-    with pytest.raises(RunError, match=r"state_dict\(\) needs all ranks, and rank 2 is gone"):
+    with pytest.raises(
+        RunError, match=r"state_dict\(\) requires all ranks, but rank 2 has disconnected"
+    ):
         optimizer.state_dict()
     with optimizer.consensus():
         pass
@@ -201,13 +205,13 @@ def fail_to_save(optimizer: DistributedOptimizer) -> None:
 
 def notice_late() -> None:
     """Have this rank learn half a second after the others who is gone."""
-    on_lost = RankHost._on_lost
+    on_lost = Router._on_lost
 
-    def late(self: RankHost, host: int, graceful: bool) -> None:
+    def late(self: Router, host: int, graceful: bool) -> None:
         told = functools.partial(on_lost, self, host, graceful)
         threading.Timer(0.5, self.transport.call_soon, [told]).start()
 
-    RankHost._on_lost = late
+    Router._on_lost = late
 
 
 def lose_one_that_can_be_spared(out: Path) -> None:
@@ -276,8 +280,10 @@ def save_when_another_has_left(out: Path) -> None:
     with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
         train(model, optimizer)
         if rank == 0:
-            optimizer.host.wait(lambda: optimizer.host.has_left(1) or None, "rank 1 to leave")
-            with pytest.raises(RunError, match="needs all ranks, and rank 1 has left its loop"):
+            optimizer._channel.wait(
+                lambda: optimizer._channel.has_left(1) or None, "rank 1 to leave"
+            )
+            with pytest.raises(RunError, match="requires all ranks, but rank 1 has exited"):
                 optimizer.state_dict()
             train(model, optimizer)
 
@@ -291,21 +297,21 @@ def leave_long_before_the_other(out: Path) -> None:
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
-        host = optimizer.host
+        channel = optimizer._channel
         train(model, optimizer)
         if rank == 0:
-            host.wait(lambda: host.has_left(1) or None, "rank 1 to leave")
+            channel.wait(lambda: channel.has_left(1) or None, "rank 1 to leave")
             time.sleep(1)
             train(model, optimizer)
         else:
-            leave = host.leave_loop
+            leave = optimizer._local.departures.leave_loop
 
             def leave_with_little_patience() -> None:
-                host.timeout = 0.1
+                channel.timeout = 0.1
                 leave()
-                host.timeout = 60
+                channel.timeout = 60
 
-            host.leave_loop = leave_with_little_patience
+            optimizer._local.departures.leave_loop = leave_with_little_patience
 
 
 def test_who_is_through_waits_for_the_others_however_long_they_take(tmp_path: Path):
@@ -317,18 +323,18 @@ def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
-        host = optimizer.host
+        channel = optimizer._channel
         train(model, optimizer)
         if rank == 0:
-            host.timeout = 3
+            channel.timeout = 3
         else:
             for _ in range(50):
                 train(model, optimizer)
                 time.sleep(0.08)
-            told = [word for word in host.heard[0] if isinstance(word, Counts)]
+            told = [word for word in channel.heard[0] if isinstance(word, Counts)]
             assert len(told) == 1, "what it answered meanwhile was told, too"
         with optimizer.consensus():
-            host.timeout = 60
+            channel.timeout = 60
 
 
 def test_consensus_waits_for_the_slowest_and_keeps_silent_meanwhile(tmp_path: Path):
@@ -368,12 +374,12 @@ def test_who_has_given_up_a_save_is_not_awaited_though_the_one_it_missed_has_spo
         monkeypatch.context() as as_if,
     ):
         sent = Sent(torch.zeros(3, dtype=torch.int64), torch.zeros(3, dtype=torch.int64))
-        as_if.setattr(optimizer.host, "size", 3)
-        as_if.setattr(optimizer.host, "heard", {1: [sent], 2: [Paused()]})
+        as_if.setattr(optimizer._channel, "size", 3)
+        as_if.setattr(optimizer._channel, "heard", {1: [sent], 2: [Paused()]})
         with pytest.raises(
-            RankGone, match=r"state_dict\(\) needs all ranks, and rank 2 misses one"
+            RankGone, match=r"state_dict\(\) requires all ranks, but rank 2 reports a missing rank"
         ):
-            optimizer.host.words_of_all(Sent, "state_dict()")
+            optimizer._channel.words_of_all(Sent, "state_dict()")
 
 
 def fail(*_: object, **__: object) -> None:
@@ -402,7 +408,7 @@ def test_an_error_while_the_block_is_left_keeps_what_the_optimizer_remembers(
 ):
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    monkeypatch.setattr(RankHost, "hang_up", fail)
+    monkeypatch.setattr(Departures, "hang_up", fail)
     with pytest.raises(RuntimeError), distribute(model, sgd, method=SGD()) as optimizer:
         train(model, optimizer)
     assert sgd.state[model.weight]["momentum_buffer"].any()

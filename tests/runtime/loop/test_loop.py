@@ -116,9 +116,9 @@ def test_uneven_loaders_hang_nobody_and_servers_live_on_the_ranks(tmp_path: Path
         else:
             # It needs everyone: an error that names who is missing, and no hang.
             left, failed = [error.read_text() for error in errors]
-            assert f"and {name} does not survive a loss" in failed
-            assert "worker 0 has left its loop (every rank has to make as many steps)" in failed
-            assert "rank 0 had left its own after 10 steps" in left
+            assert f"and {name} does not tolerate node failure" in failed
+            assert "worker 0 has exited its training loop (all ranks must take the same" in failed
+            assert "rank 0 stopped after 10 steps" in left
 
 
 WITH_SERVERS = {name: method for name, method in OF_THE_LOOP.items() if method().server_count}
@@ -247,7 +247,7 @@ def test_servers_that_cannot_spare_a_worker_end_with_it_unless_all_end(
         assert told == [[], []]
     else:
         assert [len(said) for said in told] == [8, 8]
-        assert any("does not survive a loss" in text for said in told for text in said)
+        assert any("does not tolerate node failure" in text for said in told for text in said)
         assert time.monotonic() - began < 60, "nobody waited in vain"
 
 
@@ -297,7 +297,9 @@ def agreed(out: Path) -> None:
                 optimizer.zero_grad()
             with optimizer.consensus():
                 found[type(method).__name__] = model.weight.item()
-                with pytest.raises(RunError, match=r"step\(\) inside consensus\(\)"):
+                with pytest.raises(
+                    RunError, match=r"step\(\) cannot be called inside consensus\(\)"
+                ):
                     optimizer.step()
     assert found == {"AsyncSGD": -20, "ADPSGD": -10, "LocalSGD": -10}
 
@@ -351,13 +353,13 @@ def steps_after_a_pause(out: Path) -> None:
     model = network()
     with distribute(model, optimizer_of(model), method=DPSGD(), timeout=30.0) as optimizer:
         taken: list[bool] = []
-        receive = optimizer.host._receive
+        receive = optimizer.host.router._receive
 
         def noting(*what: Any) -> None:
             taken.append(threading.current_thread() is threading.main_thread())
             receive(*what)
 
-        optimizer.host._receive = noting
+        optimizer.host.router._receive = noting
         for step in range(80):
             # The message of each step is there long before the gradient is.
             time.sleep(0.005 if step >= 40 else 3 * GRACE_SECONDS)
@@ -406,7 +408,7 @@ def test_what_cannot_work_is_refused(monkeypatch: pytest.MonkeyPatch):
     with pytest.raises(ValueError, match="optimizer LBFGS cannot be used"):
         distribute(model, lbfgs, method=SGD())
     late = Delayed(torch.optim.SGD(model.parameters(), lr=0.1), delay=2)
-    with pytest.raises(ValueError, match="optimizer Delayed cannot be distributed: here delays"):
+    with pytest.raises(ValueError, match="optimizer Delayed cannot be distributed: it simulates"):
         distribute(model, late, method=SGD())
     partial = torch.optim.SGD([model.weight], lr=0.1)
     with pytest.raises(ValueError, match="parameter bias is not in the optimizer"):
@@ -414,7 +416,7 @@ def test_what_cannot_work_is_refused(monkeypatch: pytest.MonkeyPatch):
     whole = torch.optim.SGD(model.parameters(), lr=0.1)
     with pytest.raises(ValueError, match="clip_norm is -1; it must be positive"):
         distribute(model, whole, method=SGD(), clip_norm=-1.0)
-    with pytest.raises(ValueError, match="2 servers need as many ranks"):
+    with pytest.raises(ValueError, match="2 servers require at least 2 ranks"):
         distribute(model, whole, method=methods.AsyncSGD(servers=2))
 
 

@@ -559,7 +559,7 @@ def unwritable(out: Path) -> None:
 def test_states_that_cannot_travel_are_named(tmp_path: Path):
     ended = run_ranks(unwritable, 2, tmp_path)
     assert_fine(ended)
-    line = "offbeat: rank 0 cannot tell the others what its server's optimizer remembers of 0.weig"
+    line = "offbeat: rank 0 cannot send its server's optimizer state for 0.weig"
     assert line in ended[0].output
     assert ended[1].output == ""
 
@@ -716,19 +716,25 @@ def test_what_may_not_change_inside_the_block():
     user = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, user, method=SGD()) as optimizer:
         model(inputs(0)).sum().backward()
-        with pytest.raises(ValueError, match="parameter groups cannot be added inside the block"):
+        with pytest.raises(
+            ValueError, match="parameter groups cannot be added inside the distribute"
+        ):
             optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
-        with pytest.raises(RunError, match=r"call step\(\) of the one that distribute"):
+        with pytest.raises(RunError, match=r"call step\(\) on the optimizer that distribute"):
             user.step()
         optimizer.step()
         optimizer.zero_grad()
         model[0].requires_grad_(False)
         model(inputs(0)).sum().backward()
-        with pytest.raises(ValueError, match=r"parameter 0\.weight was frozen inside the block"):
+        with pytest.raises(
+            ValueError, match=r"parameter 0\.weight was frozen inside the distribute"
+        ):
             optimizer.step()
         model[0].requires_grad_(True)
         user.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
-        with pytest.raises(ValueError, match="parameter groups cannot be added inside the block"):
+        with pytest.raises(
+            ValueError, match="parameter groups cannot be added inside the distribute"
+        ):
             optimizer.step()
         user.param_groups.pop()
     model(inputs(0)).sum().backward()
@@ -743,10 +749,14 @@ def test_who_is_frozen_or_unfrozen_or_moved_inside_the_block_is_named():
         optimizer.step()
         optimizer.zero_grad(set_to_none=False)
         model[2].requires_grad_(False)
-        with pytest.raises(ValueError, match=r"parameter 2\.weight was frozen inside the block"):
+        with pytest.raises(
+            ValueError, match=r"parameter 2\.weight was frozen inside the distribute"
+        ):
             optimizer.step()
         model.requires_grad_(True)
-        with pytest.raises(ValueError, match=r"parameter 0\.weight was unfrozen inside the block"):
+        with pytest.raises(
+            ValueError, match=r"parameter 0\.weight was unfrozen inside the distribute"
+        ):
             optimizer.step()
         model[0].requires_grad_(False)
         for parameter in model.parameters():
@@ -797,7 +807,7 @@ class Wrapping(torch.optim.Optimizer):
 def test_an_optimizer_that_has_another_one_step_is_refused():
     model = small()
     inner = torch.optim.AdamW(model.parameters())
-    with pytest.raises(ValueError, match="Wrapping steps by another one, AdamW in its `others`, w"):
+    with pytest.raises(ValueError, match=r"Wrapping wraps another optimizer \(AdamW in `others`\)"):
         distribute(model, Wrapping(inner), method=SGD())
 
 
@@ -819,7 +829,7 @@ def test_models_and_optimizers_that_do_not_fit_are_refused():
     of_scheduler: Any = scheduled.step
     scheduled.step = functools.wraps(of_scheduler)(lambda closure=None: of_scheduler(closure))
     for optimizer in (replaced, scheduled):
-        with pytest.raises(ValueError, match="the step of this SGD has been replaced on the obj"):
+        with pytest.raises(ValueError, match=r"step\(\) was replaced on this SGD instance"):
             distribute(model, optimizer, method=SGD())
     model = small()
     plain = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -130,16 +130,19 @@ def test_states_that_do_not_fit_are_refused(tmp_path: Path):
         saved = optimizer.state_dict()
         inner = torch.optim.Adam(model.parameters()).state_dict()
         for changed, text in (
-            ({"method": "ADPSGD"}, "the state is of method ADPSGD, and this is method AsyncSGD"),
-            ({"rank": 3}, "the state is of rank 3, and this is rank 0"),
-            ({"world_size": 2}, "the state is of world_size 2, and this is world_size 1"),
-            ({"optimizer": "SGD"}, "the state is of optimizer SGD, and this is optimizer Adam"),
-            ({"offbeat": 99}, "the state is of form 99, this version reads 3"),
-            ({"param_groups": []}, "the state is of 0 parameter groups, the optimizer has 1"),
-            ({"nodes": {}}, "it is of nodes [], this rank has [0, 1]"),
+            (
+                {"method": "ADPSGD"},
+                "saved with method ADPSGD, but this process has method AsyncSGD",
+            ),
+            ({"rank": 3}, "saved with rank 3, but this process has rank 0"),
+            ({"world_size": 2}, "saved with world_size 2, but this process has world_size 1"),
+            ({"optimizer": "SGD"}, "saved with optimizer SGD, but this process has optimizer Adam"),
+            ({"offbeat": 99}, "unsupported state dict format version 99; expected 3"),
+            ({"param_groups": []}, "has 0 parameter groups, but the optimizer has 1"),
+            ({"nodes": {}}, "it has nodes [], but this rank has [0, 1]"),
             (
                 {"nodes": dict.fromkeys(saved["nodes"], torch.zeros(7, dtype=torch.uint8))},
-                "damaged: no",
+                "corrupt: no",
             ),
         ):
             elsewhere = [group | {"lr": 9.0} for group in saved["param_groups"]]
@@ -147,10 +150,10 @@ def test_states_that_do_not_fit_are_refused(tmp_path: Path):
                 optimizer.load_state_dict(saved | {"param_groups": elsewhere} | changed)
         for name in saved.keys() - {"offbeat", "nodes", "state"}:
             lacking = {key: value for key, value in saved.items() if key != name}
-            with pytest.raises(ValueError, match=f"the state is damaged: it has no {name}"):
+            with pytest.raises(ValueError, match=f"the state dict is corrupt: missing {name}"):
                 optimizer.load_state_dict(lacking)
         assert optimizer.param_groups[0]["lr"] == saved["param_groups"][0]["lr"]
-        with pytest.raises(ValueError, match="this is no state of a distributed job"):
+        with pytest.raises(ValueError, match="not a distributed state dict"):
             optimizer.load_state_dict(inner)
         steps(model, optimizer, scheduler, 0, 3, 4)
         assert not torch.equal(flat(model), before), "none of this has ended the job"
@@ -169,7 +172,7 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         late = optimizer.state_dict()
         own, other = (3, 0) if rank == 0 else (0, 3)
         first = 1 if rank == 0 else 0  # That differs.
-        said = f"rank {rank} loads .* after {own} steps, and rank {first} .* after {other},"
+        said = f"rank {rank} saved after {own} steps and rank {first} after {other};"
         with pytest.raises(ValueError, match=said):
             optimizer.load_state_dict(late if rank == 0 else early)
         # The job goes on, and from parts that belong together.
@@ -178,7 +181,7 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         if rank == 1:
             time.sleep(0.3)
             os._exit(0)
-        with pytest.raises(RunError, match=r"rank . is gone"):
+        with pytest.raises(RunError, match=r"rank . (has )?disconnected"):
             optimizer.state_dict()
         raise SystemExit(0)
 
@@ -194,9 +197,7 @@ def test_parts_of_different_saves_or_of_too_few_ranks_are_refused(
 def test_a_rank_s_optimizer_is_no_thing_to_copy(copied: Callable[[object], object]):
     model, optimizer, scheduler = job(SGD(), 0, 0)
     with optimizer:
-        with pytest.raises(
-            TypeError, match="cannot be copied or pickled; save what its state_dict"
-        ):
+        with pytest.raises(TypeError, match="cannot be copied or pickled; save its state_dict"):
             copied(optimizer)
         steps(model, optimizer, scheduler, 0, 0, 1)
 
@@ -272,12 +273,12 @@ def talk(out: Path) -> None:
         optimizer.state_dict()
 
 
-REFUSED = "this method cannot be saved inside a loop: in a round, it reads messages"
+REFUSED = "this method does not support state_dict(): it receives messages"
 
 
 def test_who_reads_before_its_gradient_cannot_be_saved(tmp_path: Path):
     ended = run_ranks(talk, 2, tmp_path)
     assert [one.returncode for one in ended] == [1, 1]
     assert any(REFUSED in one.output for one in ended)
-    with pytest.raises(RunError, match=REFUSED):
+    with pytest.raises(RunError, match=re.escape(REFUSED)):
         talk(tmp_path)

@@ -16,8 +16,8 @@ from .causes import Cause
 from .tasks import Task
 
 
-class Executor(ABC):
-    """What the scheduler leaves to a runtime."""
+class TaskExecutor(ABC):
+    """Decides when suspended tasks resume. This is all that the scheduler needs of a runtime."""
 
     @abstractmethod
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
@@ -31,6 +31,34 @@ class Executor(ABC):
 
     @abstractmethod
     def meet(self, task: Task, meet: Meet) -> None: ...
+
+    @abstractmethod
+    def next_round(self, task: Task) -> bool:
+        """Whether the worker may begin another round; if not it stays suspended."""
+
+    def cancelled(self, task: Task, request: GradientRequest) -> None:
+        """The gradient is not awaited any more."""
+
+    def waited(self, task: Task) -> None:
+        """The worker's own role suspends in anything but a gradient."""
+
+    def resumed(self, task: Task, cause: Cause | None) -> None:
+        """A role goes on, or its suspension is answered at once: why, where a journal says so."""
+
+    def noticed(self, node: Node, peer: int) -> None:
+        """The node has learnt that a peer departed (for the journal)."""
+
+    def absence(self, rank: int) -> str:
+        """What has become of a node that takes no part any more, as the end of a sentence."""
+        return "is gone"
+
+    def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """What to step in place of a coroutine that begins on the node: itself, or a wrapper."""
+        return coroutine
+
+
+class Executor(TaskExecutor):
+    """A task executor that is also its nodes' `Runtime`, with defaults for a single process."""
 
     @abstractmethod
     def all_reduce(
@@ -71,27 +99,3 @@ class Executor(ABC):
         If it is `read_only` the caller does not write to what it gets.
         """
         return torch.cat(list(pieces))
-
-    @abstractmethod
-    def next_round(self, task: Task) -> bool:
-        """Whether the worker may begin another round; if not it stays suspended."""
-
-    def cancelled(self, task: Task, request: GradientRequest) -> None:
-        """The gradient is not awaited any more."""
-
-    def waited(self, task: Task) -> None:
-        """The worker's own role suspends in anything but a gradient."""
-
-    def resumed(self, task: Task, cause: Cause | None) -> None:
-        """A role goes on, or its suspension is answered at once: why, where a journal says so."""
-
-    def noticed(self, node: Node, peer: int) -> None:
-        """The node has learnt that a peer departed (for the journal)."""
-
-    def absence(self, rank: int) -> str:
-        """What has become of a node that takes no part any more, as the end of a sentence."""
-        return "is gone"
-
-    def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        """What to step in place of a coroutine that begins on the node: itself, or a wrapper."""
-        return coroutine

@@ -1,7 +1,7 @@
 """The scheduler, which steps the roles of any number of nodes and owns their mailboxes.
 
 What differs between runtimes (time, network, where gradients are computed) lies behind
-`Executor`. The scheduler itself never waits.
+`TaskExecutor`. The scheduler itself never waits.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from ...core.node import Node
 from ...core.suspensions import GradientRequest, Meet, PeerLost, Receive, Sleep
 from ...util.errors import RoleError, RunError
 from .causes import CANCELLED, Cause, Kind
-from .executor import Executor
+from .executor import TaskExecutor
 from .mailbox import Mailbox
 from .tasks import Task
 
@@ -30,7 +30,7 @@ MOST_SPINS = 1000
 class Scheduler:
     """Steps coroutines. `drain()` runs until every role waits for something outside."""
 
-    def __init__(self, executor: Executor, method: Method) -> None:
+    def __init__(self, executor: TaskExecutor, method: Method) -> None:
         self.executor = executor
         self.method = method
         self.nodes: dict[int, Node] = {}
@@ -86,6 +86,13 @@ class Scheduler:
         for tasks in self.tasks.values():
             for task in tasks:
                 task.close()
+
+    def replace(self, other: Scheduler) -> None:
+        """Close all roles and take over the nodes of `other`, which must not have begun."""
+        self.close()
+        self._ready.clear()
+        self.nodes, self.tasks, self.mailboxes = other.nodes, other.tasks, other.mailboxes
+        self._receivers, self._next_id = other._receivers, other._next_id
 
     def waiting(self) -> list[Task]:
         return [task for tasks in self.tasks.values() for task in tasks if task.outcome is None]

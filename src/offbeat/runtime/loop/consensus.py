@@ -9,42 +9,42 @@ from torch import Tensor
 
 from ...encoding import decode, encode
 from ..engine.status import Snapshot
+from .protocol.channel import Channel
 from .protocol.control_messages import Copied, Copy
-from .protocol.rank_host import RankHost
 from .state_dict import as_bytes, as_tensor
 
 
-def common_model(host: RankHost, what: str) -> Tensor:
+def common_model(channel: Channel, what: str) -> Tensor:
     """The common parameters (d,); a collective, for the sake of `what`.
 
     Raises:
         RunError: a rank that the model needs is gone, or does not come.
     """
-    copies = {snapshot.rank: snapshot for snapshot in host.snapshots()}
+    copies = {snapshot.rank: snapshot for snapshot in channel.host.snapshots()}
     types = tuple({t for snapshot in copies.values() for t in snapshot.states})
     for snapshot in copies.values():
         states = as_tensor(encode(list(snapshot.states.values())))
-        host.tell_others(Copy(snapshot.rank, snapshot.parameters, states))
-    for rank in host.all_others:
-        with host.bearing_loss():
-            for _ in range(host.placement.count(rank)):
-                said = host.await_word(Copy, rank, f"rank {rank}'s parameters in {what}")
+        channel.tell_others(Copy(snapshot.rank, snapshot.parameters, states))
+    for rank in channel.all_others:
+        with channel.bearing_loss():
+            for _ in range(channel.host.placement.count(rank)):
+                said = channel.await_word(Copy, rank, f"rank {rank}'s parameters in {what}")
                 held = decode(as_bytes(said.states), types, "cpu")
                 states = {type(state): state for state in held}
-                is_server = said.rank >= host.size
+                is_server = said.rank >= channel.size
                 copies[said.rank] = Snapshot(said.rank, is_server, said.parameters, states)
-    of_all = _everybodys(copies.keys(), host, what)
-    return host.scheduler.method.model([copies[rank] for rank in sorted(of_all)])
+    of_all = _everybodys(copies.keys(), channel, what)
+    return channel.host.scheduler.method.model([copies[rank] for rank in sorted(of_all)])
 
 
-def _everybodys(nodes: Collection[int], host: RankHost, what: str) -> set[int]:
+def _everybodys(nodes: Collection[int], channel: Channel, what: str) -> set[int]:
     """Those nodes of which every rank has a copy: one may have died when some had its own."""
     common = set(nodes)
-    if host.scheduler.method.survives_loss:
-        host.tell_others(Copied(torch.tensor(sorted(nodes))))
-        for rank in host.all_others:
-            with host.bearing_loss():
-                said = host.await_word(
+    if channel.host.scheduler.method.survives_loss:
+        channel.tell_others(Copied(torch.tensor(sorted(nodes))))
+        for rank in channel.all_others:
+            with channel.bearing_loss():
+                said = channel.await_word(
                     Copied, rank, f"rank {rank}'s list of received models in {what}"
                 )
                 common &= set(said.nodes.tolist())

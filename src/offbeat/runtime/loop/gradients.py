@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
+
 import torch
 from torch import Tensor
 from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from ...tensors.parameters import COPIED, PiecewiseVector
+from ...util.errors import RunError
 from ..training.gradient_backends import EvaluationBuffer
 from .gradient_log import GradientLog
-from .protocol.rank_host import RankHost
+from .protocol.channel import Channel, RankGone, RankLeft
+from .protocol.control_messages import Overflow
 from .trained_parameters import Trained
 
 
@@ -26,14 +30,14 @@ class UserGradients:
         stepped: Optimizer,
         trained: Trained,
         buffer: EvaluationBuffer,
-        host: RankHost,
+        channel: Channel,
         log: GradientLog | None,
         *,
         scaler: GradScaler | None,
         clip_norm: float | None,
     ) -> None:
         self._stepped, self._trained, self._buffer = stepped, trained, buffer
-        self._host, self._log = host, log
+        self._channel, self._host, self._log = channel, channel.host, log
         self._scaler, self._clip_norm = scaler, clip_norm
         self.scaled_steps = 0
         """Steps for which the ranks of a synchronous method have agreed whether to skip them."""
@@ -55,11 +59,31 @@ class UserGradients:
         if not method.synchronous:
             return overflow
         self.scaled_steps += 1
-        anywhere = self._host.overflow_anywhere(self.scaled_steps, overflow)
+        anywhere = self._overflow_anywhere(self.scaled_steps, overflow)
         if anywhere and not overflow and self._scaler is not None:
             # From this its update() learns that the step was skipped.
             for own in self._scaler._found_inf_per_device(self._stepped).values():
                 own.fill_(1.0)
+        return anywhere
+
+    def _overflow_anywhere(self, step: int, found: bool) -> bool:
+        """Whether the scaled gradients of any rank have overflowed at this step.
+
+        A collective of the ranks whose loops go on.
+        """
+        self._channel.tell_others(Overflow(step, found))
+        anywhere = found
+        for rank in self._channel.others:
+            what = f"rank {rank}'s gradient overflow flag"
+            with contextlib.suppress(RankGone, RankLeft):  # Its absence is the method's affair.
+                said = self._channel.await_word(Overflow, rank, what)
+                if said.step != step:
+                    raise RunError(
+                        f"rank {rank} is at scaled step {said.step}, but rank "
+                        f"{self._channel.rank} is at {step}; use GradScaler the same way on all "
+                        "ranks"
+                    )
+                anywhere = anywhere or said.found
         return anywhere
 
     def take(self, step: int) -> PiecewiseVector | Tensor:

@@ -26,16 +26,18 @@ class Settings:
     Servers whose own rank has left its loop follow the ranks that go on: whichever changed last.
     """
 
-    def __init__(self, optimizer: Optimizer, host: RankHost, log: GradientLog | None) -> None:
+    def __init__(self, optimizer: Optimizer, local: RankHost, log: GradientLog | None) -> None:
         self.now = settings_of(optimizer)
         """Of each parameter group of the user's."""
-        self._optimizer, self._host, self._log = optimizer, host, log
+        self._optimizer, self._log = optimizer, log
+        self._host, self._channel = local.host, local.channel
         self._watched = Watched(optimizer)
         self._changes = 0
-        self._serving = host.others_with_servers
+        self._serving = sorted(set(self._host.placement[self._channel.size :]) - {self._host.index})
+        """The other ranks that run servers."""
         self._told: dict[int, int] = {}
         """How many changes each of them knows of that has left its loop."""
-        host.on_retuned = self._follow_another
+        local.departures.on_retuned = self._follow_another
 
     def follow(self) -> None:
         """Take in what was done to the user's optimizer since the last call.
@@ -50,9 +52,9 @@ class Settings:
             if settings != self.now:
                 self._change_to(settings)
         for rank in self._serving:
-            if self._told.get(rank) != self._changes and self._host.has_left(rank):
+            if self._told.get(rank) != self._changes and self._channel.has_left(rank):
                 self._told[rank] = self._changes
-                self._host.tell(rank, Retuned(as_tensor(encode(self.now))))
+                self._host.router.tell(rank, Retuned(as_tensor(encode(self.now))))
 
     def _follow_another(self, word: Retuned) -> None:
         """This rank's loop is over, and another's goes on."""

@@ -32,7 +32,6 @@ from ..launch.rendezvous import Rendezvous
 from ..training.gradient_backends import EvaluationBuffer
 from ..worker.devices import as_in_any_thread, make_present
 from .consensus import common_model
-from .consistency import Terms
 from .gradient_log import GradientLog
 from .gradients import UserGradients
 from .guard import Guard
@@ -40,7 +39,7 @@ from .hyperparameters import NO_NEW_GROUPS, Settings
 from .nodes import Team
 from .optimizer_state import Memories, memories, remember_alike, take_over
 from .protocol.channel import RankGone, RankLeft
-from .startup import begin_alike, connected, require_possible
+from .startup import Terms, begin_alike, connected, require_possible
 from .state_dict import packed, require_one_save, unpacked
 from .trained_parameters import Trained, overwrite
 
@@ -101,18 +100,19 @@ class DistributedOptimizer(Optimizer):
         self._patch_step_function()
         self._log: GradientLog | None = None
         terms = Terms.of(self._trained, optimizer, method, seed, all_reduce)
-        self.host = connected(job, method, terms, record, timeout)
+        self._local = connected(job, method, terms, record, timeout)
+        self.host, self._channel = self._local.host, self._local.channel
         make_present(self.buffer.flat.device, self.host.transport)
         self._guard = Guard(self._trained, optimizer, self.buffer)
         try:
             if record is not None:
                 self._log = GradientLog(record, self.rank)
-            self._settings = Settings(optimizer, self.host, self._log)
+            self._settings = Settings(optimizer, self._local, self._log)
             self._gradients = UserGradients(
                 self,
                 self._trained,
                 self.buffer,
-                self.host,
+                self._channel,
                 self._log,
                 scaler=scaler,
                 clip_norm=clip_norm,
@@ -125,9 +125,9 @@ class DistributedOptimizer(Optimizer):
     # Beginning
 
     def _begin(self, method: Method, seed: int) -> None:
-        begin_alike(self.host, self.buffer.flat, self._trained.constants())
+        begin_alike(self._channel, self.buffer.flat, self._trained.constants())
         if method.replicated:
-            remember_alike(self.host, self._user, self._trained.named)
+            remember_alike(self._channel, self._user, self._trained.named)
         self._team = Team(
             self._trained.named, self._user, self.buffer, method, self.world_size, seed
         )
@@ -150,7 +150,7 @@ class DistributedOptimizer(Optimizer):
 
     def _go(self) -> None:
         with as_in_any_thread(self.buffer.flat.device):
-            self.host.begin(time.monotonic_ns())
+            self._local.begin(time.monotonic_ns())
             self._go_on(self._awaited(time.monotonic()))
 
     # Stepping
@@ -205,7 +205,7 @@ class DistributedOptimizer(Optimizer):
         with DeferredSignals(host.transport.wake) as arrived:
             host.fulfil(task, request, gradient, value, host.elapsed)
             del gradient
-            asked = host.request_unless(arrived, self._notice)
+            asked = self._local.request_unless(arrived, self._notice)
         self._go_on(asked or self._awaited(began))
         # The pieces are `.grad`, which the user's loop will write to again. Under the lock, for the
         # transport's thread may just be stepping who reads them.
@@ -259,15 +259,15 @@ class DistributedOptimizer(Optimizer):
     def _awaited(self, began: float) -> tuple[Task, GradientRequest]:
         """The worker's next request, for which this rank has waited since `began`."""
         host, due = self.host, self._notice
-        while (asked := host.await_request(began + due - time.monotonic())) is None:
+        while (asked := self._local.await_request(began + due - time.monotonic())) is None:
             with self._ending_on_error():
-                host.require_alive()
+                self._channel.require_alive()
                 waited = time.monotonic() - began
                 if waited < due:
                     continue  # A signal came.
                 due += self._notice
                 waits = "; ".join(host.status().waiting)
-                if waited >= host.timeout:
+                if waited >= self._channel.timeout:
                     raise RunError(f"rank {self.rank} has waited for {waited:.0f} s: {waits}")
             say(f"rank {self.rank} has waited for {waited:.0f} s: {waits}")
         return asked
@@ -299,8 +299,11 @@ class DistributedOptimizer(Optimizer):
         if self._has_left:
             return self._user.state_dict()
         self._require_going_on("state_dict()")
-        with self._ending_on_error(bears_loss=True), self.host.standstill("state_dict()"):
-            return packed(self.host, self._settings.now, self._user, self._gradients.scaled_steps)
+        with (
+            self._ending_on_error(bears_loss=True),
+            self._local.quiescence.standstill("state_dict()"),
+        ):
+            return packed(self._local, self._settings.now, self._user, self._gradients.scaled_steps)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Resume from a saved state and load its parameters into the module.
@@ -318,14 +321,14 @@ class DistributedOptimizer(Optimizer):
         self._require_going_on("load_state_dict()")
         if self._log is not None:
             raise ValueError("a recorded job cannot be resumed; call distribute() without record")
-        saved = unpacked(state_dict, self.host, self._user)
-        restored = self.host.restored(self._new_nodes(), saved)
+        saved = unpacked(state_dict, self._channel, self._user)
+        restored = self._local.checkpointer.restored(self._new_nodes(), saved)
         with self._ending_on_error():
-            require_one_save(self.host, state_dict)
-        with self._ending_on_error(), self.host.standstill("load_state_dict()"):
+            require_one_save(self._channel, state_dict)
+        with self._ending_on_error(), self._local.quiescence.standstill("load_state_dict()"):
             for group, settings in zip(self.param_groups, state_dict["param_groups"], strict=True):
                 group.update(settings)
-            self.host.replace(restored)
+            self._local.checkpointer.replace(restored)
             # A scheduler may have changed them since the last step before they were saved.
             self._settings.restore(state_dict["changed"])
         self._gradients.scaled_steps = state_dict["scaled_steps"]
@@ -354,8 +357,8 @@ class DistributedOptimizer(Optimizer):
         module = self._trained.whole
         buffers = [buffer.clone() for buffer in module.buffers()]
         with self._ending_on_error():
-            self.host.settle("consensus()")
-            common = common_model(self.host, "consensus()")
+            self._local.quiescence.settle("consensus()")
+            common = common_model(self._channel, "consensus()")
         self._shows_common = True
         try:
             with self.buffer.showing(common):
@@ -385,12 +388,12 @@ class DistributedOptimizer(Optimizer):
 
     def _leave(self) -> None:
         self._ended = True
-        self.host.require_alive()
-        self.host.leave_loop()
-        self.host.settle("the final synchronization")
-        self.buffer.load(common_model(self.host, "the final synchronization"))
-        found = memories(self.host)
-        self.host.hang_up()
+        self._channel.require_alive()
+        self._local.departures.leave_loop()
+        self._local.quiescence.settle_last("the final synchronization")
+        self.buffer.load(common_model(self._channel, "the final synchronization"))
+        found = memories(self._channel)
+        self._local.departures.hang_up()
         self._give_back(found)
         self._has_left = True
 
@@ -422,7 +425,7 @@ class DistributedOptimizer(Optimizer):
                     self._give_back(Memories.of(self.host.scheduler.nodes.values()))
         finally:  # Also when a second Ctrl-C comes.
             with DeferredSignals(lambda: None):
-                self._ended = self.host.over = True
+                self._ended = self._channel.over = True
                 self._guard.remove()
                 self.host.finish()
                 self.host.abort()

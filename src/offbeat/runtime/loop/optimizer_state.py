@@ -11,8 +11,8 @@ from torch.optim import Optimizer
 
 from ...core.node import Node
 from ...encoding import EncodingError, decode, encode
+from .protocol.channel import Channel
 from .protocol.control_messages import Memory
-from .protocol.rank_host import RankHost
 from .state_dict import as_bytes, as_tensor
 
 LONGEST_PART = 1 << 31
@@ -68,59 +68,59 @@ class Memories:
         return cls(*decode(part))
 
 
-def memories(host: RankHost) -> Memories:
+def memories(channel: Channel) -> Memories:
     """Of whoever has stepped: this rank's worker, or the servers; a collective if there are any.
 
     Raises:
         RunError: a rank that the method needs is gone, or does not come.
     """
-    nodes = host.scheduler.nodes.values()
+    nodes = channel.host.scheduler.nodes.values()
     found = Memories.of(node for node in nodes if not node.is_server)
-    if host.scheduler.method.server_count:
+    if channel.host.scheduler.method.server_count:
         own = Memories.of(node for node in nodes if node.is_server)
-        _tell(host, own, "its server's optimizer")
+        _tell(channel, own, "its server's optimizer")
         found.add(own)
-        for rank in host.all_others:
-            with host.bearing_loss():
-                found.add(_told_by(rank, host, f"the optimizer state of rank {rank}'s servers"))
+        for rank in channel.all_others:
+            with channel.bearing_loss():
+                found.add(_told_by(rank, channel, f"the optimizer state of rank {rank}'s servers"))
     return found
 
 
 def remember_alike(
-    host: RankHost, optimizer: Optimizer, named: Sequence[tuple[str, nn.Parameter]]
+    channel: Channel, optimizer: Optimizer, named: Sequence[tuple[str, nn.Parameter]]
 ) -> None:
     """Have every rank's optimizer remember what rank 0's does; a collective.
 
     Raises:
         RunError: rank 0 is gone, or does not come.
     """
-    if host.rank == 0:
+    if channel.rank == 0:
         states = {name: optimizer.state[p] for name, p in named if p in optimizer.state}
-        _tell(host, Memories(states), "its optimizer")
+        _tell(channel, Memories(states), "its optimizer")
         return
-    found = _told_by(0, host, "rank 0's optimizer state")
+    found = _told_by(0, channel, "rank 0's optimizer state")
     for _, parameter in named:
         optimizer.state.pop(parameter, None)
     take_over(optimizer, named, found)
 
 
-def _tell(host: RankHost, own: Memories, whose: str) -> None:
+def _tell(channel: Channel, own: Memories, whose: str) -> None:
     parts, left_out = own.written()
     if left_out:
         print(
-            f"offbeat: rank {host.rank} cannot send {whose} state for {', '.join(left_out)} to "
+            f"offbeat: rank {channel.rank} cannot send {whose} state for {', '.join(left_out)} to "
             "the other ranks: it is too large or not serializable",
             flush=True,
         )
     while parts:
         part = as_tensor(parts.pop())
-        host.tell_others(Memory(len(parts), part))
+        channel.tell_others(Memory(len(parts), part))
 
 
-def _told_by(rank: int, host: RankHost, what: str) -> Memories:
+def _told_by(rank: int, channel: Channel, what: str) -> Memories:
     found, to_come = Memories(), 1
     while to_come:
-        said = host.await_word(Memory, rank, what)
+        said = channel.await_word(Memory, rank, what)
         found.add(Memories.read(as_bytes(said.part)))
         to_come = said.to_come
     return found

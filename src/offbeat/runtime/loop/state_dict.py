@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .protocol.channel import Channel
 from .protocol.control_messages import Loading
 from .protocol.rank_host import RankHost
 from .trained_parameters import changed_settings, settings_of
@@ -21,7 +22,7 @@ _KEYS = {
 
 
 def packed(
-    host: RankHost,
+    local: RankHost,
     known: Sequence[Mapping[str, Any]],
     optimizer: Optimizer,
     scaled_steps: int,
@@ -32,25 +33,25 @@ def packed(
         known: settings of the parameter groups that the nodes know of.
         optimizer: the user's, with the settings as they are now.
     """
-    settings = settings_of(optimizer)
+    channel, settings = local.channel, settings_of(optimizer)
     return {
         "offbeat": FORMAT,
-        "method": type(host.scheduler.method).__qualname__,
-        "rank": host.rank,
-        "world_size": host.size,
+        "method": type(channel.host.scheduler.method).__qualname__,
+        "rank": channel.rank,
+        "world_size": channel.size,
         "optimizer": type(optimizer).__name__,
-        "save": host.pause_number(),
-        "steps": host.scheduler.nodes[host.rank].requests - 1,
+        "save": local.quiescence.pause_number(),
+        "steps": channel.host.scheduler.nodes[channel.rank].requests - 1,
         "scaled_steps": scaled_steps,
         # As every optimizer's: what a scheduler may have changed.
         "param_groups": [dict(group) for group in settings],
         "changed": changed_settings(known, settings),
         "state": {},
-        "nodes": {rank: as_tensor(state) for rank, state in host.capture().items()},
+        "nodes": {rank: as_tensor(state) for rank, state in local.checkpointer.capture().items()},
     }
 
 
-def unpacked(saved: Mapping[str, Any], host: RankHost, optimizer: Optimizer) -> dict[int, bytes]:
+def unpacked(saved: Mapping[str, Any], channel: Channel, optimizer: Optimizer) -> dict[int, bytes]:
     """The states of this rank's nodes.
 
     Raises:
@@ -68,9 +69,9 @@ def unpacked(saved: Mapping[str, Any], host: RankHost, optimizer: Optimizer) -> 
     if missing := _KEYS - saved.keys():
         raise ValueError(f"the state dict is corrupt: missing {', '.join(sorted(missing))}")
     for what, here in (
-        ("method", type(host.scheduler.method).__qualname__),
-        ("world_size", host.size),
-        ("rank", host.rank),
+        ("method", type(channel.host.scheduler.method).__qualname__),
+        ("world_size", channel.size),
+        ("rank", channel.rank),
         ("optimizer", type(optimizer).__name__),
     ):
         if saved[what] != here:
@@ -84,15 +85,15 @@ def unpacked(saved: Mapping[str, Any], host: RankHost, optimizer: Optimizer) -> 
             f"the state dict has {len(saved['param_groups'])} parameter groups, but the optimizer "
             f"has {groups}"
         )
-    if saved["nodes"].keys() != host.scheduler.nodes.keys():
+    if saved["nodes"].keys() != channel.host.scheduler.nodes.keys():
         raise ValueError(
             f"the state dict is corrupt: it has nodes {sorted(saved['nodes'])}, but this rank has "
-            f"{sorted(host.scheduler.nodes)}"
+            f"{sorted(channel.host.scheduler.nodes)}"
         )
     return {rank: as_bytes(state) for rank, state in saved["nodes"].items()}
 
 
-def require_one_save(host: RankHost, saved: Mapping[str, Any]) -> None:
+def require_one_save(channel: Channel, saved: Mapping[str, Any]) -> None:
     """See that all ranks load parts of the same save; a collective.
 
     Raises:
@@ -100,11 +101,11 @@ def require_one_save(host: RankHost, saved: Mapping[str, Any]) -> None:
         RunError: a rank is gone, has left its loop, or does not come.
     """
     own = Loading(saved["save"], saved["steps"])
-    host.tell_others(own)
-    for rank, other in host.words_of_all(Loading, "load_state_dict()").items():
+    channel.tell_others(own)
+    for rank, other in channel.words_of_all(Loading, "load_state_dict()").items():
         if other.save != own.save:
             raise ValueError(
-                f"the state dicts are from different checkpoints: rank {host.rank} saved after "
+                f"the state dicts are from different checkpoints: rank {channel.rank} saved after "
                 f"{own.steps} steps and rank {rank} after {other.steps}; load the same checkpoint "
                 "on all ranks"
             )

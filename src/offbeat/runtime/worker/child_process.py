@@ -1,23 +1,324 @@
-"""Child process: a child's whole life, which ends with the process that started it."""
+"""A worker process: it computes gradients, follows the coordinator and exits with its parent."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
+import queue
 import select
 import shutil
 import signal
 import sys
 import threading
-from typing import Any
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import torch
 
+from ...encoding import EncodingError, decode, encode
 from ...experiments.experiment import Experiment
 from ...system.allocator import keep_freed_memory
 from ...system.forks import end_at_once
+from ...transport.wire.handshake import HostLate, HostTaken
+from ...util.errors import RunError, place_of
+from ..engine.node_state import CaptureError
+from ..engine.status import Status
+from ..training.divergence import require_finite
+from ..training.gradient_backends import SerialEvaluator
+from ..training.world import World
 from . import control
 from .assignment import Assignment
-from .child import Child
+from .budget_tokens import LeasedTickets
+from .control import COORDINATOR
+from .delay_injection import Pace
+from .devices import make_present, own_device
+from .fault_injection import Saboteur
+from .host import Host
+from .real import Watch
+
+W = TypeVar("W")
+
+CONNECTING = 60.0
+"""Seconds for this process to reach the coordinator."""
+TRYING = 5.0
+"""Seconds for one that comes late to reach the others, before it asks whether they changed."""
+
+
+class Child:
+    """One host, what the coordinator tells it, and its gradients."""
+
+    def __init__(self, experiment: Experiment, assignment: Assignment) -> None:
+        self.assignment = assignment
+        experiment = replace(experiment, device=own_device(experiment.device, assignment.host))
+        make_present(experiment.device)
+        self.experiment = experiment
+        self.world = World(self.experiment)
+        self.pace = Pace(self.experiment)
+        self.tickets = assignment.tickets or LeasedTickets(
+            ask=lambda count: self.tell(control.Want(count=count)),
+            on_wait=lambda: self.host.transport.hand_over(),
+        )
+        quota = self.experiment.quota
+        self._orders: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._ordering = threading.Lock()
+        """Held while it is decided, or changed, who heeds what the coordinator says."""
+        self._may_close = threading.Event()
+        self._started = False
+        self._reported = 0.0
+        self._last_status: Status | None = None
+        self._events = 0
+        """As many as at the last tick."""
+        self._obey: dict[type, Callable[[Any], None]] = {
+            control.Take: self._take,
+            control.Slow: self._slow,
+            control.Grant: self._granted,
+            control.Leave: lambda _: self.host.leave(),
+            control.Pause: lambda word: self.host.pause(word.at_round, word.order),
+            control.Capture: self._capture,
+            control.Proceed: lambda _: self.host.proceed(),
+            control.Restore: self._restore,
+            control.Start: self._begin,
+            control.Stop: lambda _: self._stop(),
+            control.Finish: lambda _: self.host.finish(),
+            control.Close: lambda _: self._may_close.set(),
+            control.Abort: lambda _: end_at_once(1),
+        }
+        self.host = Host(
+            self.experiment.method,
+            self.world.hosts,
+            assignment.host,
+            listen=assignment.listen,
+            secret=assignment.secret,
+            tls=assignment.tls,
+            may_compute=lambda node, request: quota is None or request.step < quota,
+            on_failure=self._failed,
+            on_tick=self._on_tick,
+            on_order=self._ordered,
+            on_orphaned=lambda: self._may_close.is_set() or end_at_once(1),
+            journals=assignment.journals,
+            all_reduce=self.experiment.cluster.all_reduce,
+            watch=_watch(assignment.chaos),
+            returns=self._returns,
+        )
+        make_present(experiment.device, self.host.transport)
+
+    def run(self) -> None:
+        host = self.host
+        host.connect({COORDINATOR: self.assignment.coordinator}, timeout=CONNECTING)
+        addresses = host.transport.addresses
+        self.tell(control.Ready(addresses=tuple(addresses), layout=self.world.layout))
+        word = self._await(control.Meet)
+        while isinstance(word, control.Meet):
+            word = self._meet(word)
+        self._begin(word)
+        with self._ordering:
+            self._started = True
+            while not self._orders.empty():
+                # Said since the start, before this thread had come here.
+                self._follow(self._orders.get())
+        self._compute()
+        if host.monitor.failure is None:
+            host.finish()
+        self.tell(
+            control.Done(
+                # Others hold the same, and may be in the midst of a step that never ends.
+                nodes=self._held() if host.is_whole else (),
+                trace=self._trace(),
+                status=host.status(),
+                punctuality=self.pace.punctuality,
+            )
+        )
+        # Until all have finished a closed connection would look like a departure.
+        self._may_close.wait()
+        host.close(timeout=2.0)
+
+    def _meet(self, word: control.Meet) -> control.Meet | control.Start:
+        """Find the others and make the nodes; what is said next."""
+        deadline = time.monotonic() + word.patience
+        while True:
+            try:
+                timeout = TRYING if word.there else word.patience
+                self.host.connect(word.addresses, timeout=timeout, there=word.there)
+                break
+            except ConnectionError as error:
+                if not word.there:
+                    raise
+                # Somebody is lost while this one comes, as a rule, and then all are told anew. Who
+                # has refused is not called again: whoever comes in its place may be calling.
+                left = max(0.0, deadline - time.monotonic())
+                try:
+                    again = isinstance(error, (HostLate, HostTaken))
+                    within = min(left, 0.1) if again else left
+                    return self._await(control.Meet, within=within)
+                except queue.Empty:
+                    if time.monotonic() >= deadline:
+                        raise error from None
+        self._place(word)
+        self.tell(control.Placed(told=word.told))
+        return self._await(control.Start, control.Meet)
+
+    def _trace(self) -> control.Tables:
+        with self.host.lock:
+            return control.Tables.of(self.host.records.trace)
+
+    def _place(self, word: control.Meet | control.Restore) -> None:
+        """Make the nodes of this host."""
+        host = self.host
+        host.reset(word.absent)
+        host.locate(word.machines)
+        for rank, at in enumerate(self.world.hosts):
+            if at == host.index:
+                shared, replica = self.assignment.shared, self.assignment.replica
+                node = self.world.node(
+                    rank,
+                    host,
+                    self.world.initial,
+                    shared=shared,
+                    replica=None if replica is None else replica.vector,
+                )
+                saved = word.nodes.get(rank)
+                host.add(node, None if saved is None else saved.numpy().tobytes())
+
+    def tell(self, word: Any) -> None:
+        with contextlib.suppress(ValueError):  # Nobody is there to be told.
+            self.host.transport.send(COORDINATOR, encode(word))
+
+    # Gradients
+
+    def _compute(self) -> None:
+        problem, train = self.world.problem, self.world.data.train
+        evaluator = SerialEvaluator(self.world.models.make(), problem.loss, train, self.host.buffer)
+        host, pace, inject = self.host, self.pace, self.experiment.inject
+        while (asked := host.serve_request()) is not None:
+            task, request = asked
+            if (number := self.tickets.take()) is None:
+                host.park(task)
+                continue
+            began, rank = host.elapsed, task.node.rank
+            injected = pace.injected(rank) if inject else None
+            job = self.world.job(rank, request)
+            try:
+                evaluator.answer(job)
+                require_finite(job, rank, request.step, began / 1e9)
+            except Exception as error:
+                host.fail(error)
+                return
+            if inject or pace.slowdown != 1.0:
+                pace.hold(rank, host.elapsed - began, injected)
+            assert job.vector is not None
+            host.fulfil(task, request, job.vector, job.loss, began, number)
+
+    def _failed(self, error: BaseException) -> None:
+        self.pace.end()
+        if isinstance(error, RunError):
+            self.tell(control.Failed(text=str(error)))
+        else:
+            text = f"process {self.host.index}: {type(error).__name__}: {error}{place_of(error)}"
+            self.tell(control.Failed(text=text))
+
+    # What the coordinator says, in the transport's thread
+
+    def _ordered(self, payload: memoryview) -> None:
+        word = decode(payload)
+        with self._ordering:
+            if self._started or isinstance(word, control.Abort):
+                self._follow(word)
+            else:
+                self._orders.put(word)
+
+    def _follow(self, word: Any) -> None:
+        if type(word) in self._obey:
+            self._obey[type(word)](word)
+
+    def _await(self, *kinds: type[W], within: float | None = None) -> W:
+        """The next word, which is of these kinds unless the run has ended already.
+
+        Raises:
+            queue.Empty: nothing was said within so many seconds.
+        """
+        word = self._orders.get(timeout=within)
+        if not isinstance(word, kinds):
+            raise SystemExit(0)
+        return word
+
+    def _take(self, word: control.Take) -> None:
+        self.host.when_whole(functools.partial(self._give, word.asked))
+
+    def _give(self, asked: int) -> None:
+        nodes, status = self._held(), self.host.status()
+        self.tell(control.Snapshots(asked=asked, nodes=nodes, status=status))
+
+    def _capture(self, word: control.Capture) -> None:
+        try:
+            nodes = {
+                rank: torch.frombuffer(bytearray(state), dtype=torch.uint8)
+                for rank, state in self.host.capture().items()
+            }
+            self.tell(control.Captured(asked=word.asked, nodes=nodes))
+        except (CaptureError, EncodingError) as error:
+            self.tell(control.Captured(asked=word.asked, nodes={}, refusal=str(error)))
+
+    def _held(self) -> tuple[control.Held, ...]:
+        return tuple(control.Held.of(snapshot) for snapshot in self.host.snapshots())
+
+    def _restore(self, word: control.Restore) -> None:
+        if isinstance(self.tickets, LeasedTickets):
+            self.tickets.reset()
+        self.pace.go_on()
+        self._place(word)
+        self.tell(control.Placed(told=word.told))
+
+    def _begin(self, word: control.Start) -> None:
+        if word.ending:
+            self._stop()
+        # Clocks of other machines tell another time: there it begins when it is heard.
+        same = word.boot == control.boot()
+        self.host.begin(word.began if same else time.monotonic_ns() - word.elapsed)
+
+    def _returns(self, ranks: Sequence[int]) -> bool:
+        """Whether the run waits for nodes that are lost, and goes back to its last checkpoint."""
+        needed = not self.experiment.method.survives_loss
+        return self.assignment.replaces and (needed or bool(set(ranks) & set(self.world.servers)))
+
+    def _slow(self, word: control.Slow) -> None:
+        self.pace.slowdown = word.factor
+
+    def _granted(self, word: control.Grant) -> None:
+        assert isinstance(self.tickets, LeasedTickets)
+        self.tickets.granted(word.numbers, last=word.last)
+
+    def _stop(self) -> None:
+        self.host.stop()
+        self.pace.end()
+        if isinstance(self.tickets, LeasedTickets):
+            self.tickets.end()
+
+    def _on_tick(self) -> None:
+        """Twenty milliseconds have passed: say how it stands."""
+        if not self._started or self.host.monitor.finished:
+            return
+        now = time.monotonic()
+        due = now - self._reported > 0.25
+        events = self.host.events
+        still, self._events = events == self._events, events
+        # To count everything takes a while. Who waits for a message is idle, but not for long.
+        if not due and not (still and self.host.is_idle):
+            return
+        with self.host.lock:
+            self.host.records.limit_trace()
+        status = self.host.status()
+        if due or (status.idle and status != self._last_status):
+            self._reported = now
+            self._last_status = status
+            self.tell(control.Report(status=status))
+
+
+def _watch(chaos: str | None) -> Watch | None:
+    if chaos is None:
+        return None
+    return Saboteur.parse(chaos).watch
 
 
 def is_over(pipe: Any, seconds: float | None = 0.0) -> bool:

@@ -1,20 +1,52 @@
-"""Host: one process's part of a real run, as its owner handles it."""
+"""The nodes of one process in a real run.
+
+A `Host` is built from parts that each own their state:
+
+    Monitor       the lock, and whether the process is running, finished or failed
+    RealExecutor  tasks waiting for a gradient, a timer or the end of a pause
+    Router        the transport, message delivery and departed peers
+    Reductions    all-reduce algorithms and backends
+    Records       the trace, journals and counters
+"""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
+import torch
+from torch import Tensor
+
+from ...collectives import sharded_step
+from ...core.method import Method
 from ...core.node import Node
-from ...core.suspensions import Gradient, GradientRequest
-from ...tensors.parameters import Values
+from ...core.suspensions import Gradient, GradientRequest, Group, Receive
+from ...system.cores import cores_here
+from ...system.huge_pages import HugePages
+from ...tensors.parameters import COPIED, Dense, Values, joined
+from ...transport.shm.buffers import SHARED_FROM
+from ...transport.shm.contiguous import padding
+from ...transport.shm.queues import AVAILABLE
+from ...transport.transport import Transport
+from ...transport.wire.tls import TLS
+from ...util.errors import RunError
 from ..engine.causes import Cause, Kind
+from ..engine.clock import SECOND
 from ..engine.node_state import capture, read_state, restore
+from ..engine.scheduler import Scheduler
 from ..engine.status import Snapshot, Status
 from ..engine.tasks import Task
-from .real import RealRuntime
+from .monitor import Monitor
+from .real import RealExecutor, Watch
+from .records import Records
+from .reductions import Reductions
+from .router import Router
+
+if TYPE_CHECKING:
+    from .process_groups import ProcessGroups
 
 OUTBOX_LIMIT = 256 << 20
 """Bytes queued for slow receivers above which a host asks for no further gradient."""
@@ -22,10 +54,122 @@ OUTBOX_PATIENCE = 60.0
 """Seconds for which it asks for none."""
 
 
-class Host(RealRuntime):
-    """The nodes of one process, to be begun, held, looked at, given gradients and ended."""
+class Host:
+    """The `Runtime` of the nodes in one process. Its owner starts them and supplies gradients.
 
-    # Life
+    Args:
+        placement: The process index of each node.
+        index: The index of this process.
+        may_compute: Called for each gradient request. A rejected request is never answered.
+        on_failure: Called with the first error, from the thread in which it occurred.
+        on_tick: Called every 20 ms in the transport thread.
+        journals: The directory for the nodes' journals, or None to write none.
+        traces: Whether to record a trace.
+        on_word: Called under the lock with each control message sent by `Router.tell`.
+        all_reduce: An algorithm from `offbeat.collectives.ALGORITHMS`.
+        machines: A machine ID for each process. By default, all share one machine.
+        watch: Wraps every coroutine that starts on a node (`offbeat.testing.chaos`).
+        tls: Certificates for connections between machines, which are otherwise unencrypted.
+        returns: Whether a failed process with the given nodes will be replaced, in which case
+            local nodes are not told of the failure.
+        on_order: Called in the transport thread with each message from the coordinator.
+        on_orphaned: Called in the transport thread when the coordinator disconnects.
+    """
+
+    def __init__(
+        self,
+        method: Method,
+        placement: Sequence[int],
+        index: int,
+        *,
+        listen: str | Sequence[str],
+        secret: bytes,
+        may_compute: Callable[[Node, GradientRequest], bool],
+        on_failure: Callable[[BaseException], None],
+        on_tick: Callable[[], None] | None = None,
+        journals: Path | None = None,
+        traces: bool = True,
+        on_word: Callable[[int, Any], None] = lambda host, message: None,
+        all_reduce: str = "ring",
+        machines: Sequence[int] | None = None,
+        watch: Watch | None = None,
+        tls: TLS | None = None,
+        returns: Callable[[Sequence[int]], bool] = lambda ranks: False,
+        on_order: Callable[[memoryview], None] = lambda payload: None,
+        on_orphaned: Callable[[], object] = lambda: None,
+    ) -> None:
+        self.index = index
+        self.placement = placement
+        self.machines = [0] * (max(placement) + 1) if machines is None else machines
+        self.after_drain: Callable[[], bool] | None = None
+        """Called under the lock once all roles wait; returns whether it may have resumed any."""
+        self._on_word, self._tick = on_word, on_tick
+        self._computing = False
+        self._when_whole: list[Callable[[], None]] = []
+        self._pages: HugePages | None = None
+
+        self.records = Records(journals, traces=traces)
+        self.monitor = Monitor(lambda: self.transport.wake(), on_failure)
+        self.lock, self.changed = self.monitor.lock, self.monitor.changed
+        self.fail, self.finish = self.monitor.fail, self.monitor.finish
+        self.executor = RealExecutor(
+            method,
+            self.monitor,
+            self.records,
+            may_compute=may_compute,
+            on_timer=lambda: self.transport.call_soon(self._wake_sleepers),
+            watch=watch,
+        )
+        self.scheduler = self.executor.scheduler
+        self.requests, self.parked = self.executor.requests, self.executor.parked
+        self.router = Router(
+            placement,
+            index,
+            self.scheduler,
+            self.monitor,
+            self.records,
+            listen=listen,
+            secret=secret,
+            tls=tls,
+            drain=self.drain,
+            returns=returns,
+            on_tick=self._on_tick,
+            on_word=self._on_control_message,
+            on_order=on_order,
+            on_orphaned=on_orphaned,
+        )
+        self.transport: Transport = self.router.transport
+        # Part of `Runtime`. Bound directly, so that a send costs no extra call.
+        self.send = self.router.send
+        self.reductions = Reductions(
+            all_reduce, placement, self.records, lambda: self._process_groups(all_reduce)
+        )
+        self.locate(self.machines)
+
+    def locate(self, machines: Sequence[int]) -> None:
+        """Learn the machine of each host, by any number."""
+        self.machines = machines
+        self.reductions.locate(machines)
+        here = len({h for h in self.placement if machines[h] == machines[self.index]})
+        if self._pages is None:
+            self._pages = HugePages.of_one_of(here)
+        # With fewer cores it would be somebody else's time.
+        self.transport.spins = here <= cores_here()
+
+    def _process_groups(self, backend: str) -> ProcessGroups:
+        # Imported where it is wanted: torch.distributed takes a while.
+        from .process_groups import ProcessGroups
+
+        return ProcessGroups(
+            backend,
+            self.placement,
+            address=self.transport.addresses[-1],
+            tell=self.router.tell,
+            acting=self.lock,
+            on_failure=lambda text: self.fail(RunError(text)),
+        )
+
+    # Lifecycle
 
     def connect(
         self, addresses: Mapping[int, str], timeout: float, *, there: Collection[int] = ()
@@ -33,18 +177,21 @@ class Host(RealRuntime):
         self.transport.connect(addresses, timeout, there=there)
 
     def reset(self, absent: Iterable[int]) -> None:
-        """Give up all nodes and what they were about; then `add` and `begin` as at first."""
+        """Discard all nodes and their pending work; then call `add` and `begin` again."""
         with self.lock:
-            self._running = self.stopped = False
-            for rank in list(self.scheduler.nodes):
-                self.scheduler.remove(rank)
-            for held in (self.requests, self.parked, self.paused, self._timers, self._early):
-                held.clear()
+            self.monitor.running = False
+            self.executor.reset()
+            self.router.reset(absent)
             self._when_whole.clear()
             self.records.reset()
             self.reductions.reset()
-            self.departed = set(absent)
-            self._pause_at = None
+
+    def replace(self, restored: Scheduler) -> None:
+        """Switch to the nodes of `restored`. Incoming messages are queued until `begin`."""
+        with self.lock:
+            self.monitor.running = self._computing = False
+            self.scheduler.replace(restored)
+            self.requests.clear()
 
     def add(self, node: Node, saved: bytes | None = None) -> None:
         """Take a node in, to begin anew or from what `capture` gave.
@@ -57,34 +204,18 @@ class Host(RealRuntime):
             self.scheduler.add(node)
             if saved is not None:
                 restore(self.scheduler, read_state(saved, device=node.parameters.device))
-            for peer in self.departed:
+            for peer in self.router.departed:
                 self.scheduler.lose(node.rank, peer)
 
     def begin(self, began: int) -> None:
         """Start the roles; `began` is the run's time 0 on the monotonic clock, in nanoseconds."""
         with self.lock:
             self.records.began = began
-            self._running = True
+            self.monitor.running = True
             for node in list(self.scheduler.nodes.values()):
                 self.scheduler.begin(node)
-            self._drain()
-            for source, to, message, sent in self._early:
-                self._receive(source, to, message, sent)
-                self._drain()
-            self._early.clear()
-
-    def stop(self) -> None:
-        """Answer no further gradient request; messages are still served."""
-        with self.lock:
-            self.stopped = True
-            self.parked += [task for task, _ in self.requests]
-            self.parked += self.paused
-            self.requests.clear()
-            self.paused.clear()
-            self._timers.clear()
-            self.changed.notify_all()
-
-    # Holding it
+            self.drain()
+            self.router.deliver_early()
 
     def pause(self, at_round: int | dict[int, int] = 0, order: int = 0) -> None:
         """Hold each worker before the first round from `at_round` on that it comes to.
@@ -94,49 +225,28 @@ class Host(RealRuntime):
         `status` says the number of this order.
         """
         with self.lock:
-            self._pause_at, self._order = at_round, order
-            self._release([task for task in self.paused if not self._holds(task.node)])
+            self.executor.pause(at_round, order)
+            self.drain()
 
     def proceed(self) -> None:
         """Let the workers go on that `pause` holds."""
         with self.lock:
-            self._pause_at = None
-            self._release(list(self.paused))
+            self.executor.proceed()
+            self.drain()
 
-    def capture(self) -> dict[int, bytes]:
-        """All that decides how each node here goes on, by rank; while all workers are paused.
-
-        Raises:
-            CaptureError, EncodingError: in one line, why a node cannot be captured as it is.
-        """
+    def stop(self) -> None:
+        """Answer no further gradient request; messages are still served."""
         with self.lock:
-            return {rank: capture(self.scheduler, rank) for rank in self.scheduler.nodes}
-
-    def _release(self, tasks: list[Task]) -> None:
-        for task in tasks:
-            self.paused.remove(task)
-            self.scheduler.proceed(task)
-        self._drain()
-
-    # Its end
+            self.executor.stop()
 
     def leave(self) -> None:
         """Depart at the worker's next round, or at once if it awaits nothing but the end."""
         with self.lock:
-            self.leaving = True
-            if self.parked or self.paused:
-                self.finish()
-
-    def finish(self) -> None:
-        """Let `next_request` return None."""
-        with self.lock:
-            self.finished = True
-            self.changed.notify_all()
-        self.transport.wake()
+            self.executor.leave()
 
     def close(self, timeout: float = 5.0) -> None:
         """Leave the mesh gracefully, and close every role."""
-        if self.failure is None:
+        if self.monitor.failure is None:
             self.transport.close(timeout)
         self.abort()
 
@@ -147,15 +257,54 @@ class Host(RealRuntime):
             self.scheduler.close()
             self.records.close()
 
-    # What is seen of it
+    # Stepping roles
+
+    def drain(self, notify: bool = True) -> None:
+        """Step all runnable roles, then call `after_drain` if `notify`. Under the lock."""
+        try:
+            self.scheduler.drain()
+            pool = self.transport.pool
+            if pool.originals and (changed := pool.changed_after_send()) is not None:
+                raise RunError(f"{type(self.scheduler.method).__name__}: {changed}")
+        except RunError as error:
+            self.fail(error)
+        if self.requests:
+            self.changed.notify_all()
+        if self._when_whole:
+            self._call_if_whole()
+        if notify and self.after_drain is not None and self.after_drain():
+            self.drain(notify=False)
+
+    def _wake_sleepers(self) -> None:
+        with self.lock:
+            self.executor.wake_sleepers()
+            self.drain()
+
+    def _on_control_message(self, host: int, message: Any) -> None:
+        # Before taking the lock: its holder may be waiting for the backend.
+        if not self.reductions.hears(message):
+            with self.lock:
+                self._on_word(host, message)
+                self.changed.notify_all()
+
+    def _on_tick(self) -> None:
+        if self._pages is not None:
+            self._pages.tick()
+        if self._tick is not None:
+            self._tick()
+
+    # Status and node state
+
+    @property
+    def elapsed(self) -> int:
+        """Nanoseconds since the run began."""
+        return time.monotonic_ns() - self.records.began
 
     @property
     def is_idle(self) -> bool:
         """Whether no gradient is wanted or being computed, and no sleeper will wake."""
-        # Once the budget is spent sleepers have nothing left to wake for.
-        asleep = bool(self._timers) and not self.parked
-        computing = self.computing is not None or self.reductions.busy
-        return self._running and not self.requests and not computing and not asleep
+        computing = self._computing or self.reductions.busy
+        return self.monitor.running and self.executor.is_idle and not computing
 
     @property
     def events(self) -> int:
@@ -167,13 +316,7 @@ class Host(RealRuntime):
             return Status(
                 idle=self.is_idle,
                 parked=bool(self.parked),
-                stuck=any(
-                    task.id == 0
-                    and not task.node.is_server
-                    and task not in self.parked
-                    and task not in self.paused
-                    for task in self.scheduler.waiting()
-                ),
+                stuck=self.executor.is_stuck,
                 waiting=[task.describe() for task in self.scheduler.waiting()],
                 sent=dict(self.records.sent),
                 received=dict(self.records.received),
@@ -182,24 +325,27 @@ class Host(RealRuntime):
                     for node in self.scheduler.nodes.values()
                     if not node.is_server
                 },
-                pausing=None if self._pause_at is None else self._order,
-                paused={task.node.rank for task in self.paused},
+                pausing=self.executor.pausing,
+                paused={task.node.rank for task in self.executor.paused},
                 computed=self.records.computed,
                 latest=self.records.latest,
                 steps=self.records.steps,
                 bytes_sent=self.records.bytes_sent,
-                departed=set(self.departed),
+                departed=set(self.router.departed),
             )
 
     def snapshots(self) -> list[Snapshot]:
         with self.lock:
             return [Snapshot.of(node) for node in self.scheduler.nodes.values()]
 
-    def when_whole(self, call: Callable[[], None]) -> None:
-        """Call it, under the lock, at once or as soon as `is_whole`."""
+    def capture(self) -> dict[int, bytes]:
+        """All that decides how each node here goes on, by rank; while all workers are paused.
+
+        Raises:
+            CaptureError, EncodingError: in one line, why a node cannot be captured as it is.
+        """
         with self.lock:
-            self._when_whole.append(call)
-            self._call_if_whole()
+            return {rank: capture(self.scheduler, rank) for rank in self.scheduler.nodes}
 
     def retune(self, settings: Sequence[Mapping[str, Any]], change: int) -> None:
         """New hyper-parameters for the inner optimizers here; the journal keeps their number."""
@@ -207,6 +353,22 @@ class Host(RealRuntime):
             for node in self.scheduler.nodes.values():
                 self.records.note(node.rank, 0, Cause(Kind.RETUNED, -1, change))
                 node.optimizer.retune(settings)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether no other process may be changing parameters of nodes here."""
+        nodes = self.scheduler.nodes.values()
+        return not any(node.in_step and node.part is not None for node in nodes)
+
+    def when_whole(self, call: Callable[[], None]) -> None:
+        """Call it, under the lock, at once or as soon as `is_whole`."""
+        with self.lock:
+            self._when_whole.append(call)
+            self._call_if_whole()
+
+    def _call_if_whole(self) -> None:
+        while self._when_whole and self.is_whole:
+            self._when_whole.pop(0)()
 
     # Gradients
 
@@ -224,10 +386,10 @@ class Host(RealRuntime):
         with self.lock:
             if not self.requests:
                 self.changed.wait_for(self._has_news, timeout)
-            if not self.requests or self.finished or self.failure is not None:
+            if not self.requests or self.monitor.finished or self.monitor.failure is not None:
                 return None
             task, request = self.requests.popleft()
-            self.computing = task.node.rank
+            self._computing = True
             return task, request
 
     def request_at_once(self) -> tuple[Task, GradientRequest] | None:
@@ -262,7 +424,7 @@ class Host(RealRuntime):
         def over() -> object:
             if self.requests and not self._is_full():
                 return True
-            if self.finished or self.failure is not None or until():
+            if self.monitor.finished or self.monitor.failure is not None or until():
                 return True
             now = time.monotonic()
             return now > deadline or (self.requests and now >= began + OUTBOX_PATIENCE)
@@ -274,7 +436,7 @@ class Host(RealRuntime):
                 left = None if timeout is None else max(0.0, deadline - time.monotonic())
             asked = self._take_request(left)
             # The request that ended the wait may be gone: the budget was spent meanwhile.
-            if asked or self._has_ended() or until() or time.monotonic() > deadline:
+            if asked or self.monitor.has_ended() or until() or time.monotonic() > deadline:
                 break
         if asked is not None and self._may_be_deaf(*asked):
             self.transport.stand_by()
@@ -283,11 +445,11 @@ class Host(RealRuntime):
         return asked
 
     def _has_news(self) -> bool:
-        return bool(self.requests) or self._has_ended()
+        return bool(self.requests) or self.monitor.has_ended()
 
     def _may_be_deaf(self, task: Task, request: GradientRequest) -> bool:
         """Whether nothing that arrives, or is still to be sent, matters before the gradient."""
-        alone = len(self.scheduler.nodes) == 1 and self._is_still(task.node, request)
+        alone = len(self.scheduler.nodes) == 1 and self.executor.is_still(task.node, request)
         return alone and self.transport.outbox_bytes == 0
 
     def fulfil(
@@ -304,17 +466,86 @@ class Host(RealRuntime):
         `number` is how many gradients all workers had been granted before this one, if known.
         """
         with self.lock:
-            self.computing = None
+            self._computing = False
             if task.waiting is not request:
                 return
             self.records.gradient(task.node.rank, began, loss)
             task.node.catch_up(number)
             gradient = Gradient(vector, request.versions, loss)
             self.scheduler.resume(task, gradient, cause=Cause(Kind.GRADIENT, sequence=number))
-            self._drain()
+            self.drain()
 
     def park(self, task: Task) -> None:
         """Leave the gradient that `next_request` gave unanswered: the budget is spent."""
         with self.lock:
-            self.computing = None
-            self._park(task)
+            self._computing = False
+            self.executor.park(task)
+
+    # The `Runtime` interface, called by nodes under the lock
+
+    def now(self, node: Node) -> float:
+        elapsed = self.elapsed
+        self.records.note(node.rank, 0, Cause(Kind.CLOCK), elapsed)
+        return elapsed / SECOND
+
+    def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
+        return self.scheduler.start(node, name, coroutine)
+
+    def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
+        found = self.scheduler.poll(node, wanted)
+        if found is not None:
+            self.scheduler.acted()
+        cause = Cause(Kind.POLL) if found is None else Cause(Kind.POLL, found[0], found[2])
+        self.records.note(node.rank, 0, cause)
+        return None if found is None else (found[0], found[1])
+
+    def stepped(self, node: Node, staleness: int, mixes: int) -> None:
+        self.records.step(node, staleness, mixes)
+
+    def all_reduce(
+        self,
+        node: Node,
+        values: Dense,
+        group: Group,
+        tag: tuple[int, int],
+        *,
+        read_only: bool = False,
+    ) -> Awaitable[Tensor]:
+        if not self._is_alone(node):
+            values = joined(values).detach().clone()
+        return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
+
+    def _is_alone(self, node: Node) -> bool:
+        """Whether only one role lives on that node: while it is suspended nothing changes."""
+        return len(self.scheduler.tasks[node.rank]) == 1
+
+    async def apply_mean(
+        self, node: Node, gradient: Gradient, group: Group, tag: tuple[int, int]
+    ) -> None:
+        if node.part is None:
+            read_only = node.optimizer.only_reads
+            mean = await self.all_reduce(node, gradient.dense, group, tag, read_only=read_only)
+            node._step(mean, (gradient.version,))
+        else:
+            await sharded_step(node, gradient, group, tag)
+
+    def buffer(
+        self, like: Tensor, size: int | None = None, at: int = 0, given: bool = False
+    ) -> Tensor:
+        shape = like.shape if size is None else torch.Size([size])
+        count, width = shape.numel(), like.itemsize
+        if not like.is_cpu or count * width < (COPIED if AVAILABLE else SHARED_FROM):
+            return like.new_empty(shape)
+        lead = padding(at * width) // width
+        memory = self.transport.pool.tensor(lead + count, like.dtype, given=given)
+        return memory if lead == 0 and len(shape) == 1 else memory[lead:].view(shape)
+
+    def is_ready(self, x: Tensor) -> bool:
+        return self.transport.pool.place(x) is not None
+
+    def is_given(self, received: Tensor) -> bool:
+        return self.transport.is_given(received)
+
+    def join(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
+        stitched = self.transport.join(pieces, read_only=read_only)
+        return torch.cat(list(pieces)) if stitched is None else stitched

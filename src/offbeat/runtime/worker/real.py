@@ -1,128 +1,122 @@
-"""Real: what nodes ask of a run of real processes."""
+"""The task executor of a real process: gradient requests, timers and pauses."""
 
 from __future__ import annotations
 
 import heapq
 import threading
-import time
-from collections.abc import Awaitable, Coroutine, Sequence
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Protocol
 
-import torch
-from torch import Tensor
-
-from ...collectives import sharded_step
-from ...core.messages import codec_of
+from ...core.method import Method
 from ...core.node import Node
-from ...core.suspensions import Gradient, GradientRequest, Group, Meet, Receive
-from ...core.trace import LOST
-from ...tensors.parameters import COPIED, Dense, joined
-from ...transport.shm.buffers import SHARED_FROM
-from ...transport.shm.contiguous import padding
-from ...transport.shm.queues import AVAILABLE
+from ...core.suspensions import GradientRequest, Meet
 from ...util.errors import RunError
 from ..engine.causes import WOKEN, Cause, Kind
-from ..engine.clock import SECOND, nanoseconds
+from ..engine.clock import nanoseconds
+from ..engine.executor import TaskExecutor
+from ..engine.scheduler import Scheduler
 from ..engine.tasks import Task
-from .monitor import ENVELOPE, Monitor
+from .monitor import Monitor
+from .records import Records
+
+Watch = Callable[[Node, Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]]
 
 
-class RealRuntime(Monitor):
-    """Answers nodes and scheduler, always under the lock."""
+class RoundObserver(Protocol):
+    """Follows a worker's progress through its rounds."""
 
-    # What nodes ask
+    def round_began(self, node: Node) -> None: ...
+    def gradient_requested(self) -> None: ...
 
-    def now(self, node: Node) -> float:
-        elapsed = self.elapsed
-        self.records.note(node.rank, 0, Cause(Kind.CLOCK), elapsed)
-        return elapsed / SECOND
 
-    def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
-        return self.scheduler.start(node, name, coroutine)
+class RealExecutor(TaskExecutor):
+    """Holds the tasks that are waiting for a gradient, a timer or the end of a pause.
 
-    def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
-        found = self.scheduler.poll(node, wanted)
-        if found is not None:
-            self.scheduler.acted()
-        cause = Cause(Kind.POLL) if found is None else Cause(Kind.POLL, found[0], found[2])
-        self.records.note(node.rank, 0, cause)
-        return None if found is None else (found[0], found[1])
+    Callers hold the monitor's lock, and drain the scheduler after a call that resumes tasks.
 
-    def stepped(self, node: Node, staleness: int, mixes: int) -> None:
-        self.records.step(node, staleness, mixes)
+    Args:
+        may_compute: Decides whether a gradient request is served; if not, its task is parked.
+        on_timer: Called from a timer thread when `wake_sleepers` is due.
+        watch: Wraps every coroutine that starts on a node.
+    """
 
-    def send(self, node: Node, to: int, message: Any) -> None:
-        self.scheduler.acted()
-        if not 0 <= to < len(self.placement):
-            raise ValueError(f"there is no node {to}; nodes are 0 to {len(self.placement) - 1}")
-        codec, pair = codec_of(type(message)), (node.rank, to)
-        host = self.placement[to]
-        if host == self.index:
-            self.records.sent[pair] += 1
-            self.records.received[pair] += 1
-            self.scheduler.deliver(to, node.rank, codec.copy(message))
-            return
-        packed, *tensors = codec.parts(message, self.transport.pool)
-        envelope = ENVELOPE.pack(node.rank, to, time.monotonic_ns() - self.records.began)
-        if to not in self.departed and self.transport.send(host, envelope + packed, *tensors):
-            self.records.sent[pair] += 1
-            self.records.bytes_sent += len(packed)
-            for tensor in tensors:
-                self.records.bytes_sent += tensor.nbytes
-        else:
-            self.records.message(node.rank, to, message, self.elapsed, LOST)
-
-    def all_reduce(
+    def __init__(
         self,
-        node: Node,
-        values: Dense,
-        group: Group,
-        tag: tuple[int, int],
+        method: Method,
+        monitor: Monitor,
+        records: Records,
         *,
-        read_only: bool = False,
-    ) -> Awaitable[Tensor]:
-        if not self._is_alone(node):
-            values = joined(values).detach().clone()
-        return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
-
-    async def apply_mean(
-        self, node: Node, gradient: Gradient, group: Group, tag: tuple[int, int]
+        may_compute: Callable[[Node, GradientRequest], bool],
+        on_timer: Callable[[], object],
+        watch: Watch | None,
     ) -> None:
-        if node.part is None:
-            read_only = node.optimizer.only_reads
-            mean = await self.all_reduce(node, gradient.dense, group, tag, read_only=read_only)
-            node._step(mean, (gradient.version,))
-        else:
-            await sharded_step(node, gradient, group, tag)
+        self.scheduler = Scheduler(self, method)
+        self.requests: deque[tuple[Task, GradientRequest]] = deque()
+        self.parked: list[Task] = []
+        """Workers that get no more gradients."""
+        self.paused: list[Task] = []
+        """Workers that wait between two rounds for `proceed`."""
+        self.observer: RoundObserver | None = None
+        self.explain_absence: Callable[[int], str | None] = lambda rank: None
+        """Gives a more specific reason than `absence` would, if one is known."""
+        self._monitor, self._records = monitor, records
+        self._may_compute, self._on_timer, self._watch = may_compute, on_timer, watch
+        self._timers: list[tuple[int, int, Task]] = []
+        self._stopped = self._leaving = False
+        self._pause_at: int | dict[int, int] | None = None
+        self._order = 0
 
-    def buffer(
-        self, like: Tensor, size: int | None = None, at: int = 0, given: bool = False
-    ) -> Tensor:
-        shape = like.shape if size is None else torch.Size([size])
-        count, width = shape.numel(), like.itemsize
-        if not like.is_cpu or count * width < (COPIED if AVAILABLE else SHARED_FROM):
-            return like.new_empty(shape)
-        lead = padding(at * width) // width
-        memory = self.transport.pool.tensor(lead + count, like.dtype, given=given)
-        return memory if lead == 0 and len(shape) == 1 else memory[lead:].view(shape)
+    def reset(self) -> None:
+        """Remove all nodes and their tasks."""
+        for rank in list(self.scheduler.nodes):
+            self.scheduler.remove(rank)
+        for held in (self.requests, self.parked, self.paused, self._timers):
+            held.clear()
+        self._stopped, self._pause_at = False, None
 
-    def is_ready(self, x: Tensor) -> bool:
-        return self.transport.pool.place(x) is not None
+    def stop(self) -> None:
+        """Park every worker, now or at its next request."""
+        self._stopped = True
+        self.parked += [task for task, _ in self.requests]
+        self.parked += self.paused
+        for held in (self.requests, self.paused, self._timers):
+            held.clear()
+        self._monitor.changed.notify_all()
 
-    def is_given(self, received: Tensor) -> bool:
-        return self.transport.is_given(received)
+    def leave(self) -> None:
+        """Finish as soon as a worker is between two rounds or parked."""
+        self._leaving = True
+        if self.parked or self.paused:
+            self._monitor.finish()
 
-    def join(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
-        stitched = self.transport.join(pieces, read_only=read_only)
-        return torch.cat(list(pieces)) if stitched is None else stitched
+    @property
+    def is_idle(self) -> bool:
+        """Whether no gradient is requested and no sleeper will wake."""
+        # Once the budget is spent sleepers have nothing left to wake for.
+        asleep = bool(self._timers) and not self.parked
+        return not self.requests and not asleep
 
-    # What the scheduler leaves to the runtime
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a worker is waiting but neither parked nor paused."""
+        return any(
+            task.id == 0
+            and not task.node.is_server
+            and task not in self.parked
+            and task not in self.paused
+            for task in self.scheduler.waiting()
+        )
+
+    # Gradient requests
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
-        if self.stopped or not self._may_compute(task.node, request):
-            self._park(task)
+        if self.observer is not None:
+            self.observer.gradient_requested()
+        if self._stopped or not self._may_compute(task.node, request):
+            self.park(task)
         else:
-            if not self._is_still(task.node, request):
+            if not self.is_still(task.node, request):
                 request.snapshot = request.snapshot.clone()
             self.requests.append((task, request))
 
@@ -130,43 +124,65 @@ class RealRuntime(Monitor):
         if (task, request) in self.requests:
             self.requests.remove((task, request))
 
-    def _is_still(self, node: Node, request: GradientRequest) -> bool:
+    def is_still(self, node: Node, request: GradientRequest) -> bool:
         """Whether nothing changes the snapshot before the gradient is there."""
         alone = len(self.scheduler.tasks[node.rank]) == 1
         return alone and node.shared is None and request.cancel_on is None
 
-    def _is_alone(self, node: Node) -> bool:
-        """Whether only one role lives on that node: while it is suspended nothing changes."""
-        return len(self.scheduler.tasks[node.rank]) == 1
+    def park(self, task: Task) -> None:
+        self.parked.append(task)
+        if self._leaving:
+            self._monitor.finished = True
+        self._monitor.changed.notify_all()
+
+    # Timers
 
     def sleep(self, task: Task, seconds: float) -> None:
-        due = self.elapsed + nanoseconds(seconds)
+        due = self._records.elapsed + nanoseconds(seconds)
         heapq.heappush(self._timers, (due, id(task), task))
-        timer = threading.Timer(seconds, self.transport.call_soon, [self._wake_sleepers])
+        timer = threading.Timer(seconds, self._on_timer)
         timer.daemon = True
         timer.start()
 
-    def _wake_sleepers(self) -> None:
-        with self.lock:
-            while self._timers and self._timers[0][0] <= self.elapsed:
-                _, _, task = heapq.heappop(self._timers)
-                if not self.stopped:
-                    self.scheduler.resume(task, cause=WOKEN)
-            self._drain()
+    def wake_sleepers(self) -> None:
+        while self._timers and self._timers[0][0] <= self._records.elapsed:
+            _, _, task = heapq.heappop(self._timers)
+            if not self._stopped:
+                self.scheduler.resume(task, cause=WOKEN)
 
-    def meet(self, task: Task, meet: Meet) -> None:
-        raise RunError("modelled collectives are available only in the simulator")
+    # Rounds and pauses
 
     def next_round(self, task: Task) -> bool:
-        if self.leaving or self.stopped:
-            self.records.note(task.node.rank, task.id, Cause(Kind.PARKED))
-            self._park(task)
+        if self.observer is not None:
+            self.observer.round_began(task.node)
+        if self._leaving or self._stopped:
+            self._records.note(task.node.rank, task.id, Cause(Kind.PARKED))
+            self.park(task)
             return False
         if self._holds(task.node):
-            self.records.note(task.node.rank, task.id, Cause(Kind.PAUSED))
+            self._records.note(task.node.rank, task.id, Cause(Kind.PAUSED))
             self.paused.append(task)
             return False
         return True
+
+    def pause(self, at_round: int | dict[int, int], order: int) -> None:
+        """Set the round before which workers pause, and resume those paused earlier."""
+        self._pause_at, self._order = at_round, order
+        self._release()
+
+    def proceed(self) -> None:
+        self._pause_at = None
+        self._release()
+
+    @property
+    def pausing(self) -> int | None:
+        """The number of the pause command in effect, if any."""
+        return None if self._pause_at is None else self._order
+
+    def _release(self) -> None:
+        for task in [task for task in self.paused if not self._holds(task.node)]:
+            self.paused.remove(task)
+            self.scheduler.proceed(task)
 
     def _holds(self, node: Node) -> bool:
         """Whether a pause holds that worker before its present round."""
@@ -175,18 +191,17 @@ class RealRuntime(Monitor):
             first if isinstance(first, int) else first.get(node.rank, 0)
         )
 
-    def _park(self, task: Task) -> None:
-        self.parked.append(task)
-        if self.leaving:
-            self.finished = True
-        self.changed.notify_all()
+    # Other scheduler events
+
+    def meet(self, task: Task, meet: Meet) -> None:
+        raise RunError("modelled collectives are available only in the simulator")
 
     def waited(self, task: Task) -> None:
-        if self.records.traces:
-            self.records.waits(task.node.rank)
+        if self._records.traces:
+            self._records.waits(task.node.rank)
 
     def resumed(self, task: Task, cause: Cause | None) -> None:
-        records = self.records
+        records = self._records
         if records.journals and cause is not None:
             records.note(task.node.rank, task.id, cause)
         if records.waiting_since and task.id == 0:
@@ -194,8 +209,11 @@ class RealRuntime(Monitor):
 
     def noticed(self, node: Node, peer: int) -> None:
         # The rounds that it took part in decide who a node's peers are, so they are kept too.
-        kind = Kind.DEPARTURE if self._running else Kind.ABSENT
-        self.records.note(node.rank, 0, Cause(kind, peer, node.rounds_of.get(peer, -1)))
+        kind = Kind.DEPARTURE if self._monitor.running else Kind.ABSENT
+        self._records.note(node.rank, 0, Cause(kind, peer, node.rounds_of.get(peer, -1)))
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
         return coroutine if self._watch is None else self._watch(node, coroutine)
+
+    def absence(self, rank: int) -> str:
+        return self.explain_absence(rank) or super().absence(rank)

@@ -1,26 +1,25 @@
-"""Conversation: what a rank's host says to the other ranks, and how it awaits what they say."""
+"""The control channel between the ranks of a `distribute` job."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-import threading
 import time
-from collections.abc import Callable, Collection, Sequence
-from pathlib import Path
+from collections import deque
+from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
-from ....core.method import Method
-from ....core.suspensions import GradientRequest, PeerLost
-from ....system.signals import DeferredSignals
+from ....core.suspensions import PeerLost
 from ....util.errors import RunError
 from ....util.notices import NOTICE, say
-from ...engine.tasks import Task
 from ...worker.host import Host
 from .control_messages import Left, Paused
 
 T = TypeVar("T")
 W = TypeVar("W")
+
+POLL_INTERVAL = 0.02
+"""Seconds between checks of a condition that sends no notification."""
 
 
 class RankGone(RunError):
@@ -31,89 +30,42 @@ class RankLeft(RunError):
     """A rank that this rank was waiting for has exited its training loop."""
 
 
-class Conversation(Host):
-    """The host of a rank of a user's loop, beside whose nodes' messages ranks say words.
+class Channel:
+    """Sends control messages to other ranks, queues those received, and waits for them.
 
     Args:
-        timeout: seconds after which what is awaited counts as not coming.
-        on_word: told, under the lock, what another rank has said; it can be heard as well.
-        all_reduce: as of `Monitor`.
+        size: The number of ranks.
+        timeout: The default number of seconds to wait for a message.
     """
 
-    def __init__(
-        self,
-        method: Method,
-        rank: int,
-        size: int,
-        *,
-        listen: Sequence[str],
-        machines: Sequence[int],
-        secret: bytes,
-        journals: Path | None,
-        timeout: float,
-        on_word: Callable[[int, Any], None],
-        all_reduce: str,
-    ) -> None:
-        self.rank = rank
-        self.size = size
-        self.timeout = timeout
+    def __init__(self, host: Host, size: int, timeout: float) -> None:
+        self.host = host
+        self.rank, self.size, self.timeout = host.index, size, timeout
         self.over = False
-        """This rank's loop is over: no gradient comes from it."""
-        self._user = threading.current_thread()
-        """In which the loop runs; the main one may end before."""
-        super().__init__(
-            method,
-            [*range(size), *range(method.server_count)],
-            rank,
-            listen=listen,
-            machines=machines,
-            secret=secret,
-            may_compute=lambda node, request: not self.over,
-            on_failure=lambda error: None,
-            on_tick=self._end_with_program,
-            journals=journals,
-            traces=False,
-            on_word=on_word,
-            all_reduce=all_reduce,
-        )
+        """Whether this rank's training loop has ended."""
+        self.heard: dict[int, deque[Any]] = {}
+        """Unread control messages, by sender."""
 
-    def _end_with_program(self) -> None:
-        """A program that leaves no `with` block must not wait for the transport's thread."""
-        if not (threading.main_thread().is_alive() or self._user.is_alive()):
-            self.transport.abort()
-
-    def await_request(self, timeout: float) -> tuple[Task, GradientRequest] | None:
-        """As `next_request`, in the user's thread, which is the transport's meanwhile."""
-        with DeferredSignals(self.transport.wake) as arrived:
-            return self.request_unless(arrived, timeout)
-
-    def request_unless(
-        self, arrived: set[int], timeout: float
-    ) -> tuple[Task, GradientRequest] | None:
-        """The same inside a block of `DeferredSignals`, until one has arrived."""
-        if self.requests and (asked := self.request_at_once()) is not None:
-            return asked
-        return self.serve_request(timeout, until=arrived.__len__)
+    def put(self, rank: int, word: Any) -> None:
+        """Queue a message from another rank. Under the lock."""
+        self.heard.setdefault(rank, deque()).append(word)
 
     def require_alive(self) -> None:
         """Raise RunError if this host has failed."""
-        if self.failure is None:
+        if self.host.monitor.failure is None:
             return
-        cause: BaseException | None = self.failure
+        cause: BaseException | None = self.host.monitor.failure
         if isinstance(cause, RunError):
             # What a method's own code has raised is told whole. That a rank is gone has been said.
             cause = cause.__cause__
-        raise RunError(str(self.failure)) from (None if isinstance(cause, PeerLost) else cause)
-
-    def absence(self, rank: int) -> str:
-        if self.has_left(rank):
-            return "has exited its training loop (all ranks must take the same number of steps)"
-        return super().absence(rank)
+        raise RunError(str(self.host.monitor.failure)) from (
+            None if isinstance(cause, PeerLost) else cause
+        )
 
     @property
     def others(self) -> list[int]:
         """The other ranks that are not gone."""
-        return [rank for rank in self.all_others if rank not in self.departed]
+        return [rank for rank in self.all_others if rank not in self.host.router.departed]
 
     @property
     def all_others(self) -> list[int]:
@@ -121,7 +73,7 @@ class Conversation(Host):
 
     def tell_others(self, word: Any) -> None:
         for rank in self.others:
-            self.tell(rank, word)
+            self.host.router.tell(rank, word)
 
     def wait(
         self,
@@ -141,8 +93,8 @@ class Conversation(Host):
         timeout = self.timeout if timeout is None else timeout
         began = time.monotonic()
         notice = NOTICE
-        self.transport.hand_over()
-        with self.lock:
+        self.host.transport.hand_over()
+        with self.host.lock:
             while True:
                 if (found := find()) is not None:
                     return found
@@ -157,7 +109,7 @@ class Conversation(Host):
                     say(f"rank {self.rank} has waited {waited:.0f} s for {what}")
                     notice *= 2
                 left = min(timeout, notice) - waited
-                self.changed.wait(left if moment is None else moment)
+                self.host.changed.wait(left if moment is None else moment)
 
     def hear(self, kind: type[W], rank: int) -> W | None:
         """Take out the oldest word of that kind from another rank, if one is here."""
@@ -169,11 +121,11 @@ class Conversation(Host):
         return None
 
     def has_left(self, rank: int) -> bool:
-        return self._has_said(Left, rank)
+        return self.has_said(Left, rank)
 
-    def _has_said(self, kind: type[Any], rank: int) -> bool:
+    def has_said(self, kind: type[Any], rank: int) -> bool:
         """Whether such a word is here, which nobody has taken out."""
-        with self.lock:
+        with self.host.lock:
             return any(isinstance(word, kind) for word in self.heard.get(rank, ()))
 
     def require_in_loop(self, rank: int, what: str) -> None:
@@ -197,7 +149,7 @@ class Conversation(Host):
             word = self.hear(kind, rank)
             if word is None:
                 self.require_in_loop(rank, what)
-            if word is None and rank in self.departed:
+            if word is None and rank in self.host.router.departed:
                 raise RankGone(
                     f"rank {rank} disconnected while rank {self.rank} was waiting for {what}"
                 )
@@ -221,7 +173,7 @@ class Conversation(Host):
                     continue
                 if (word := self.hear(kind, rank)) is not None:
                     words[rank] = word
-                elif not is_last and self._has_said(Paused, rank):
+                elif not is_last and self.has_said(Paused, rank):
                     # It goes on already, for it missed somebody whose word may be here.
                     raise RankGone(
                         f"{what} requires all ranks, but rank {rank} reports a missing rank"
@@ -241,7 +193,7 @@ class Conversation(Host):
         awaited = [rank for rank in self.all_others if rank not in having]
         left = [rank for rank in awaited if self.has_left(rank)]
         for rank in awaited:
-            if rank in self.departed and rank not in left:
+            if rank in self.host.router.departed and rank not in left:
                 raise RankGone(f"{what} requires all ranks, but rank {rank} has disconnected")
         for rank in left:
             raise RankLeft(
@@ -250,5 +202,5 @@ class Conversation(Host):
 
     def bearing_loss(self) -> contextlib.AbstractContextManager[None]:
         """A rank may be gone, if the method goes on without it."""
-        survives = self.scheduler.method.survives_loss
+        survives = self.host.scheduler.method.survives_loss
         return contextlib.suppress(RankGone) if survives else contextlib.nullcontext()

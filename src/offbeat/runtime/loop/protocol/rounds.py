@@ -9,15 +9,23 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
+
+import torch
 
 from ....core.node import Node
+from ....encoding import EncodingError
 from ....util.errors import RunError
 from ...engine.mailbox import Mailbox
+from ...engine.node_state import CaptureError, capture, read_state, restore
 from ...engine.scheduler import Scheduler
 from ...engine.tasks import Task
+from .channel import Channel
+from .control_messages import (
+    Sent,
+)
 
-Sent = Mapping[tuple[int, int], int]
+MessageCounts = Mapping[tuple[int, int], int]
 """Messages so far, from one node to another."""
 
 
@@ -33,7 +41,7 @@ class Round:
         sent: messages so far, from one node to another, as they are counted.
     """
 
-    def __init__(self, scheduler: Scheduler, node: Node, sent: Sent) -> None:
+    def __init__(self, scheduler: Scheduler, node: Node, sent: MessageCounts) -> None:
         self.node = node
         self._scheduler, self._sent = scheduler, sent
         self._began: Moment | None = None
@@ -119,7 +127,7 @@ def _beginning(own: Round, worker: Task) -> Generator[None]:
         worker.fresh = fresh
 
 
-def renumber(mailbox: Mailbox, rank: int, received: Sent) -> None:
+def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
     """Number what a node was saved with as if it had come by the connections of this job."""
     ahead = {source: received.get((source, rank), 0) for source in mailbox.counts}
     for kind, queue in mailbox.by_type.items():
@@ -128,3 +136,75 @@ def renumber(mailbox: Mailbox, rank: int, received: Sent) -> None:
             for source, message, number in queue
         )
     mailbox.counts = {source: count for (source, to), count in received.items() if to == rank}
+
+
+class Checkpointer:
+    """Captures and restores this rank's nodes. It observes the worker's rounds to rewind them."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._host = channel, channel.host
+        self._round: Round | None = None
+
+    def round_began(self, node: Node) -> None:
+        if self._round is None:
+            self._round = Round(self._host.scheduler, node, self._host.records.sent)
+        self._round.begin()
+
+    def gradient_requested(self) -> None:
+        if self._round is not None:
+            self._round.ask()
+
+    def capture(self) -> dict[int, bytes]:
+        """Each node here, at the start of its present round; at a standstill, on every rank.
+
+        Raises:
+            RunError: the method does before its gradient what cannot be left out.
+        """
+        if not self._host.scheduler.method.synchronous:
+            # Nobody counts another's rounds: what one has sent in a round that it gives up stays.
+            return self._host.capture()
+        assert self._round is not None
+        own = self._round.sent_before_asking()
+        bounds = torch.zeros(2, len(self._host.placement), dtype=torch.int64)
+        for to, numbers in own.items():
+            bounds[0, to], bounds[1, to] = numbers.start, numbers.stop
+        self._channel.tell_others(Sent(bounds[0], bounds[1]))
+        sent = {self._channel.rank: own}
+        for rank, word in self._channel.words_of_all(Sent, "state_dict()").items():
+            both = zip(word.first.tolist(), word.after.tolist(), strict=True)
+            sent[rank] = {to: range(first, after) for to, (first, after) in enumerate(both)}
+        captured: dict[int, bytes] = {}
+        with self._host.lock:
+            for rank in self._host.scheduler.nodes:
+                of_worker = self._round if rank == self._channel.rank else None
+                with rewound(self._host.scheduler, rank, of_worker, sent):
+                    captured[rank] = capture(self._host.scheduler, rank)
+        return captured
+
+    def restored(self, nodes: Sequence[Node], saved: Mapping[int, bytes]) -> Scheduler:
+        """Other nodes in the saved states, for `replace`.
+
+        Raises:
+            CaptureError: a state cannot be read, or is of another model.
+        """
+        method = self._host.scheduler.method
+        with self._host.lock:
+            kinds = {kind for node in self._host.scheduler.nodes.values() for kind in node.states}
+        scheduler = Scheduler(self._host.executor, method)
+        for node in nodes:
+            scheduler.add(node)
+            try:
+                types = (*kinds, *method.messages)
+                state = read_state(saved[node.rank], types, node.parameters.device)
+            except EncodingError as error:
+                raise CaptureError(f"the state dict is corrupt: {error}") from error
+            restore(scheduler, state)
+        return scheduler
+
+    def replace(self, scheduler: Scheduler) -> None:
+        """Go on as other nodes, at a standstill; what others send waits until `begin`."""
+        for rank, mailbox in scheduler.mailboxes.items():
+            renumber(mailbox, rank, self._host.records.received)
+        with self._host.lock:
+            self._host.replace(scheduler)
+            self._round = None

@@ -1,0 +1,168 @@
+"""Message routing between the nodes of this process and other processes."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from ...core.messages import codec_of, unpack
+from ...core.node import Node
+from ...core.trace import DELIVERED, FAULT_KINDS, LOST
+from ...transport.transport import Transport
+from ...transport.wire.tls import TLS
+from ...util.errors import RunError
+from ..engine.scheduler import Scheduler
+from .control import COORDINATOR
+from .monitor import Monitor
+from .records import Records
+
+ENVELOPE = struct.Struct("<IIq")
+_NO_NODE = 0xFFFF_FFFF
+"""In place of a node: for the receiving host itself."""
+
+
+class Router:
+    """Owns the transport: addresses outgoing messages, and delivers messages and peer losses.
+
+    Args:
+        drain: Steps the roles that a delivery has resumed. Called under the lock.
+        on_word: Called, without the lock, with each control message from another process.
+
+    See `Host` for the other arguments.
+    """
+
+    def __init__(
+        self,
+        placement: Sequence[int],
+        index: int,
+        scheduler: Scheduler,
+        monitor: Monitor,
+        records: Records,
+        *,
+        listen: str | Sequence[str],
+        secret: bytes,
+        tls: TLS | None,
+        drain: Callable[[], None],
+        returns: Callable[[Sequence[int]], bool],
+        on_tick: Callable[[], None],
+        on_word: Callable[[int, Any], None],
+        on_order: Callable[[memoryview], None],
+        on_orphaned: Callable[[], object],
+    ) -> None:
+        self.departed: set[int] = set()
+        """Nodes whose process has disconnected."""
+        self._placement, self._index = placement, index
+        self._scheduler, self._monitor, self._records = scheduler, monitor, records
+        self._drain, self._returns = drain, returns
+        self._on_word, self._on_order, self._on_orphaned = on_word, on_order, on_orphaned
+        self._early: list[tuple[int, int, Any, int]] = []
+        self.transport = Transport(
+            index,
+            listen,
+            secret,
+            self._on_frame,
+            self._on_lost,
+            on_error=self._monitor.fail,
+            on_tick=on_tick,
+            tick=0.02,
+            tls=tls,
+            terse=(COORDINATOR,),
+        )
+
+    def reset(self, absent: Iterable[int]) -> None:
+        """Drop undelivered messages, and treat only `absent` as departed. Under the lock."""
+        self._early.clear()
+        self.departed = set(absent)
+
+    def deliver_early(self) -> None:
+        """Deliver the messages that arrived before the roles began. Under the lock."""
+        for source, to, message, sent in self._early:
+            self._receive(source, to, message, sent)
+            self._drain()
+        self._early.clear()
+
+    def send(self, node: Node, to: int, message: Any) -> None:
+        self._scheduler.acted()
+        if not 0 <= to < len(self._placement):
+            raise ValueError(f"there is no node {to}; nodes are 0 to {len(self._placement) - 1}")
+        codec, pair = codec_of(type(message)), (node.rank, to)
+        host = self._placement[to]
+        if host == self._index:
+            self._records.sent[pair] += 1
+            self._records.received[pair] += 1
+            self._scheduler.deliver(to, node.rank, codec.copy(message))
+            return
+        packed, *tensors = codec.parts(message, self.transport.pool)
+        envelope = ENVELOPE.pack(node.rank, to, time.monotonic_ns() - self._records.began)
+        if to not in self.departed and self.transport.send(host, envelope + packed, *tensors):
+            self._records.sent[pair] += 1
+            self._records.bytes_sent += len(packed)
+            for tensor in tensors:
+                self._records.bytes_sent += tensor.nbytes
+        else:
+            self._records.message(node.rank, to, message, self._records.elapsed, LOST)
+
+    def tell(self, host: int, message: Any) -> None:
+        """Send a control message to another process."""
+        packed, *tensors = codec_of(type(message)).parts(message)
+        envelope = ENVELOPE.pack(self._index, _NO_NODE, self._records.elapsed)
+        self.transport.send(host, envelope + packed, *tensors)
+
+    # Events from the transport thread
+
+    def _on_frame(self, host: int, parts: list[memoryview]) -> None:
+        if host == COORDINATOR:
+            self._on_order(parts[0])
+            return
+        try:
+            source, to, sent = ENVELOPE.unpack_from(parts[0])
+            message = unpack(parts, ENVELOPE.size)
+        except (struct.error, ValueError, IndexError) as error:
+            self._monitor.fail(RunError(f"process {host} sent a malformed message: {error}"))
+            return
+        # Only the message refers to its memory now, and only who takes it to the message.
+        del parts[:]
+        if to == _NO_NODE:
+            self._on_word(host, message)
+            return
+        with self._monitor.lock:
+            if self._monitor.running:
+                self._receive(source, to, message, sent)
+                del message
+                self._drain()
+            else:
+                self._early.append((source, to, message, sent))
+
+    def _receive(self, source: int, to: int, message: Any, sent: int) -> None:
+        self._records.received[source, to] += 1
+        node = self._scheduler.nodes.get(to)
+        self._records.message(source, to, message, sent, LOST if node is None else DELIVERED)
+        if node is not None:
+            if not node.parameters.is_cpu:
+                message = codec_of(type(message)).to(message, node.parameters.device)
+            self._scheduler.deliver(to, source, message)
+
+    def _on_lost(self, host: int, graceful: bool) -> None:
+        if host == COORDINATOR:
+            self._on_orphaned()
+            return
+        kind = FAULT_KINDS.index("leave" if graceful else "crash")
+        ranks = [rank for rank, at in enumerate(self._placement) if at == host]
+        if graceful or not self._returns(ranks):
+            self._lose(ranks, kind)
+
+    def _lose(self, ranks: Sequence[int], kind: int) -> None:
+        """Nodes have departed: tell every node here."""
+        with self._monitor.lock:
+            if self._monitor.finished:
+                return
+            for rank in ranks:
+                self.departed.add(rank)
+                self._records.fault(rank, kind)
+                for own in list(self._scheduler.nodes):
+                    self._scheduler.lose(own, rank)
+                if self._monitor.running:
+                    self._drain()
+            self._monitor.changed.notify_all()
