@@ -306,8 +306,10 @@ def test_a_deadlock_ends_at_once_with_each_node_role_and_type():
     assert result.stop == "error"
     assert result.error == (
         "deadlock at 0 s: every role waits and no message is on its way: "
-        "node 0 (worker) is waiting for recv(Never, source=1); node 0 (listen) is waiting for recv(Other); "
-        "node 1 (worker) is waiting for recv(Never, source=0); node 1 (listen) is waiting for recv(Other)"
+        "node 0 (worker) is waiting for recv(Never, source=1); "
+        "node 0 (listen) is waiting for recv(Other); "
+        "node 1 (worker) is waiting for recv(Never, source=0); "
+        "node 1 (listen) is waiting for recv(Other)"
     )
     assert len(result.metrics) >= 1
 

@@ -87,7 +87,7 @@ def test_a_process_that_comes_in_the_place_of_a_lost_one_is_a_member(tmp_path: P
     planned = experiment(AllReduceSGD(), 3, "gloo", samples=2400, faults=(crash,))
     run = run_processes(planned, tmp_path, checkpoint_every=0.2)
     assert run.error is None
-    assert any("all went back" in note for note in run.notes)
+    assert any("rolled back" in note for note in run.notes)
     whole = run_processes(experiment(AllReduceSGD(), 3, "gloo", samples=2400))
     assert torch.equal(run.vector, whole.vector)
 
@@ -124,7 +124,7 @@ def test_a_backend_for_another_device_is_refused(all_reduce: AllReduce, told: st
 
 
 def test_nothing_is_carried_that_was_to_be_encrypted():
-    with pytest.raises(ValueError, match="gloo sends what it carries as it is: leave --tls out"):
+    with pytest.raises(ValueError, match="gloo does not encrypt its traffic: remove --tls"):
         require_possible(
             experiment(AllReduceSGD(), 2, "gloo"), None, None, None, alone=False, encrypted=True
         )
