@@ -18,7 +18,7 @@ SCHEMES: tuple[Scheme, ...] = get_args(Scheme)
 ABOUT: dict[Scheme, str] = {
     "serial": "one thread",
     "hogwild": "no locks",
-    "hogwild++": "no locks; each cluster of threads has a model replica and passes updates around a ring",
+    "hogwild++": "no locks; one replica per cluster of threads, synchronized around a ring",
     "locked": "locks all vertices of an edge during its update (AIG)",
     "round-robin": "threads update in round-robin order (RR)",
     "vector-lock": "one global lock held during each update",

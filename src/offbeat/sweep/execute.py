@@ -155,11 +155,7 @@ def _read(path: Path, mine: dict[str, Any]) -> tuple[dict[str, Any], ...]:
     """What a file holds; its settings by name, and those of `mine` as they would be read."""
     try:
         theirs = yaml.safe_load(path.read_text(encoding="utf-8"))
-        return (
-            theirs,
-            settings(theirs),
-            settings(yaml.safe_load(yaml12.dump(mine), encoding="utf-8")),
-        )
+        return theirs, settings(theirs), settings(yaml.safe_load(yaml12.dump(mine)))
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
 
