@@ -128,7 +128,7 @@ def timm(monkeypatch: pytest.MonkeyPatch):
     """timm's Lars and Lamb, the oracles of ours."""
     monkeypatch.syspath_prepend(Path(__file__).parents[1] / "benchmarks")
     try:
-        return importlib.import_module("rivals.timm_optimizers")
+        return importlib.import_module("baselines.timm_optimizers")
     except ImportError as error:
         if os.environ.get("CI") == "true":
             raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
 from .util import moved as _moved
@@ -80,9 +81,18 @@ __all__ = [
 ]
 
 
+def _distribute_unavailable(*args: Any, **kwargs: Any) -> None:
+    """`distribute` requires Linux. On this system it can be imported, but calling it fails."""
+    from .system.platforms import require_linux
+
+    require_linux("offbeat.distribute")
+
+
 def __getattr__(name: str) -> Any:
     if name in _MODULES:
         value = importlib.import_module(f".{_MODULES[name]}", __name__)
+    elif name == "distribute" and sys.platform != "linux":
+        value = _distribute_unavailable
     elif name in _HOME:
         value = getattr(importlib.import_module(f".{_HOME[name]}", __name__), name)
     else:

@@ -19,12 +19,10 @@ import struct
 import sys
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias, TypeVar, dataclass_transform, get_type_hints
+from typing import Any, Protocol, TypeAlias, TypeVar, dataclass_transform, get_type_hints
 
 import torch
 from torch import Tensor
-
-from ..transport.shm.buffers import SHARED_FROM, Pool
 
 T = TypeVar("T")
 
@@ -55,6 +53,15 @@ Buffer: TypeAlias = bytearray | memoryview
 """Writable: a message's tensors may be written."""
 
 
+class Allocator(Protocol):
+    """Allocates tensors that a transport can send without another copy."""
+
+    min_bytes: int
+    """Smaller tensors do not benefit from it."""
+
+    def tensor(self, count: int, dtype: torch.dtype) -> Tensor: ...
+
+
 class MessageError(ValueError):
     """A message that cannot be declared, packed or parsed."""
 
@@ -62,10 +69,10 @@ class MessageError(ValueError):
 class Codec:
     """Wire form of one message class."""
 
-    def __init__(self, cls: type) -> None:
-        hints = _field_types(cls)
+    def __init__(self, cls: type, name: str, hints: dict[str, type]) -> None:
+        self._hints = hints
         self.cls = cls
-        self.name = f"{cls.__module__}:{cls.__qualname__}"
+        self.name = name
         self.kind = zlib.crc32(self.name.encode())
         self.fields = tuple(hints)
         self.tensors = tuple(name for name, hint in hints.items() if hint is Tensor)
@@ -76,6 +83,9 @@ class Codec:
             + _TENSOR_FORMAT * len(self.tensors)
         )
         self._accepted = tuple((name, _ACCEPTED[hint]) for name, hint in hints.items())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _register, (self.cls, self.name, self._hints)
 
     def size(self, message: object) -> int:
         """Bytes of the message on the wire, padding left out."""
@@ -108,7 +118,7 @@ class Codec:
             moved.__dict__[name] = message.__dict__[name].to(device)
         return moved  # pyright: ignore[reportReturnType]
 
-    def parts(self, message: object, pool: Pool | None = None) -> tuple[bytes, *tuple[Tensor, ...]]:
+    def parts(self, message: object, pool: Allocator | None = None) -> tuple[bytes, *tuple[Tensor, ...]]:
         """The message as its header and its tensors, all contiguous and on the CPU.
 
         A tensor that is so already is not copied; another is, if large into a slot of `pool`.
@@ -199,13 +209,20 @@ def message(cls: type[T]) -> type[T]:
         MessageError: a field of another type.
     """
     record = dataclasses.dataclass(frozen=True, eq=False)(cls)
-    codec = Codec(record)
+    codec = _register(record, f"{cls.__module__}:{cls.__qualname__}", _field_types(record))
+    # A class from a notebook is pickled with its attributes: this one registers it in the child.
+    record.__codec__ = codec  # pyright: ignore[reportAttributeAccessIssue]
+    return record
+
+
+def _register(record: type, name: str, hints: dict[str, type]) -> Codec:
+    codec = Codec(record, name, hints)
     known = _BY_KIND.get(codec.kind)
     if known is not None and known.name != codec.name:
         raise MessageError(f"rename {codec.name}: its wire id is that of {known.name}")
     _BY_TYPE[record] = codec
     _BY_KIND[codec.kind] = codec
-    return record
+    return codec
 
 
 def codec_of(cls: type) -> Codec:
@@ -240,11 +257,11 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
     return codec.unpack(parts, at)
 
 
-def _sendable(tensor: Tensor, pool: Pool | None) -> Tensor:
+def _sendable(tensor: Tensor, pool: Allocator | None) -> Tensor:
     # Not detached in vain: the transport asks the very tensor whether it was changed since.
     if tensor.is_cpu and tensor.is_contiguous():
         return tensor.detach() if tensor.requires_grad else tensor
-    if pool is None or tensor.nbytes < SHARED_FROM:
+    if pool is None or tensor.nbytes < pool.min_bytes:
         return tensor.detach().contiguous().cpu()
     copied = pool.tensor(tensor.numel(), tensor.dtype).view(tensor.shape)
     return copied.copy_(tensor.detach())
@@ -252,7 +269,7 @@ def _sendable(tensor: Tensor, pool: Pool | None) -> Tensor:
 
 def _field_types(cls: type) -> dict[str, type]:
     # A method may be written inside a function (a test, a notebook), where its names are local.
-    frame = sys._getframe(3)
+    frame = sys._getframe(2)
     hints: dict[str, Any] = get_type_hints(cls, localns={**frame.f_locals, "Tensor": Tensor})
     allowed: Callable[[Any], bool] = lambda hint: hint is Tensor or hint in _NUMBERS  # noqa: E731
     for field in dataclasses.fields(cls):

@@ -6,7 +6,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
 
     from ..tensors.optimizer_state import OuterState
-    from .interface import Runtime, SharedParameters
 
 M = TypeVar("M")
 S = TypeVar("S")
@@ -450,6 +449,52 @@ class Node:
         """Await until every worker has come to its barrier."""
         zeros = torch.zeros(len(self.workers), device=self.parameters.device)
         return self.all_reduce(zeros, key=-1)
+
+
+class Runtime(Protocol):
+    """What a node asks of the runtime that carries it."""
+
+    def now(self, node: Node) -> float: ...
+    def send(self, node: Node, to: int, message: Any) -> None: ...
+    def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None: ...
+    def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, R]) -> Started[R]: ...
+    def all_reduce(
+        self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
+    ) -> Awaitable[Tensor]: ...
+    def apply_mean(
+        self, node: Node, gradient: Gradient, group: Group, tag: tuple[int, int]
+    ) -> Awaitable[None]: ...
+    def buffer(
+        self, like: Tensor, size: int | None = None, at: int = 0, given: bool = False
+    ) -> Tensor: ...
+    def is_ready(self, x: Tensor) -> bool: ...
+    def is_given(self, received: Tensor) -> bool: ...
+    def join(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor: ...
+    def stepped(self, node: Node, staleness: int, mixes: int) -> None: ...
+
+
+class SharedParameters(Protocol):
+    """One vector that all workers of a machine change in place, without locks."""
+
+    @property
+    def vector(self) -> Tensor:
+        """(d,)"""
+        ...
+
+    @property
+    def version(self) -> int:
+        """Optimizer steps that all workers together have made on it.
+
+        To be set only while nobody makes one; several may, to the same number.
+        """
+        ...
+
+    @version.setter
+    def version(self, steps: int) -> None: ...
+
+    def count(self, rank: int) -> None:
+        """That worker has made a step."""
+        ...
 
 
 @lru_cache(maxsize=256)

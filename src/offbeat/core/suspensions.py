@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from torch import Tensor
 
 from ..tensors.parameters import Dense, PiecewiseVector, SparseVector, Values
-
-if TYPE_CHECKING:
-    from .node import Node
 
 M = TypeVar("M")
 R = TypeVar("R")
@@ -19,6 +16,14 @@ R_co = TypeVar("R_co", covariant=True)
 
 Group = range | tuple[int, ...]
 """Members of a collective, in the order of its ring; of all workers a range, which hashes fast."""
+
+
+class Requester(Protocol):
+    """The part of a `Node` that a request needs to detect a change of the parameters."""
+
+    rank: int
+    changes: int
+    parameters: Tensor
 
 
 class PeerLost(Exception):
@@ -91,7 +96,7 @@ class Gradient:
 
 @dataclass(slots=True, eq=False)
 class GradientRequest(Suspension[Gradient]):
-    node: Node
+    node: Requester
     snapshot: Tensor
     """Not a copy: the runtime makes one where anything may change it before the gradient is there.
     """
@@ -118,7 +123,7 @@ class GradientRequest(Suspension[Gradient]):
 class Reduction:
     """A mean that is awaited where it is called for: until then nobody copies its operand."""
 
-    node: Node
+    node: Requester
     operand: Tensor
     mean: Awaitable[Tensor]
     changes: int

@@ -22,7 +22,8 @@ def _quota() -> float:
     # Of version 2, and of version 1. Outside of a container there may be neither.
     for names in (["cpu.max"], ["cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"]):
         with suppress(OSError, ValueError):
-            share, period = map(float, " ".join((_CGROUP / n).read_text() for n in names).split())
+            text = " ".join((_CGROUP / name).read_text(encoding="ascii") for name in names)
+            share, period = map(float, text.split())
             return share / period if share > 0 else math.inf
     return math.inf
 

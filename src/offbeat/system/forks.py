@@ -11,12 +11,15 @@ import sys
 import traceback
 from collections.abc import Generator, Iterable, Sequence
 from multiprocessing import forkserver, resource_tracker, util
-from multiprocessing.context import ForkServerContext
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import torch
 
 from .cores import files_here, threads_here
+from .platforms import is_linux
+
+if TYPE_CHECKING:
+    from multiprocessing.context import ForkServerContext
 
 PRELOADED = (
     "offbeat.system.fork_server",
@@ -100,8 +103,9 @@ def tidy_after(process: int) -> None:
 
     LLVM's OpenMP, with which conda builds torch, has a small file in shared memory for each.
     """
-    with contextlib.suppress(OSError):
-        os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{process}_{os.getuid()}")
+    if is_linux():
+        with contextlib.suppress(OSError):
+            os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{process}_{os.getuid()}")
 
 
 def end_at_once(code: int) -> NoReturn:
@@ -130,7 +134,7 @@ def fork_server_of_forks(device: str, imports: Iterable[str] = ()) -> None:
     nothing.
     """
     here = threads_here(), files_here()
-    if all(here) and here == _IMPORTED and torch.device(device).type == "cpu":
+    if is_linux() and all(here) and here == _IMPORTED and torch.device(device).type == "cpu":
         # It is no server of forks, and needs nothing that was imported.
         resource_tracker.ensure_running()
         with _forked_not_executed():

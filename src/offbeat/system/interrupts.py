@@ -73,7 +73,7 @@ def interrupted_by_sigterm() -> Generator[None]:
 
 def _ends() -> list[signal.Signals]:
     """The signals by which others end this process."""
-    hears = signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+    hears = hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
     return [signal.SIGTERM, signal.SIGHUP] if hears else [signal.SIGTERM]
 
 

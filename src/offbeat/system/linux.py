@@ -7,6 +7,7 @@ pidfd_open`). A call or constant of `os`, `signal` or `fcntl` is there on some m
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
@@ -15,7 +16,11 @@ _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
 # These two have the same numbers on all processors.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
 
-_library = ctypes.CDLL(None, use_errno=True)
+
+@functools.cache
+def _libc() -> ctypes.CDLL:
+    # Loaded on first use, so that this module can be imported on Windows.
+    return ctypes.CDLL(None, use_errno=True)
 
 
 def memfd_create(name: str) -> int:
@@ -25,7 +30,7 @@ def memfd_create(name: str) -> int:
         OSError: the system has no memory or no descriptor left.
     """
     flags = ctypes.c_uint(_MFD_CLOEXEC | _MFD_ALLOW_SEALING)
-    return _checked(_library.memfd_create(name.encode(), flags))
+    return _checked(_libc().memfd_create(name.encode(), flags))
 
 
 def pidfd_open(process: int) -> int:
@@ -35,7 +40,7 @@ def pidfd_open(process: int) -> int:
         ProcessLookupError: it has ended, and somebody knows.
         OSError: the system, or the container's rules, know no such descriptors.
     """
-    return _checked(_library.syscall(_PIDFD_OPEN, process, 0))
+    return _checked(_libc().syscall(_PIDFD_OPEN, process, 0))
 
 
 def pidfd_send_signal(descriptor: int, number: int) -> None:
@@ -44,7 +49,7 @@ def pidfd_send_signal(descriptor: int, number: int) -> None:
     Raises:
         ProcessLookupError: it has ended.
     """
-    _checked(_library.syscall(_PIDFD_SEND_SIGNAL, descriptor, number, None, 0))
+    _checked(_libc().syscall(_PIDFD_SEND_SIGNAL, descriptor, number, None, 0))
 
 
 def _checked(result: int) -> int:

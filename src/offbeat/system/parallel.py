@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import functools
+import multiprocessing
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Protocol, TypeVar
 
 from .forks import GUARD, UNGUARDED, await_server, end_if_importing, forget_server, server_of_forks
+from .pickling import Call
+from .platforms import is_linux
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -48,8 +52,14 @@ def shared(jobs: int) -> Generator[Share]:
         yield map
         return
     end_if_importing()
-    context = server_of_forks(SIMULATING)
-    await_server()
+    if is_linux():
+        context = server_of_forks(SIMULATING)
+        await_server()
+    else:
+        # Windows cannot fork, and macOS system libraries are not safe to use after a fork.
+        context = multiprocessing.get_context("spawn")
+    if sys.platform == "win32":
+        jobs = min(jobs, 61)  # The limit of ProcessPoolExecutor.
     with _undisturbed():
         first = context.Process(target=int)
         first.start()
@@ -73,6 +83,9 @@ def shared(jobs: int) -> Generator[Share]:
 @contextmanager
 def _undisturbed() -> Generator[None]:
     """Processes start here: they would complain if what they are given were gone."""
+    if not hasattr(signal, "pthread_sigmask"):
+        yield
+        return
     masked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM})
@@ -84,14 +97,15 @@ def _undisturbed() -> Generator[None]:
 def _in_order(
     pool: ProcessPoolExecutor, function: Callable[[Any], Any], items: Sequence[Any]
 ) -> Iterator[Any]:
+    calls = [Call(function, item) for item in items]
     try:
         with _undisturbed():
-            futures = [pool.submit(function, item) for item in items]
+            futures = [pool.submit(call) for call in calls]
     except BrokenProcessPool:
         raise _killed() from None
-    for future in futures:
+    for call, future in zip(calls, futures, strict=True):
         try:
-            yield future.result()
+            yield call.result(future.result())
         except BrokenProcessPool:
             raise _killed() from None
 
@@ -103,13 +117,15 @@ def _killed() -> WorkerKilled:
 
 
 def _begin(watched: Any) -> None:
-    # The parent decides what SIGTERM means, as it does of interrupts, which are blocked here.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    # The parent handles these signals and then ends its workers.
+    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
+        if hasattr(signal, name):
+            signal.signal(getattr(signal, name), signal.SIG_IGN)
     forget_server()
     threading.Thread(target=_end_with_parent, args=(watched,), daemon=True).start()
 
 
 def _end_with_parent(watched: Any) -> None:
-    watched.poll(None)
+    with suppress(BrokenPipeError):  # How Windows reports a closed pipe.
+        watched.poll(None)
     os._exit(1)

@@ -7,12 +7,11 @@ import sys
 from ..util.errors import RunError
 
 _NAMES = {"darwin": "macOS", "win32": "Windows"}
-PLATFORM: str = sys.platform
 
 
 def is_linux() -> bool:
     """Return whether this system can run the real runtime."""
-    return PLATFORM == "linux"
+    return sys.platform == "linux"
 
 
 def require_linux(what: str) -> None:
@@ -23,6 +22,6 @@ def require_linux(what: str) -> None:
     """
     if not is_linux():
         raise RunError(
-            f"{what} requires Linux, but this system is {_NAMES.get(PLATFORM, PLATFORM)}; "
+            f"{what} requires Linux, but this system is {_NAMES.get(sys.platform, sys.platform)}; "
             "use the simulator, or a Linux machine or container"
         )

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
-from collections.abc import Generator
+import shutil
+import sys
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 PART = ".part-"
 """How the names of files and directories begin that are not complete yet."""
+_OLD = f"{PART}old-"
+"""Name prefix of a directory that is being replaced."""
 
 
 @contextmanager
@@ -30,9 +33,98 @@ def hold(file: int) -> bool:
         file: open for writing, without which there is no such lock over NFS.
     """
     try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        _lock(file)
     except BlockingIOError:
         return False
     except OSError:
         pass  # Not every file system has locks.
     return True
+
+
+if sys.platform == "win32":
+    import msvcrt
+
+    def _lock(file: int) -> None:
+        # Windows locks also block readers, so lock a byte far past the end of the file. filelock
+        # locks the first byte, which would make the manifest of a running sweep unreadable.
+        position = os.lseek(file, 0, os.SEEK_CUR)
+        os.lseek(file, 1 << 30, os.SEEK_SET)
+        try:
+            msvcrt.locking(file, msvcrt.LK_NBLCK, 1)
+        except PermissionError as error:
+            raise BlockingIOError from error
+        finally:
+            os.lseek(file, position, os.SEEK_SET)
+
+else:
+    import fcntl
+
+    def _lock(file: int) -> None:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def write_directory(path: Path, contents: Mapping[str, bytes]) -> None:
+    """Write a directory of files, in their order; one that is there already is replaced.
+
+    Whenever this is killed, `put_back` finds the old one or the new one whole.
+
+    Raises:
+        OSError: it cannot be written; nothing is left of it.
+    """
+    folder = path.parent
+    draft = folder / f"{PART}{path.name}"
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        _tidy(folder)
+        draft.mkdir()
+        for name, content in contents.items():
+            _write(draft / name, content)
+        _sync(draft)
+        if path.exists():
+            # There is no single step for this.
+            old = folder / f"{_OLD}{path.name}"
+            os.rename(path, old)
+            os.rename(draft, path)
+            shutil.rmtree(old, ignore_errors=True)
+        else:
+            os.rename(draft, path)
+        _sync(folder)
+        _sync(folder.parent)
+    except OSError:
+        shutil.rmtree(draft, ignore_errors=True)
+        raise
+
+
+def put_back(folder: Path) -> None:
+    """Undo a replacement in that folder that was cut short between its two steps."""
+    for old in folder.glob(f"{_OLD}*"):
+        path = folder / old.name.removeprefix(_OLD)
+        if not path.exists():
+            os.rename(old, path)
+
+
+def _tidy(folder: Path) -> None:
+    """Remove what writers that were killed have left."""
+    put_back(folder)
+    for left in folder.glob(f"{PART}*"):
+        shutil.rmtree(left, ignore_errors=True)
+
+
+def _write(path: Path, content: bytes) -> None:
+    """Write a file, and wait until it is on the disk."""
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644)
+    try:
+        rest = memoryview(content)
+        while rest:
+            rest = rest[os.write(fd, rest) :]
+        os.fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def _sync(directory: Path) -> None:
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

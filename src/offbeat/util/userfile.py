@@ -12,7 +12,7 @@ import importlib
 import keyword
 import re
 import sys
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from types import ModuleType
 from typing import Any
 
@@ -28,15 +28,20 @@ def is_reference(text: str) -> bool:
 
 def within_its_folder(name: str) -> str:
     """`my_file.py:MyMethod` for one with its folder, which differs from machine to machine."""
-    return name.rpartition("/")[2] if is_reference(name) else name
+    return re.split(r"[/\\]", name)[-1] if is_reference(name) else name
 
 
 def is_moved(one: str, other: str) -> bool:
     """Whether two references may be to one file, which has been moved: it is not in both places."""
-    if one.startswith("/") and other.startswith("/") and is_reference(one) and is_reference(other):
+    if _is_absolute(one) and _is_absolute(other) and is_reference(one) and is_reference(other):
         gone = any(not Path(name.rpartition(":")[0]).exists() for name in (one, other))
         return gone and within_its_folder(one) == within_its_folder(other)
     return False
+
+
+def _is_absolute(path: str) -> bool:
+    """Return whether a path is absolute on any system, since saved runs move between systems."""
+    return path.startswith("/") or PureWindowsPath(path).is_absolute()
 
 
 def found_again(reference: str) -> str:
@@ -46,12 +51,12 @@ def found_again(reference: str) -> str:
     the present folder is taken. The user is told.
     """
     file, _, name = reference.rpartition(":")
-    path = Path(file)
-    if not path.is_absolute() or path.exists() or not Path(path.name).is_file():
+    local = Path(PureWindowsPath(file).name)
+    if not _is_absolute(file) or Path(file).exists() or not local.is_file():
         return import_path(reference)
-    if path.stem not in sys.modules:
-        say(f"there is no file {path}; {Path(path.name).resolve()} is taken in its place")
-    return import_path(f"{path.name}:{name}")
+    if local.stem not in sys.modules:
+        say(f"{file} does not exist; using {local.resolve()} instead")
+    return import_path(f"{local}:{name}")
 
 
 def import_path(reference: str) -> str:

@@ -107,6 +107,8 @@ class _Original(NamedTuple):
 class Pool:
     """The slots of one host. Any thread may call."""
 
+    min_bytes: int = SHARED_FROM
+
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._free: dict[int, list[Slot]] = {}
