@@ -16,6 +16,7 @@ from .problems import IID, Digits, Partition, Problem
 from .runtime.simulator.simulation import Simulation
 from .runtime.training.world import Progress
 from .schedule import Constant, Schedule
+from .system.platforms import require_linux
 from .util.errors import RunError
 
 
@@ -159,6 +160,7 @@ def run_experiment(
     experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
 ) -> Run:
     """Like `run`, but takes an `Experiment`."""
+    require_linux("offbeat.run")
     from .runtime.coordination.processes import run_processes
 
     where = None if directory is None else Path(directory)

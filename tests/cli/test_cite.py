@@ -86,7 +86,7 @@ def test_a_class_of_the_users_own_file_is_cited(tmp_path, monkeypatch, capsys):
     [
         (["nofile.py:Mine"], "there is no file nofile.py to take Mine from"),
         (["ADPSDG"], "there is nothing named ADPSDG to cite; did you mean ADPSGD"),
-        (["--latex"], "there is no option --latex"),
+        (["--latex"], "unknown option --latex"),
     ],
 )
 def test_bad_input_is_one_line(options, said, capsys):

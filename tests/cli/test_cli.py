@@ -1,6 +1,5 @@
 """The command line: options, config files, exit codes, and what each bad input is told."""
 
-import importlib
 import inspect
 import io
 import os
@@ -20,8 +19,7 @@ import offbeat
 import offbeat.optim
 from offbeat.cli import main
 from offbeat.cli.commands.methods import FAMILIES, WIDE, methods_table
-from offbeat.cli.launch.directory_lock import claimed
-from offbeat.cli.main import COMMANDS
+from offbeat.cli.directories import claimed
 from offbeat.cli.output import summary
 from offbeat.experiments.config import build, experiment_parser, load_experiment, merged, parse
 from offbeat.experiments.config_diff import differing, settings, shown
@@ -359,7 +357,7 @@ def test_a_diverging_run_says_where_and_keeps_what_it_recorded(here, capsys):
     assert main(["simulate", *options, *SMALL, "--out", "lost"]) == 1
     error = capsys.readouterr().err
     assert "diverged: worker " in error
-    assert "what was recorded is in lost" in error
+    assert "partial results are in lost" in error
     assert len(error.splitlines()) == 1
     assert Path("lost/metrics.csv").read_text().count("\n") >= 2
 
@@ -388,7 +386,7 @@ def test_a_real_run_is_replayed_to_the_bit(here, capsys):
         assert main(["replay", "real"]) == 2
     assert "the run in real is still going on" in capsys.readouterr().err
     assert main(["replay", "real"]) == 0
-    assert "all 20 parameters equal to the bit" in capsys.readouterr().out
+    assert "all 20 parameters are bitwise identical" in capsys.readouterr().out
     spoiled = load_file("real/model.safetensors")
     spoiled["weight"][3] += 1.0
     save_file(spoiled, "real/model.safetensors")
@@ -458,21 +456,13 @@ def test_methods_fit_the_terminal(wide, columns):
     assert any("Zheng et al. 2017" in line for line in lines)
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_the_help_of_each_command_says_what_it_does(name, capsys):
-    assert main([name, "--help"]) == 0
-    out = capsys.readouterr().out
-    assert out.startswith(f"usage: offbeat {name}")
-    assert " ".join(COMMANDS[name][1].split()) in " ".join(out.split())
-
-
 @pytest.mark.parametrize("name", ["simulate", "run", "compare", "sweep"])
 def test_help_asks_for_what_is_needed_and_offers_what_can_be_chosen(name, capsys):
     assert main([name, "--help"]) == 0
     out = " ".join(capsys.readouterr().out.split())
-    assert "--workers WORKERS short for --cluster.workers" in out
-    assert "[--problem PROBLEM]" in out
-    assert "[--optimizer OPTIMIZER]" in out
+    assert "--workers WORKERS Number of workers; short for --cluster.workers" in out
+    assert "--problem PROBLEM" in out
+    assert "--optimizer OPTIMIZER" in out
     assert out.count("(required") == (0 if name == "compare" else 1)
     assert "default: null" not in out
     assert "offbeat.problems.Digits" in out
@@ -495,7 +485,7 @@ def test_exit_code_and_line_of_a_real_process(here):
     argv = [sys.executable, "-m", "offbeat", "simulate", "--method", "SlowMoo"]
     done = subprocess.run(argv, capture_output=True, text=True)
     assert done.returncode == 2
-    assert done.stderr == "offbeat: there is no method SlowMoo; did you mean SlowMo?\n"
+    assert done.stderr == "offbeat: unknown method SlowMoo; did you mean SlowMo?\n"
     assert done.stdout == ""
 
 
@@ -509,37 +499,37 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
 @pytest.mark.parametrize(
     ("argv", "told"),
     [
-        (["simulat"], "there is no command simulat; did you mean simulate?"),
-        ([*SIMULATE, "--lr", "0.1"], "there is no option --lr; did you mean --optimizer.lr?"),
+        (["simulat"], "unknown command simulat; did you mean simulate?"),
+        ([*SIMULATE, "--lr", "0.1"], "unknown option --lr; did you mean --optimizer.lr?"),
         ([*SIMULATE, "--samples", "9"], "no option --samples; did you mean --budget.samples?"),
         (["simulate"], "no method was given: add --method NAME; `offbeat methods` lists them"),
         (
             ["simulate", "--method", "SPG"],
-            "there is no method SPG; did you mean StochasticGradientPush or SGD?",
+            "unknown method SPG; did you mean StochasticGradientPush or SGD?",
         ),
         (
             ["simulate", "--method", "Xyzzy"],
-            "there is no method Xyzzy; `offbeat methods` lists them",
+            "unknown method Xyzzy; `offbeat methods` lists them",
         ),
         (
             ["simulate", "--method", "offbeat.methods.Xyzzy"],
-            "there is no method offbeat.methods.Xyzzy; `offbeat methods` lists them",
+            "unknown method offbeat.methods.Xyzzy; `offbeat methods` lists them",
         ),
         (
             ["simulate", "--method", "SlowMo", "--method.inner", "LocalSDG"],
-            "method.inner: there is no method LocalSDG; did you mean LocalSGD",
+            "method.inner: unknown method LocalSDG; did you mean LocalSGD",
         ),
         (
             ["simulate", "--method", "ADPSGD", "--method.topology", "Rng"],
-            "method.topology: there is no topology Rng; did you mean Ring?",
+            "method.topology: unknown topology Rng; did you mean Ring?",
         ),
         (
             ["simulate", "--method", "ChocoSGD", "--method.compressor", "topk"],
-            "method.compressor: there is no compressor topk; did you mean TopK?",
+            "method.compressor: unknown compressor topk; did you mean TopK?",
         ),
         (
             ["simulate", "--method", "CompressedAllReduceSGD(compressor=Zip)"],
-            "method.compressor: there is no compressor Zip; there are ",
+            "method.compressor: unknown compressor Zip; there are ",
         ),
         (
             ["simulate", "--method", "CompressedAllReduceSGD(compressor=TopK(fraction=0))"],
@@ -547,23 +537,23 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "SoftsyncSGD(rule=Inverse)"],
-            "method.rule: there is no staleness rule Inverse; did you mean InverseStaleness?",
+            "method.rule: unknown staleness rule Inverse; did you mean InverseStaleness?",
         ),
         (
             ["simulate", "--method", "StaleSynchronousSGD(bound=1.5)"],
-            "method.bound must be a whole number or null, not '1.5'",
+            "method.bound must be an integer or null, not '1.5'",
         ),
         (
             ["simulate", "--method", "SGD", "--problem", "Digit"],
-            "there is no problem Digit; did you mean Digits?",
+            "unknown problem Digit; did you mean Digits?",
         ),
         (
             ["simulate", "--method", "SGD", "--optimizer", "Adma"],
-            "there is no optimizer Adma; did you mean Adam",
+            "unknown optimizer Adma; did you mean Adam",
         ),
         (
             ["simulate", "--method", "SGD", "--optimizer", "torch.optim.Adma"],
-            "there is no optimizer torch.optim.Adma; did you mean Adam",
+            "unknown optimizer torch.optim.Adma; did you mean Adam",
         ),
         (
             [*SIMULATE, "--method.server", "2"],
@@ -587,21 +577,21 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "SGD", "--config", "null.yaml"],
-            "problem is null; name a class, or leave it out for the default",
+            "problem is null; specify a class, or omit it to use the default",
         ),
         (
             [*SIMULATE, "--cluster.workrs", "2"],
-            "there is no option --cluster.workrs; did you mean --cluster.workers",
+            "unknown option --cluster.workrs; did you mean --cluster.workers",
         ),
         (
             [*SIMULATE, "--xyzzy"],
-            "there is no option --xyzzy; `offbeat simulate --help` lists all",
+            "unknown option --xyzzy; `offbeat simulate --help` lists all options",
         ),
-        ([*SIMULATE, "stray"], "'stray' is no option; `offbeat simulate --help` lists them"),
-        (["simulate", "AsyncSGD"], "AsyncSGD is no option; did you mean --method AsyncSGD?"),
+        ([*SIMULATE, "stray"], "'stray' is not an option; `offbeat simulate --help` lists them"),
+        (["simulate", "AsyncSGD"], "AsyncSGD is not an option; did you mean --method AsyncSGD?"),
         ([*SIMULATE, "--config", "."], "config file . is a directory"),
         ([*SIMULATE, "--seed"], "--seed: expected one argument"),
-        ([*SIMULATE, "--seed", "x"], "seed must be a whole number, not 'x'"),
+        ([*SIMULATE, "--seed", "x"], "seed must be an integer, not 'x'"),
         ([*SIMULATE, "--optimizer.lr", "fast"], "optimizer.lr must be a number, not 'fast'"),
         ([*SIMULATE, "--optimizer.lr", "-1"], "Invalid learning rate: -1"),
         (
@@ -628,7 +618,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             ["simulate", *WEIGHTS, "[[0.5,0.1],[0.5,0.5]]", *SMALL, "--cluster.workers", "2"],
             "column 1 of the mixing matrix sums to 0.6, not 1",
         ),
-        ([*SIMULATE, "--optimizer", "LAM"], "there is no optimizer LAM; did you mean LAMB"),
+        ([*SIMULATE, "--optimizer", "LAM"], "unknown optimizer LAM; did you mean LAMB"),
         ([*SIMULATE, "--optimizer", "Delayed", "--optimizer.delay", "3"], "Delayed wraps an opti"),
         ([*SIMULATE, "--optimizer", "LBFGS"], "optimizer LBFGS cannot be used: it evaluates"),
         ([*SIMULATE, "--optimizer", "SparseAdam"], "optimizer SparseAdam cannot be used: it needs"),
@@ -652,7 +642,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "SGD", "--problem", "my_file.py:forgotten"],
-            "problem: forgotten returned None, which is no Problem",
+            "problem: forgotten returned None, which is not a Problem",
         ),
         (["simulate", "--method", "nofile.py:Mine"], "there is no file nofile.py to take Mine"),
         (
@@ -670,7 +660,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--config", "none.yaml"], "there is no config file none.yaml"),
         ([*SIMULATE, "--config", "broken.yaml"], "config file broken.yaml, line 2 is no YAML"),
         ([*SIMULATE, "--config", "text.yaml"], "config file text.yaml holds no options"),
-        ([*SIMULATE, "--config", "typo.yaml"], "there is no option --sed; did you mean --seed"),
+        ([*SIMULATE, "--config", "typo.yaml"], "unknown option --sed; did you mean --seed"),
         (
             [*SIMULATE, "--config", "number.yaml"],
             "cluster must be a mapping of its settings, not 3",
@@ -680,14 +670,14 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--out", "."], "--out . is not empty; choose another directory"),
         (["run", "--method", "SGD", "--workers", "0"], "cluster.workers is 0; it must be"),
         ([*SIMULATE, "--workers", "9" * 20], "it must be at most 1,000,000"),
-        ([*SIMULATE, "--config", "loop.yaml"], "loop.yaml holds something that holds itself"),
+        ([*SIMULATE, "--config", "loop.yaml"], "loop.yaml contains a circular reference"),
         (["replay", "nowhere"], "nowhere has no run.json"),
         (["simulate", "--config", "{seed: ["], "config text, line 1 is no YAML: "),
-        (["methods", "--all"], "there is no option --all; `offbeat methods --help` lists all"),
-        (["methods", "ADPSDG"], "there is no method ADPSDG; did you mean ADPSGD"),
+        (["methods", "--all"], "unknown option --all; `offbeat methods --help` lists all options"),
+        (["methods", "ADPSDG"], "unknown method ADPSDG; did you mean ADPSGD"),
         (["methods", "BackupSyncSGD(backups=4)"], "backups is 4; it must be from 0 to below the"),
         (["problems", "--all"], "`offbeat problems` takes no options, not --all"),
-        (["compare", "AsyncSDG"], "there is no method AsyncSDG; did you mean AsyncSGD"),
+        (["compare", "AsyncSDG"], "unknown method AsyncSDG; did you mean AsyncSGD"),
         (["compare", "AsyncSGD(server=2)"], "method: AsyncSGD has no setting 'server'; did you"),
         (["compare", "AsyncSGD(2)"], "cannot read 'AsyncSGD(2)'; write Name or Name(setting="),
         (["compare", "SGD", "--rates", "a,b"], "--rates a,b: give numbers with commas between"),
@@ -743,12 +733,6 @@ def test_the_package_gives_what_it_promises_and_nothing_else():
     assert offbeat.topologies.Ring().out_neighbors(0, 3, 0) == (2, 1)
     with pytest.raises(AttributeError, match="module 'offbeat' has no attribute 'simulat'"):
         _ = offbeat.simulat
-
-
-def test_the_list_of_commands_says_what_each_of_them_says():
-    for name, (module, purpose) in COMMANDS.items():
-        command = getattr(importlib.import_module(f"offbeat.cli.{module}"), name)
-        assert command.__doc__ == purpose
 
 
 def test_help_and_interrupts_do_without_torch():

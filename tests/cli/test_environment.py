@@ -14,12 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from offbeat.cli import main
-from offbeat.cli.commands import single_run
-from offbeat.cli.commands.single_run import output_directory
+from offbeat.cli import directories, main
+from offbeat.cli.commands import simulate as simulate_command
+from offbeat.cli.directories import claimed, output_directory
 from offbeat.cli.errors import UsageError
-from offbeat.cli.launch import directory_lock
-from offbeat.cli.launch.directory_lock import claimed
 from offbeat.runtime.launch import torchrun
 from offbeat.runtime.launch.torchrun import VARIABLES
 
@@ -57,11 +55,11 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ("model.safetensors", None, "model.safetensors is missing"),
         ("model.safetensors", b"", "model.safetensors cannot be read"),
-        ("experiment.yaml", b"", "describes no experiment: the following arguments are required"),
-        ("experiment.yaml", b"method: SGD\nxyz: 1\n", "describes no experiment: "),
-        ("experiment.yaml", b"cluster: {co9lectives: ring}", "describes no experiment: "),
-        ("run.json", b"[]", "run.json is damaged: it names no kind of run"),
-        ("run.json", b"null", "run.json is damaged: it names no kind of run"),
+        ("experiment.yaml", b"", "is not a valid experiment: the following arguments are required"),
+        ("experiment.yaml", b"method: SGD\nxyz: 1\n", "is not a valid experiment: "),
+        ("experiment.yaml", b"cluster: {co9lectives: ring}", "is not a valid experiment: "),
+        ("run.json", b"[]", "run.json is damaged: the run mode is missing"),
+        ("run.json", b"null", "run.json is damaged: the run mode is missing"),
         ("journals/node-0.journal", None, "node-0.journal"),
         ("journals/node-0.journal", b"", "node-0.journal is no journal of a run"),
         ("journals/node-0.journal", ..., "node-0.journal cannot be read: Is a directory"),
@@ -90,12 +88,12 @@ def test_a_run_that_goes_on_is_not_resumed(real: Path, capsys):
     assert journals
     with claimed(real):
         said = told(capsys, "run", "--resume", str(real), "--budget.samples", "160")
-    assert f"the run in {real} is still going on; end it first" in said
+    assert f"the run in {real} is still in progress; stop it first" in said
     assert {path: path.read_bytes() for path in (real / "journals").iterdir()} == journals
 
 
 def test_a_run_claims_its_directory_for_as_long_as_it_goes_on(monkeypatch):
-    simulate, tried = single_run.simulate_experiment, []
+    simulate, tried = simulate_command.simulate_experiment, []
 
     def meanwhile(experiment, progress):
         with (
@@ -106,7 +104,7 @@ def test_a_run_claims_its_directory_for_as_long_as_it_goes_on(monkeypatch):
         tried.append("out")
         return simulate(experiment, progress)
 
-    monkeypatch.setattr(single_run, "simulate_experiment", meanwhile)
+    monkeypatch.setattr(simulate_command, "simulate_experiment", meanwhile)
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
     assert tried == ["out"]
     with claimed(Path("out")):
@@ -140,7 +138,7 @@ def test_who_opened_a_claim_before_it_was_removed_comes_too_early(monkeypatch):
         return True
 
     Path("run").mkdir()
-    monkeypatch.setattr(directory_lock, "hold", removed_meanwhile)
+    monkeypatch.setattr(directories, "hold", removed_meanwhile)
     with pytest.raises(UsageError, match="is still going on"), claimed(Path("run")):
         pass
 
@@ -151,7 +149,7 @@ def test_the_claim_of_a_run_that_was_killed_is_nothing_in_its_directory():
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
     assert not Path("out/.lock").exists()
     Path("out/.lock").mkdir()
-    told = r"cannot open out/\.lock: Is a directory; delete it if no run is going on there"
+    told = r"cannot open out/\.lock: Is a directory; delete it if no run is using the directory"
     with pytest.raises(UsageError, match=told), claimed(Path("out")):
         pass
 
@@ -178,7 +176,7 @@ def test_runs_of_one_second_get_directories_of_their_own():
 def test_paths_that_are_too_long_and_devices_without_memory(capsys):
     name = 300 * "x"
     assert "cannot write to --out xxx" in told(capsys, "run", *SMALL, "--out", name)
-    assert "there is no such directory" in told(capsys, "run", "--resume", name)
+    assert "no such directory" in told(capsys, "run", "--resume", name)
     assert "device 'meta' cannot be used" in told(capsys, "run", *SMALL, "--device", "meta")
 
 
@@ -201,9 +199,9 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
         ({"WORLD_SIZE": "2"}, "one of several ranks by WORLD_SIZE=2, but RANK, MASTER_ADDR", 2),
         ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_PORT": "1"}, "but MASTER_ADDR is not set", 2),
         ({"RANK": "3"}, "ranks by RANK=3, but WORLD_SIZE", 2),
-        (RANKED | {"RANK": "2"}, "RANK is '2'; it must be a whole number from 0", 1),
-        (RANKED | {"RANK": "-1"}, "RANK is '-1'; it must be a whole number from 0", 1),
-        (RANKED | {"WORLD_SIZE": "two"}, "WORLD_SIZE is 'two'; it must be a whole number", 1),
+        (RANKED | {"RANK": "2"}, "RANK is '2'; it must be an integer from 0", 1),
+        (RANKED | {"RANK": "-1"}, "RANK is '-1'; it must be an integer from 0", 1),
+        (RANKED | {"WORLD_SIZE": "two"}, "WORLD_SIZE is 'two'; it must be an integer", 1),
         (RANKED | {"MASTER_PORT": "70000"}, "MASTER_PORT is '70000'; it must be a whole", 1),
         (RANKED | {"MASTER_ADDR": "no.invalid"}, "'no.invalid' cannot be resolved", 1),
     ],

@@ -147,14 +147,14 @@ def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
     [
         ([], "no problem was given; begin with one of SparseSVM, SparseLogistic"),
         (["--scheme", "all", "SparseSVM"], "--scheme take all that follows them"),
-        (["SparseSVN"], "there is no problem SparseSVN; did you mean SparseSVM or"),
-        (["Digits"], "there is no problem Digits; there are SparseSVM, SparseLogistic"),
+        (["SparseSVN"], "unknown problem SparseSVN; did you mean SparseSVM or"),
+        (["Digits"], "unknown problem Digits; there are SparseSVM, SparseLogistic"),
         (["SparseSVM(row=5)"], "SparseSVM has no setting 'row'; did you mean rows or rho?"),
-        (["SparseSVM(rows=many)"], "rows must be a whole number, not 'many'"),
+        (["SparseSVM(rows=many)"], "rows must be an integer, not 'many'"),
         (["SparseSVM(rows=0)"], "rows is 0; it must be at least 1"),
         (["SparseSVM(rows=5"], "SparseSVM(rows=5"),
         (['SparseSVM(train="/none.svm")'], "there is no file /none.svm"),
-        (["SparseSVM", "--scheme", "hogwidl"], "there is no scheme hogwidl; did you mean hogwild"),
+        (["SparseSVM", "--scheme", "hogwidl"], "unknown scheme hogwidl; did you mean hogwild"),
         (["SparseSVM", "--threads", "0"], "workers is 0; it must be at least 1"),
         (["SparseSVM", "--threads", "two"], "threads"),
         (["SparseSVM", "--workers", "-3"], "workers is -3; it must be at least 1"),
@@ -165,7 +165,7 @@ def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
         (["SparseSVM", "--adds", "quick"], "adds is 'quick'; it must be plain or atomic"),
         (["GraphCut", "--adds", "atomic"], "a projection onto the simplex is no addition"),
         (["SparseSVM", "--times.read", "-1"], "read is -1; it must not be negative"),
-        (["SparseSVM", "--thread", "2"], "there is no option --thread"),
+        (["SparseSVM", "--thread", "2"], "unknown option --thread"),
         (["SparseSVM", "--scheme", "averaging", "--watch"], "no collisions to watch"),
         (["SparseSVM", "--scheme", "hogwild++", "--watch"], "no collisions to watch"),
         (["SparseSVM", "--scheme", "hogwild++", "--clusters", "3"], "3 clusters of 2 workers"),
@@ -187,7 +187,7 @@ def test_what_does_not_fit_into_memory_is_one_line(tmp_path, capsys):
     out = tmp_path / "out"
     assert hogwild("SparseSVM(rows=1000000000000)", "--out", out) == 2
     said = capsys.readouterr().err
-    assert "SparseSVM(rows=1000000000000) does not fit into memory" in said
+    assert "SparseSVM(rows=1000000000000) does not fit in memory" in said
     assert said.count("\n") == 1
     assert not out.exists()
 

@@ -12,14 +12,13 @@ from pathlib import Path
 import pytest
 
 from offbeat.cli import main
-from offbeat.cli.commands import single_run
 from offbeat.cli.launch import resuming
 from offbeat.experiments.runs import load_run
 from offbeat.methods import SyncSGD
 from offbeat.runtime.coordination import coordinator
 from offbeat.runtime.launch.torchrun import VARIABLES
 from offbeat.runtime.recording.checkpoint import Checkpoint, latest_checkpoint
-from offbeat.runtime.recording.journal_directory import Journals
+from offbeat.runtime.recording.journal import Journals
 from offbeat.testing import small_experiment
 from offbeat.util.errors import RunError
 from tests.runtime.engine.test_node_state import Held
@@ -71,7 +70,7 @@ def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
     before = contents(copied)
     assert main(["run", "--resume", "kept", "--budget.seconds", budget]) == 0
     assert re.fullmatch(
-        r"offbeat: the run in kept is over, after \S+ seconds; a larger --budget.samples or "
+        r"offbeat: the run in kept already ended after \S+ seconds; a larger --budget.samples or "
         r"--budget.seconds lets it go on\n",
         capsys.readouterr().err,
     )
@@ -90,7 +89,7 @@ def test_a_run_that_has_diverged_is_no_success_when_it_is_resumed(
     before = contents(Path("kept"))
     capsys.readouterr()
     assert main(["run", "--resume", "kept"]) == 1
-    assert "is over, after 1,600 samples, with an error: diverged" in capsys.readouterr().err
+    assert "already ended after 1,600 samples, with an error: diverged" in capsys.readouterr().err
     assert contents(Path("kept")) == before
 
 
@@ -101,7 +100,7 @@ def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
         newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
         shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
 
-    monkeypatch.setattr("offbeat.cli.commands.single_run.checked", check)
+    monkeypatch.setattr("offbeat.cli.commands.run.checked", check)
     assert told(capsys) == "offbeat: the run in kept went on until just now: resume it again"
 
 
@@ -138,7 +137,7 @@ def test_a_run_is_over_though_its_budget_is_no_multiple_of_the_minibatch(copied:
     before = contents(copied)
     budget = ["--budget.seconds", "100", "--budget.samples", str(done + 1)]
     assert main(["run", "--resume", "kept", *budget]) == 0
-    assert f"the run in kept is over, after {done:,} samples;" in capsys.readouterr().err
+    assert f"the run in kept already ended after {done:,} samples;" in capsys.readouterr().err
     assert contents(copied) == before
 
 
@@ -218,7 +217,7 @@ def test_a_directory_that_cannot_be_written_to_is_named_before_anything_begins(
     def refuse(**_: object) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
-    monkeypatch.setattr(single_run.tempfile, "TemporaryFile", refuse)
+    monkeypatch.setattr("tempfile.TemporaryFile", refuse)
     before = contents(copied)
     assert told(capsys) == "offbeat: cannot write to kept: Read-only file system"
     assert contents(copied) == before

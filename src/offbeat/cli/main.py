@@ -9,6 +9,7 @@ import contextlib
 import errno
 import gc
 import importlib
+import io
 import os
 import signal
 import sys
@@ -17,39 +18,15 @@ from collections.abc import Generator, Sequence
 from types import FrameType
 
 from ..system.cores import threads_here
+from ..system.platforms import require_linux
+from ..util.errors import RunError
 from ..util.notices import say
 from ..util.version import __version__
+from .help import COMMANDS, overview
 
 INTERRUPTED = 130
 _alone = False
 _LINE = "offbeat: interrupted"
-
-# Each command is a function of that name in the module named first, imported when it is called:
-# torch takes seconds, which `offbeat --help` does without and an interrupt may fall into.
-COMMANDS = {
-    "simulate": ("single_run", "Simulate an experiment under virtual time."),
-    "run": ("single_run", "Run an experiment as processes, on this machine or several."),
-    "compare": ("compare", "Compare methods, each at its best learning rate; or saved runs."),
-    "hogwild": (
-        "hogwild",
-        "Train sparse problems by threads that share one vector, and see where they collide.",
-    ),
-    "sweep": ("sweep", "Simulate an experiment at every combination of some of its settings."),
-    "replay": ("single_run", "Replay a real run in the simulator, and compare the parameters."),
-    "report": (
-        "report",
-        "Write one HTML file that shows runs, comparisons, sweeps, or results of hogwild.",
-    ),
-    "export": ("export", "Write a run's trace for Perfetto, or as CSV tables."),
-    "methods": ("methods", "List the methods and what each guarantees; or explain some."),
-    "topologies": ("topologies", "Show what topologies cost and how fast they mix; draw them."),
-    "problems": (
-        "problems",
-        "List the problems: data, networks, and whether the files are here.",
-    ),
-    "clusters": ("clusters", "List the clusters that have a name, for `--cluster NAME`."),
-    "cite": ("cite", "Print the papers behind methods, topologies, optimizers and more."),
-}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -57,6 +34,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     global _alone
     arguments = list(sys.argv[1:] if argv is None else argv)
     _alone = threads_here() == 1
+    if argv is None and isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        # A legacy code page, the default for redirected output on Windows, lacks some characters.
+        sys.stdout.reconfigure(errors="replace")
     try:
         # Whoever gives `argv` has called a function, and signals are the caller's.
         return _dispatch(arguments, is_command=argv is None)
@@ -131,30 +111,33 @@ def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
 
 def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
     if not arguments or arguments[0] in ("-h", "--help"):
-        print(_usage(), flush=True)
+        print(overview(), flush=True)
         return 0
     if arguments[0] == "--version":
         print(f"offbeat {__version__}", flush=True)
         return 0
     name, *options = arguments
+    if name == "run":
+        try:
+            require_linux("`offbeat run`")
+        except RunError as error:
+            say(str(error))
+            return 2
+    # Commands are imported on demand because importing torch takes seconds.
     with _importing() if is_command else contextlib.nullcontext():
-        from ..runtime.launch import torchrun
         from ..system.forks import end_server
         from ..system.interrupts import interrupted_by_sigterm
         from .errors import UsageError, nearest, one_line
 
-        known = name in COMMANDS
         home = (
-            importlib.import_module(f".commands.{COMMANDS[name][0]}", __package__)
-            if known
-            else None
+            importlib.import_module(f".commands.{name}", __package__) if name in COMMANDS else None
         )
     try:
         if home is None:
             listed = f"; choose from {', '.join(COMMANDS)}"
             raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, listed)}")
         # Whoever starts ranks ends them by SIGTERM, at once, because another has failed.
-        heeds = is_command and not torchrun.present()
+        heeds = is_command and not (name == "run" and home.is_launched_rank())
         with interrupted_by_sigterm() if heeds else contextlib.nullcontext():
             return getattr(home, name)(options)
     except UsageError as error:
@@ -179,16 +162,3 @@ def drop_output() -> None:
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, sys.stdout.fileno())
         os.close(nowhere)
-
-
-def _usage() -> str:
-    lines = [f"  {name:<12}{purpose}" for name, (_, purpose) in COMMANDS.items()]
-    return "\n".join(
-        [
-            "usage: offbeat COMMAND [OPTIONS]",
-            "",
-            *lines,
-            "",
-            "Run `offbeat COMMAND --help` for examples and options.",
-        ]
-    )

@@ -1,25 +1,35 @@
-"""Parsers of the commands, and what their `--help` says."""
+"""Argument parsing shared by the commands."""
 
 from __future__ import annotations
 
+import functools
 import importlib
 from argparse import Action
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import torch
-from jsonargparse import ArgumentParser, DefaultHelpFormatter
+from jsonargparse import ArgumentError, ArgumentParser, DefaultHelpFormatter
 
 from ..optim import Delayed
 from ..problems import PROBLEMS, Problem
 from ..tensors.flat_optimizer import UNUSABLE
-from .errors import UsageError
+from ..util.errors import place_of
+from .errors import UsageError, explain, one_line
+from .help import COMMANDS, introduction
 
 KNOWN = ", known subclasses: "
 DEFAULT = ", default: %(default)s"
 
 
 class HelpFormatter(DefaultHelpFormatter):
-    """jsonargparse's help without defaults that say nothing and classes that cannot be chosen."""
+    """Opens with examples, and omits empty defaults and classes that cannot be selected."""
+
+    def _format_usage(self, *args: Any, **kwargs: Any) -> str:
+        command = self._prog.removeprefix("offbeat ")
+        if command in COMMANDS:
+            return introduction(command)
+        return super()._format_usage(*args, **kwargs)
 
     def _get_help_string(self, action: Action) -> str:
         text = super()._get_help_string(action)
@@ -44,18 +54,17 @@ def can_be_chosen(path: str) -> bool:
     return made not in (torch.optim.Optimizer, Delayed) and name not in UNUSABLE
 
 
-def command_parser(command: str, purpose: str | None) -> ArgumentParser:
+def command_parser(command: str) -> ArgumentParser:
     """A parser for the options of `offbeat COMMAND`."""
     return ArgumentParser(
         prog=f"offbeat {command}",
         exit_on_error=False,
         allow_abbrev=False,
-        description=purpose,
         formatter_class=HelpFormatter,
     )
 
 
-def take_no_options(command: str, purpose: str | None, options: Sequence[str]) -> None:
+def take_no_options(command: str, options: Sequence[str]) -> None:
     """Print the help of a command that only lists things, or refuse any other option.
 
     Raises:
@@ -63,6 +72,27 @@ def take_no_options(command: str, purpose: str | None, options: Sequence[str]) -
         SystemExit: after the help.
     """
     if "-h" in options or "--help" in options:
-        command_parser(command, purpose).parse_args(["--help"])
+        command_parser(command).parse_args(["--help"])
     if options:
         raise UsageError(f"`offbeat {command}` takes no options, not {' '.join(options)}")
+
+
+def parsed_options(parser: ArgumentParser, parse_them: Callable[[Any], Any], given: Any) -> Any:
+    """Parse or build; whatever is wrong, in the user's own code too, becomes one line."""
+    try:
+        return parse_them(given)
+    except Exception as error:
+        raise usage_error(error, functools.partial(explain, parser=parser)) from error
+
+
+def usage_error(error: Exception, describe: Callable[[Exception], str]) -> UsageError:
+    """One line of what was wrong with the input, or where the user's own code raised what.
+
+    Raises:
+        Exception: the error itself, if it is neither.
+    """
+    if where := place_of(error):
+        return UsageError(one_line(f"{type(error).__name__}: {error}{where}"))
+    if isinstance(error, (ArgumentError, ValueError, TypeError)):
+        return UsageError(one_line(describe(error)))
+    raise error

@@ -7,8 +7,8 @@ from typing import Any, TypeVar
 from jsonargparse import ArgumentParser
 
 from ..util.call_syntax import config_of
-from .commands.single_run import parsed_options
 from .errors import UsageError
+from .parsers import parsed_options
 
 T = TypeVar("T")
 

@@ -49,8 +49,8 @@ def experiment_parser(
         exit_on_error=False,
         allow_abbrev=False,
         formatter_class=formatter_class,
-        description=f"{purpose} By default, the problem is Digits, the optimizer is SGD with learning "
-        f"rate 0.1, and the budget is {DEFAULT_SAMPLES:,} samples. Specify a class as "
+        description=f"{purpose} By default, the problem is Digits, the optimizer is SGD with "
+        f"learning rate 0.1, and the budget is {DEFAULT_SAMPLES:,} samples. Specify a class as "
         "`AsyncSGD`, `package.module.Name` or `my_file.py:Name`, and its settings with "
         "options such as `--method.servers 2`.",
     )
@@ -165,7 +165,7 @@ def read_config(path: Path) -> Config:
         ValueError: If the file cannot be read or parsed.
     """
     try:
-        text = path.read_text()
+        text = path.read_text(encoding="utf-8")
     except FileNotFoundError:
         raise ValueError(f"config file {path} does not exist") from None
     except IsADirectoryError:

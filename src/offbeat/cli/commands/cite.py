@@ -13,8 +13,7 @@ from ...topology import TOPOLOGIES
 from ...util.citation import citations
 from ...util.userfile import import_path, is_reference
 from ..errors import UsageError, nearest
-from ..parsers import command_parser
-from .single_run import parsed_options
+from ..parsers import command_parser, parsed_options
 
 OTHERS: dict[str, type] = {
     name: made
@@ -26,8 +25,8 @@ OTHERS: dict[str, type] = {
 
 
 def cite(options: Sequence[str]) -> int:
-    """Print the papers behind methods, topologies, optimizers and more."""
-    parser = command_parser("cite", cite.__doc__)
+    """Run `offbeat cite` and return its exit code."""
+    parser = command_parser("cite")
     parser.add_argument(
         "names",
         type=str,

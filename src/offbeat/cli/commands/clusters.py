@@ -12,8 +12,8 @@ from ..parsers import take_no_options
 
 
 def clusters(options: Sequence[str]) -> int:
-    """List the clusters that have a name, for `--cluster NAME`."""
-    take_no_options("clusters", clusters.__doc__, options)
+    """Run `offbeat clusters` and return its exit code."""
+    take_no_options("clusters", options)
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("cluster", no_wrap=True)
     table.add_column("description", overflow="fold")

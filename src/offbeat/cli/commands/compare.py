@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal
@@ -22,12 +23,13 @@ from ...system.cores import cores_here
 from ...system.parallel import WorkerKilled
 from ...util.notices import say
 from ...util.userfile import is_reference
+from ..directories import output_directory
 from ..errors import UsageError, one_line
 from ..main import INTERRUPTED
 from ..output import console, progress_bar
-from ..parsers import HelpFormatter
+from ..parsers import HelpFormatter, parsed_options
 from ..spec import spec_of
-from .single_run import checked, output_directory, parsed_options, prepare_jobs
+from ..training import checked, prepare_jobs
 
 OWN = ("method", "evaluate_on", "seed")
 """Fields of an experiment that a comparison decides itself."""
@@ -40,7 +42,7 @@ OF_METHODS = ("rates", "tune", "trials", "seeds", "jobs")
 
 
 def compare(options: Sequence[str]) -> int:
-    """Compare methods, each at its best learning rate; or saved runs."""
+    """Run `offbeat compare` and return its exit code."""
     parser = _parser()
     parsed: Namespace = parsed_options(
         parser, functools.partial(parse, parser, defaults=DEFAULTS, ignored=OWN), options
@@ -66,7 +68,7 @@ def compare(options: Sequence[str]) -> int:
 
 
 def _parser() -> ArgumentParser:
-    parser = experiment_parser("offbeat compare", str(compare.__doc__), HelpFormatter, skip=OWN)
+    parser = experiment_parser("offbeat compare", formatter_class=HelpFormatter, skip=OWN)
     parser.add_argument(
         "methods",
         type=str,
@@ -128,7 +130,7 @@ def names_directory(text: str) -> bool:
     """Whether an argument means a directory of saved runs rather than a method."""
     if text in METHODS or "(" in text or is_reference(text):
         return False
-    return Path(text).exists() or "/" in text
+    return Path(text).exists() or "/" in text or os.sep in text
 
 
 def _compare_methods(parser: ArgumentParser, parsed: Namespace) -> int:

@@ -10,13 +10,12 @@ from ...experiments.runs import load_run
 from ...report.export import write_csv_tables, write_perfetto
 from ..errors import UsageError, one_line
 from ..output import console
-from ..parsers import command_parser
-from .single_run import parsed_options
+from ..parsers import command_parser, parsed_options
 
 
 def export(options: Sequence[str]) -> int:
-    """Write a run's trace for Perfetto, or as CSV tables."""
-    parser = command_parser("export", export.__doc__)
+    """Run `offbeat export` and return its exit code."""
+    parser = command_parser("export")
     parser.add_argument("directory", type=str, help="Run directory.")
     parser.add_argument(
         "--format", type=Literal["perfetto", "csv"], default="perfetto", help="Output format."

@@ -28,11 +28,11 @@ from ...hogwild.threads import require_threads
 from ...hogwild.training import instance_for
 from ...system.cores import cores_here
 from ...util.notices import say
+from ..directories import output_directory
 from ..errors import UsageError, nearest, one_line
 from ..output import console, progress_bar
-from ..parsers import command_parser
+from ..parsers import command_parser, parsed_options
 from ..spec import spec_of
-from .single_run import output_directory, parsed_options
 
 ALL = "all"
 
@@ -47,7 +47,7 @@ class Asked:
 
 
 def hogwild(options: Sequence[str]) -> int:
-    """Train sparse problems by threads that share one vector, and see where they collide."""
+    """Run `offbeat hogwild` and return its exit code."""
     parsed = _parsed(options)
     if not parsed.problems:
         raise UsageError(
@@ -83,7 +83,7 @@ def hogwild(options: Sequence[str]) -> int:
 
 def _parsed(options: Sequence[str]) -> Any:
     about = "; ".join(f"{name}: {text}" for name, text in ABOUT.items())
-    parser = command_parser("hogwild", hogwild.__doc__)
+    parser = command_parser("hogwild")
     add = parser.add_argument
     add(
         "problems",

@@ -16,9 +16,8 @@ from ...testing.traffic import models_sent
 from ...util.citation import citations
 from ..errors import UsageError, one_line
 from ..output import console, progress_bar
-from ..parsers import command_parser
+from ..parsers import command_parser, parsed_options
 from ..spec import spec_of
-from .single_run import parsed_options
 
 FAMILIES = list(dict.fromkeys(method.family for method in METHODS.values()))
 
@@ -33,8 +32,8 @@ SENT = "Sent: total traffic per gradient, as a multiple of the model size."
 
 
 def methods(options: Sequence[str]) -> int:
-    """List the methods and what each guarantees; or explain some."""
-    parser = command_parser("methods", methods.__doc__)
+    """Run `offbeat methods` and return its exit code."""
+    parser = command_parser("methods")
     parser.add_argument(
         "names",
         type=str,
@@ -123,9 +122,9 @@ def explanation(method: Method) -> str:
         "synchronous": "yes" if method.synchronous else "no",
         "sent": f"{sent:.3g} models per gradient, with {WORKERS} workers",
         "stale": "unbounded" if bound is None else f"at most {bound} steps",
-        "failures": f"{'tolerates' if method.survives_loss else 'does not tolerate'} worker failure",
+        "failures": "tolerates worker failure" if method.survives_loss else "not fault tolerant",
         "settings": ", ".join(f"{name}={value}" for name, value in settings.items()) or "none",
-        "file": os.path.relpath(inspect.getfile(made)),
+        "file": inspect.getfile(made).removeprefix(os.getcwd() + os.sep),
     }
     lines = [f"{name:<12} {text}" for name, text in facts.items()]
     said = f"{made.__name__}, {method.family}\n\n{inspect.getdoc(made) or ''}".strip()

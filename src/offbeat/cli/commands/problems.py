@@ -16,8 +16,8 @@ from ..parsers import take_no_options
 
 
 def problems(options: Sequence[str]) -> int:
-    """List the problems: data, networks, and whether the files are here."""
-    take_no_options("problems", problems.__doc__, options)
+    """Run `offbeat problems` and return its exit code."""
+    take_no_options("problems", options)
     out = console()
     for k, table in enumerate(problems_tables(out.width)):
         if k > 0:

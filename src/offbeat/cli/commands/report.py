@@ -7,13 +7,12 @@ from pathlib import Path
 
 from ..errors import UsageError, one_line
 from ..output import console
-from ..parsers import command_parser
-from .single_run import parsed_options
+from ..parsers import command_parser, parsed_options
 
 
 def report(options: Sequence[str]) -> int:
-    """Write one HTML file that shows runs, comparisons, sweeps, or results of hogwild."""
-    parser = command_parser("report", report.__doc__)
+    """Run `offbeat report` and return its exit code."""
+    parser = command_parser("report")
     parser.add_argument(
         "directories",
         type=str,

@@ -30,11 +30,12 @@ from ...system.parallel import WorkerKilled
 from ...util.call_syntax import config_of, is_call
 from ...util.files import whole
 from ...util.notices import say
+from ..directories import output_directory
 from ..errors import UsageError, nearest, one_line
 from ..main import INTERRUPTED
 from ..output import console, progress_bar
-from ..parsers import HelpFormatter
-from .single_run import checked, output_directory, parsed_options, prepare_jobs
+from ..parsers import HelpFormatter, parsed_options
+from ..training import checked, prepare_jobs
 
 Table = tuple[str, list[Column], list[Column]]
 """A title, the columns that say what the rows are, and those that say what came of them."""
@@ -46,9 +47,9 @@ CLOSING = {"(": ")", "[": "]", "{": "}"}
 
 
 def sweep(options: Sequence[str]) -> int:
-    """Simulate an experiment at every combination of some of its settings."""
+    """Run `offbeat sweep` and return its exit code."""
     if "--help" in options or "-h" in options:
-        parser = experiment_parser("offbeat sweep", str(sweep.__doc__), HelpFormatter)
+        parser = experiment_parser("offbeat sweep", formatter_class=HelpFormatter)
         _add_own(parser)
         parser.parse_args(["--help"])
     own, rest = _own(options)
@@ -334,7 +335,7 @@ def _print(
         out.print(note, markup=False, highlight=False, soft_wrap=True)
         parts.append(f"{note}\n")
     with whole(directory / "sweep.md") as part:
-        part.write_text("\n".join(parts))
+        part.write_text("\n".join(parts), encoding="utf-8")
     print(f"saved in {directory}")
 
 

@@ -11,9 +11,8 @@ from ...report.topologies import Properties, notes, properties, topologies_table
 from ...topology import TOPOLOGIES, Topology
 from ..errors import UsageError, one_line
 from ..output import console
-from ..parsers import command_parser
+from ..parsers import command_parser, parsed_options
 from ..spec import spec_of
-from .single_run import parsed_options
 
 DIGITS = 2410
 """Parameters of the default problem's model."""
@@ -21,8 +20,8 @@ SUFFIXES = (".png", ".svg")
 
 
 def topologies(options: Sequence[str]) -> int:
-    """Show what topologies cost and how fast they mix; draw them."""
-    parser = command_parser("topologies", topologies.__doc__)
+    """Run `offbeat topologies` and return its exit code."""
+    parser = command_parser("topologies")
     parser.add_argument(
         "names",
         type=str,

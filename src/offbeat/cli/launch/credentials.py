@@ -30,7 +30,7 @@ def shared_secret(file: str | None) -> bytes:
     elif file is not None:
         path, origin = Path(file), file
         try:
-            text = path.read_text().strip()
+            text = path.read_text(encoding="utf-8").strip()
             mode = path.stat().st_mode
         except (OSError, UnicodeDecodeError) as error:
             reason = getattr(error, "strerror", None) or error

@@ -27,8 +27,9 @@ from ...util.errors import RunError
 from ...util.notices import noticed, say
 from ..errors import UsageError, one_line
 from ..main import INTERRUPTED
-from .coordinating import Ended, Execute, Keeping
+from ..training import Execute
 from .credentials import certificates, shared_secret
+from .resuming import Ended, Keeping
 
 LIFELINE = "OFFBEAT_LIFELINE"
 """The variable that names a descriptor: it ends with the command that has started this one."""

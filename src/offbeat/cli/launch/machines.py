@@ -11,11 +11,12 @@ from ...experiments.experiment import Experiment
 from ...runtime.launch import torchrun
 from ...util.errors import RunError
 from ..errors import UsageError, one_line
-from .coordinating import Execute, Keeping
+from ..training import Execute
 from .credentials import SECRET
 from .joining import join
 from .nodes_file import started_everywhere
 from .ranks import ranked
+from .resuming import Keeping
 
 
 def add_options(parser: ArgumentParser) -> None:

@@ -153,7 +153,7 @@ def read_machines(path: Path) -> list[Machine]:
         UsageError: it cannot be read, names none, or a line is wrong.
     """
     try:
-        lines = path.read_text().splitlines()
+        lines = path.read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         reason = getattr(error, "strerror", None) or error
         raise UsageError(f"cannot read --nodes {path}: {reason}") from error
@@ -207,7 +207,7 @@ def _with_settings(options: Sequence[str]) -> list[str]:
     The checkpoint is on this machine only.
     """
     assert options[0] == "--config"
-    settings: Any = yaml12.load(Path(options[1]).read_text())
+    settings: Any = yaml12.load(Path(options[1]).read_text(encoding="utf-8"))
     # In braces, by which it is known, and on one line. JSON has no infinity that YAML could read.
     text = yaml12.dump(settings, default_flow_style=True, width=math.inf)
     return ["--config", text, *options[2:]]

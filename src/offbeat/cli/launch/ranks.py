@@ -12,8 +12,9 @@ from ...runtime.training.world import World
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
-from .coordinating import Execute, Keeping
+from ..training import Execute
 from .joining import Elsewhere, take_part, turn_away
+from .resuming import Keeping
 
 
 def ranked(patience: float, experiment: Experiment, keeping: Keeping) -> Execute:

@@ -14,8 +14,10 @@ from ...encoding import EncodingError
 from ...experiments.experiment import Experiment
 from ...experiments.options import value_of
 from ...experiments.runs import Run, load_run
+from ...runtime.coordination.processes import run_processes
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.launch import torchrun
+from ...runtime.members.placement import Gathering
 from ...runtime.recording.checkpoint import (
     Checkpoint,
     CheckpointError,
@@ -23,9 +25,10 @@ from ...runtime.recording.checkpoint import (
     latest_checkpoint,
 )
 from ...runtime.training.divergence import divergence
+from ...runtime.training.world import Progress
+from ..directories import is_empty
 from ..errors import UsageError, one_line
-from .coordinating import Ended
-from .directory_lock import is_empty
+from ..training import Execute
 
 
 def add_options(parser: ArgumentParser) -> None:
@@ -61,7 +64,7 @@ def begun_in(out: str | None) -> str | None:
 
 def _is_marked(directory: Path) -> bool:
     with suppress(OSError):
-        return torchrun.is_of_this_job((directory / _MARK).read_text())
+        return torchrun.is_of_this_job((directory / _MARK).read_text(encoding="utf-8"))
     return False
 
 
@@ -74,12 +77,45 @@ def marked(directory: Path) -> Generator[Callable[[], None]]:
     """
     mark, finished = directory / _MARK, list[bool]()
     if torchrun.leads() and (job := torchrun.job()) is not None:
-        mark.write_text(job)
+        mark.write_text(job, encoding="utf-8")
     try:
         yield lambda: finished.append(True)
     finally:
         if finished or is_empty(directory, mark):
             mark.unlink(missing_ok=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Ended:
+    """That a run is over already, and has its results: in one line, and an exit code."""
+
+    line: str
+    code: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Keeping:
+    """What the coordinator does about checkpoints: seconds between them, and where it goes on.
+
+    Where the run is over already, `over` says so.
+    """
+
+    every: float | None
+    resume: Checkpoint | None
+    over: Ended | None = None
+
+    def coordinating(self, gathering: Gathering | None) -> Execute:
+        def execute(experiment: Experiment, progress: Progress | None, where: Path | None) -> Run:
+            return run_processes(
+                experiment,
+                where,
+                progress,
+                gathering,
+                checkpoint_every=self.every,
+                resume=self.resume,
+            )
+
+        return execute
 
 
 @dataclass(frozen=True, kw_only=True)

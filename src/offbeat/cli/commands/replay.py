@@ -1,0 +1,55 @@
+"""`offbeat replay DIR`"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+import torch
+
+from ...api import replay as replay_run
+from ...experiments.runs import load_parameters, require_finished
+from ...util.notices import say
+from ..directories import require_unclaimed
+from ..errors import UsageError, one_line
+from ..output import print_summary
+from ..parsers import command_parser, parsed_options
+
+
+def replay(options: Sequence[str]) -> int:
+    """Run `offbeat replay` and return its exit code."""
+    parser = command_parser("replay")
+    parser.add_argument("directory", type=str, help="Directory written by `offbeat run`.")
+    directory = Path(parsed_options(parser, parser.parse_args, options).directory)
+    require_unclaimed(directory)  # A run that is still going on has no journals to the end.
+    try:
+        require_finished(directory)
+    except ValueError as error:
+        raise UsageError(one_line(error)) from None
+    try:
+        mode = json.loads((directory / "run.json").read_text(encoding="utf-8"))["mode"]
+    except (OSError, ValueError, KeyError, TypeError):
+        raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
+    if mode != "processes":
+        raise UsageError(
+            f"{directory} contains a {mode} run; only real runs can be replayed. Repeat it with "
+            f"`offbeat simulate --config {directory}/experiment.yaml`"
+        )
+    try:
+        replayed = replay_run(directory)
+        stored = load_parameters(directory, replayed.layout)
+    except ValueError as error:
+        raise UsageError(f"cannot replay {directory}: {one_line(error)}") from error
+    print_summary(replayed, None, None)
+    if replayed.error is not None:
+        print(f"the replay reproduced the run's error: {one_line(replayed.error)}")
+    if torch.equal(stored, replayed.vector):
+        print(f"replayed {directory}: all {stored.numel():,} parameters are bitwise identical")
+        return 0
+    apart = (stored - replayed.vector).abs()
+    say(
+        f"replayed {directory}: {int((apart != 0).sum()):,} of {stored.numel():,} parameters "
+        f"differ, by up to {apart.max().item():.3g}"
+    )
+    return 1

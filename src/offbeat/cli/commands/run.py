@@ -1,0 +1,94 @@
+"""`offbeat run`, the only command that imports the multi-process runtime."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+from jsonargparse import Namespace
+
+from ...experiments.config import DEFAULTS
+from ...experiments.experiment import Experiment
+from ...runtime.launch import torchrun
+from ...system.forks import fork_server_of_forks
+from ...util.errors import NotResumed
+from ...util.notices import say
+from ..directories import claimed, existing_directory, output_directory
+from ..errors import one_line
+from ..launch import machines, resuming
+from ..launch.joining import Elsewhere
+from ..main import is_alone
+from ..training import (
+    Execute,
+    checked,
+    parse_experiment,
+    summarize,
+    train_and_save,
+    training_parser,
+)
+
+
+def run(options: Sequence[str]) -> int:
+    """Run `offbeat run` and return its exit code."""
+    parser = training_parser("run")
+    machines.add_options(parser)
+    resuming.add_options(parser)
+    resumed, options = resuming.resumption(options)
+    parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
+    over = resumed.over(parsed.resume or parsed.out, experiment)
+    if over is not None and not machines.are_to_come(parsed):
+        say(over.line)
+        return over.code
+    keeping = resuming.Keeping(
+        every=resumed.interval(parsed.checkpoint), resume=resumed.checkpoint, over=over
+    )
+    if is_alone() and parsed.nodes is None:
+        fork_server_of_forks(experiment.device, experiment.problem.imports)
+    try:
+        with machines.machines(parsed, experiment, options, keeping) as execute:
+            return _coordinate(parsed, experiment, execute, resumed)
+    except Elsewhere as done:
+        return done.code
+
+
+def is_launched_rank() -> bool:
+    """Return whether a launcher such as torchrun started this process."""
+    return torchrun.present()
+
+
+def _coordinate(
+    parsed: Namespace, experiment: Experiment, execute: Execute, resumed: resuming.Resumption
+) -> int:
+    checked(experiment)
+    name = type(experiment.method).__name__
+    with (
+        _directory(parsed, name) as directory,
+        claimed(directory),
+        resuming.marked(directory) as is_finished,
+    ):
+        resumed.require_newest(directory)
+        if parsed.out is None and parsed.get("checkpoint") and not parsed.get("resume"):
+            say(f"if this run is killed, resume it with `offbeat run --resume {directory}`")
+        try:
+            result = train_and_save(
+                execute,
+                experiment,
+                directory,
+                parsed.log,
+                notes=resumed.notes,
+                on_success=is_finished,
+            )
+        except NotResumed as error:
+            say(f"{one_line(error)}; {directory} is unchanged")
+            return 1
+    return summarize("run", result, directory, plots=parsed.plots)
+
+
+def _directory(parsed: Namespace, name: str) -> AbstractContextManager[Path]:
+    """Where results go: to a new directory, or the one of the run that goes on."""
+    # A start that had not begun has removed what it had made.
+    going_on = parsed.get("resume") or resuming.begun_in(parsed.out)
+    if going_on is not None:
+        return existing_directory(Path(going_on))
+    return output_directory(parsed.out, name)

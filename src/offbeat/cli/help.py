@@ -1,0 +1,196 @@
+"""The opening of each command's `--help`: synopsis, examples and common options.
+
+Examples must work from an installed wheel, so they use no files from the repository. This module
+does not import torch, which keeps `offbeat --help` fast.
+"""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommandHelp:
+    """Introductory help for one command.
+
+    Args:
+        summary: One sentence, also shown in the list of commands.
+        synopsis: The usage line after the command name.
+        examples: Arguments of example invocations.
+        common: Descriptions of the most used options, keyed by the option with a sample value.
+            Empty if the full list of options is short.
+    """
+
+    summary: str
+    synopsis: str
+    examples: Sequence[str]
+    common: Mapping[str, str] = field(default_factory=dict[str, str])
+
+
+_METHOD = {"--method ADPSGD": "Training method; see `offbeat methods`."}
+_CLUSTER = {"--cluster one-straggler": "Simulated cluster; see `offbeat clusters`."}
+_TRAINING = {
+    "--workers 4": "Number of workers.",
+    "--problem Digits": "Model and data; see `offbeat problems`.",
+    "--problem.batch_size 32": "Batch size per worker.",
+    "--optimizer AdamW": "Optimizer from torch.optim or offbeat.optim.",
+    "--optimizer.lr 0.01": "Learning rate.",
+    "--budget.samples 60000": "Stop after this many samples over all workers.",
+    "--config FILE": "Read settings from a YAML file.",
+    "--out DIR": "Output directory.",
+}
+_SEED = {"--seed 1": "Random seed."}
+_JOBS = {"--jobs 2": "Number of parallel processes."}
+
+COMMANDS = {
+    "simulate": CommandHelp(
+        summary="Train on a simulated cluster, in virtual time.",
+        synopsis="--method METHOD [OPTIONS]",
+        examples=(
+            "--method ADPSGD --cluster one-straggler --out runs/adpsgd",
+            "--method AsyncSGD --optimizer.lr 0.03 --problem.batch_size 32",
+            "--method LocalSGD --method.local_steps 16 --workers 8",
+            "--method.help LocalSGD",
+        ),
+        common=_METHOD | _CLUSTER | _TRAINING | _SEED,
+    ),
+    "run": CommandHelp(
+        summary="Train with real processes on one or more machines (Linux only).",
+        synopsis="(--method METHOD | --resume DIR) [OPTIONS]",
+        examples=(
+            "--method AsyncSGD --workers 2 --optimizer.lr 0.03 --out runs/async",
+            "--method AllReduceSGD --checkpoint 60 --out runs/long",
+            "--resume runs/long --budget.samples 60000",
+        ),
+        common={
+            **_METHOD,
+            **_TRAINING,
+            **_SEED,
+            "--checkpoint 60": "Seconds between checkpoints.",
+            "--resume DIR": "Resume from the latest checkpoint in DIR.",
+            "--nodes FILE": "Start over SSH on the machines listed in FILE.",
+        },
+    ),
+    "compare": CommandHelp(
+        summary="Compare methods at their best learning rates, or saved runs.",
+        synopsis="[METHOD ... | DIR ...] [OPTIONS]",
+        examples=(
+            "AllReduceSGD ADPSGD --cluster one-straggler",
+            "AsyncSGD 'LocalSGD(local_steps=16)' --rates 0.03,0.1",
+            "SyncSGD AsyncSGD --tune none --optimizer.lr 0.03 --seeds 0,1",
+        ),
+        common={
+            "--rates 0.03,0.1": "Learning rates to search.",
+            "--seeds 0,1,2": "Seeds to average over.",
+            "--target 0.9": "Target test accuracy for time-to-accuracy.",
+            **_CLUSTER,
+            **_TRAINING,
+            "--optimizer.lr 0.01": "Fixed learning rate, used with --tune none.",
+            **_JOBS,
+        },
+    ),
+    "sweep": CommandHelp(
+        summary="Simulate every combination of the given settings.",
+        synopsis="--over FIELD=VALUES --out DIR [OPTIONS]",
+        examples=(
+            "--method AsyncSGD --over cluster.workers=2,8 --out runs/scaling",
+            "--over method=SyncSGD,ADPSGD --over seed=0,1 --out runs/seeds",
+        ),
+        common={
+            "--over seed=0,1,2": "A setting and its values. Repeatable.",
+            **_METHOD,
+            **_CLUSTER,
+            **_TRAINING,
+            **_JOBS,
+        },
+    ),
+    "hogwild": CommandHelp(
+        summary="Train sparse models with threads that share their parameters.",
+        synopsis="PROBLEM ... [OPTIONS]",
+        examples=("SparseSVM --scheme all", "'SparseSVM(skew=0.75)' --workers 4 16 --epochs 5"),
+        common={
+            "--scheme serial hogwild": "Update schemes to compare, or all.",
+            "--threads 1 2": "Thread counts to compare.",
+            "--workers 4 16": "Simulated worker counts to compare.",
+            "--epochs 5": "Number of epochs.",
+            "--step 0.1": "Initial learning rate.",
+            "--watch": "Record collisions between threads.",
+            "--out DIR": "Output directory.",
+        },
+    ),
+    "replay": CommandHelp(
+        summary="Replay a real run in the simulator and verify its parameters.",
+        synopsis="DIR",
+        examples=("runs/async",),
+    ),
+    "report": CommandHelp(
+        summary="Write an HTML report of runs, comparisons, sweeps or hogwild runs.",
+        synopsis="DIR ... [--out FILE]",
+        examples=("runs/adpsgd", "runs/adpsgd runs/async --out both.html"),
+    ),
+    "export": CommandHelp(
+        summary="Export a run's trace for Perfetto or as CSV tables.",
+        synopsis="DIR [OPTIONS]",
+        examples=("runs/adpsgd", "runs/adpsgd --format csv --out tables"),
+    ),
+    "methods": CommandHelp(
+        summary="List the methods and their guarantees, or describe given methods.",
+        synopsis="[METHOD ...] [--sent]",
+        examples=("", "ADPSGD 'LocalSGD(local_steps=16)'"),
+    ),
+    "topologies": CommandHelp(
+        summary="Show the traffic and mixing rate of topologies, or draw them.",
+        synopsis="[TOPOLOGY ...] [OPTIONS]",
+        examples=("--workers 32", "Ring 'Torus(rows=4)' --draw topologies.png"),
+    ),
+    "problems": CommandHelp(
+        summary="List the built-in datasets and models, and their availability.",
+        synopsis="",
+        examples=("",),
+    ),
+    "clusters": CommandHelp(
+        summary="List the cluster presets for `--cluster NAME`.", synopsis="", examples=("",)
+    ),
+    "cite": CommandHelp(
+        summary="Print citations for methods, topologies, optimizers and more.",
+        synopsis="[NAME ...] [--bibtex]",
+        examples=("ADPSGD", "DiLoCo LAMB --bibtex"),
+    ),
+}
+"""Each command is the function `offbeat.cli.commands.NAME.NAME`."""
+
+
+def overview() -> str:
+    """Return the text of `offbeat --help`."""
+    examples = [example_lines(name)[0] for name in ("simulate", "compare", "run")]
+    commands = [f"{name:<12}{command.summary}" for name, command in COMMANDS.items()]
+    return (
+        "usage: offbeat COMMAND [OPTIONS]\n\n"
+        + _section("Examples", examples)
+        + _section("Commands", commands)
+        + "Run `offbeat COMMAND --help` for examples and options."
+    )
+
+
+def introduction(name: str) -> str:
+    """Return the text that precedes a command's full list of options."""
+    command = COMMANDS[name]
+    usage = f"usage: offbeat {name} {command.synopsis}".rstrip()
+    common = [f"{option:<26}{text}" for option, text in command.common.items()]
+    return (
+        f"{usage}\n\n{command.summary}\n\n"
+        + _section("Examples", example_lines(name))
+        + _section("Common options, with sample values", common)
+    )
+
+
+def example_lines(name: str) -> list[str]:
+    """Return a command's examples as complete command lines."""
+    return [f"offbeat {name} {arguments}".rstrip() for arguments in COMMANDS[name].examples]
+
+
+def _section(title: str, lines: Sequence[str]) -> str:
+    body = textwrap.indent("\n".join(lines), "  ")
+    return f"{title}:\n{body}\n\n" if lines else ""

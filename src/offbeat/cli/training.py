@@ -1,0 +1,141 @@
+"""Steps shared by the commands that train: parse, validate, log, save and summarize."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Literal
+
+from jsonargparse import ArgumentParser, Namespace
+
+from ..experiments.config import DEFAULTS, build, experiment_parser, parse
+from ..experiments.experiment import Experiment
+from ..experiments.runs import Metrics, Run
+from ..runtime.training.world import Progress, World
+from ..system.forks import fork_server_of_forks
+from ..system.interrupts import heed_sigterm, uninterrupted
+from ..system.parallel import SIMULATING
+from ..tensors.flat_optimizer import ParameterOptimizer
+from ..util.notices import say
+from .errors import one_line
+from .main import INTERRUPTED, is_alone
+from .output import print_summary, run_progress
+from .parsers import HelpFormatter, parsed_options, usage_error
+
+Execute = Callable[[Experiment, Progress | None, Path | None], Run]
+
+
+def training_parser(command: str) -> ArgumentParser:
+    """Return a parser for one experiment and its outputs."""
+    parser = experiment_parser(f"offbeat {command}", formatter_class=HelpFormatter)
+    parser.add_argument(
+        "--out", type=str | None, help="Output directory. Defaults to runs/<time>-<method>."
+    )
+    parser.add_argument("--plots", action="store_true", help="Also save plots of the run.")
+    parser.add_argument(
+        "--log",
+        type=Literal["tensorboard", "wandb"] | None,
+        help="Also log metrics to the output directory, for TensorBoard or wandb (offline).",
+    )
+    return parser
+
+
+def parse_experiment(
+    parser: ArgumentParser, options: Sequence[str], defaults: dict[str, Any] = DEFAULTS
+) -> tuple[Namespace, Experiment]:
+    """Return the parsed options and the experiment they describe."""
+    parsed = parsed_options(parser, functools.partial(parse, parser, defaults=defaults), options)
+    return parsed, parsed_options(parser, functools.partial(build, parser), parsed)
+
+
+def checked(experiment: Experiment) -> World:
+    """Build model, data and optimizer once, so that nothing is begun that cannot work."""
+    try:
+        world = World(experiment)
+        ParameterOptimizer(
+            world.initial.clone(), world.layout, lambda named: world.make_optimizer(list(named))
+        )
+    except Exception as error:
+        raise usage_error(error, str) from error
+    return world
+
+
+def prepare_jobs(jobs: int, experiment: Experiment) -> None:
+    """Have processes that will share simulations forked from this one, before it does anything."""
+    if is_alone() and jobs > 1:
+        fork_server_of_forks(experiment.device, (*SIMULATING, *experiment.problem.imports))
+
+
+@contextmanager
+def logged(
+    log: str | None, experiment: Experiment, directory: Path, report: Progress | None
+) -> Generator[Progress | None]:
+    """What a run calls at each evaluation: the progress bar, and the logger asked for."""
+    if log is None:
+        yield report
+        return
+    # Imported here: most runs are not logged.
+    from ..loggers import TensorBoard, WeightsAndBiases
+
+    if log == "tensorboard":
+        logger = TensorBoard(directory / "tensorboard", experiment)
+    else:
+        logger = WeightsAndBiases(directory=directory, experiment=experiment)
+
+    def both(row: Metrics) -> None:
+        logger(row)
+        if report is not None:
+            report(row)
+
+    with logger:
+        yield both
+
+
+def train_and_save(
+    execute: Execute,
+    experiment: Experiment,
+    directory: Path,
+    log: str | None,
+    *,
+    notes: Sequence[str] = (),
+    on_success: Callable[[], None] = lambda: None,
+) -> Run:
+    """Train with a progress bar, and save the run unless it failed to start.
+
+    `notes` are added to the run. `on_success` is called after a run without errors is saved,
+    before any interrupt is handled.
+    """
+    with run_progress(experiment) as report, logged(log, experiment, directory, report) as progress:
+        result = execute(experiment, progress, directory)
+    if not result.metrics:
+        if result.error is None:
+            raise KeyboardInterrupt
+        return result
+    heed_sigterm(lambda: None)
+    result.notes += notes
+    with uninterrupted():
+        result.save(directory)
+        if result.error is None:
+            on_success()
+    return result
+
+
+def summarize(command: str, result: Run, directory: Path, *, plots: bool) -> int:
+    """Print the outcome of `train_and_save` and return the exit code."""
+    if not result.metrics:
+        say(one_line(result.error))
+        return 1
+    if plots:
+        from ..report.plots import plot_run
+
+        plot_run(result, directory)
+    again = shlex.join(["offbeat", command, "--config", str(directory / "experiment.yaml")])
+    with uninterrupted():  # It says where that is.
+        print_summary(result, directory, again)
+    if result.error is not None:
+        say(f"{one_line(result.error)}; partial results are in {directory}")
+        return 1
+    return INTERRUPTED if result.stop == "interrupted" else 0

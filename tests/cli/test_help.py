@@ -1,0 +1,68 @@
+"""Help opens with examples and common options, which work outside the repository."""
+
+import importlib
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+from offbeat.cli import main
+from offbeat.cli.help import COMMANDS, example_lines
+
+SAVED = Path(__file__).parents[1] / "compatibility" / "c58828b"
+REQUIRED = {"simulate": "", "run": "", "compare": "ADPSGD", "sweep": "", "hogwild": "SparseSVM"}
+"""The commands that train, with their positional arguments."""
+
+
+class ReadyToTrain(BaseException):
+    pass
+
+
+@pytest.fixture
+def without_training(tmp_path, monkeypatch):
+    """Provide the runs that examples refer to, and stop commands after validation."""
+
+    def stop(*arguments):
+        raise ReadyToTrain
+
+    monkeypatch.chdir(tmp_path)
+    for saved, name in {"simulated": "adpsgd", "real": "async", "checkpointed": "long"}.items():
+        shutil.copytree(SAVED / saved, f"runs/{name}")
+    for name in REQUIRED:
+        module = importlib.import_module(f"offbeat.cli.commands.{name}")
+        monkeypatch.setattr(module, "_directory" if name == "run" else "output_directory", stop)
+    monkeypatch.setattr("offbeat.cli.commands.replay.replay_run", stop)
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_help_opens_with_the_summary_and_examples(name, capsys):
+    assert main([name, "--help"]) == 0
+    usage, summary, examples, following, *_ = capsys.readouterr().out.split("\n\n")
+    assert usage.startswith(f"usage: offbeat {name}")
+    assert summary == COMMANDS[name].summary
+    assert examples.startswith(f"Examples:\n  offbeat {name}")
+    if name in ("simulate", "run", "compare", "sweep"):
+        assert "--optimizer.lr" in following
+        assert "--problem.batch_size" in following
+
+
+@pytest.mark.parametrize("line", [line for name in COMMANDS for line in example_lines(name)])
+def test_examples_are_valid(line, without_training):
+    arguments = shlex.split(line)[1:]
+    if arguments[0] in (*REQUIRED, "replay") and "--method.help" not in arguments:
+        with pytest.raises(ReadyToTrain):
+            main(arguments)
+    else:
+        assert main(arguments) == 0
+
+
+@pytest.mark.parametrize("name", REQUIRED)
+def test_common_options_are_valid(name, without_training):
+    Path("FILE").write_text("seed: 2\n")
+    # These two select other ways to start a run.
+    options = [
+        text for text in COMMANDS[name].common if not text.startswith(("--resume", "--nodes"))
+    ]
+    with pytest.raises(ReadyToTrain):
+        main(" ".join([name, REQUIRED[name], *options]).split())
