@@ -110,7 +110,7 @@ class Workplace:
             return
         self.finish(job, 0)
         output, errors = job.said()
-        if f"the run in {directory} is over" in errors:
+        if f"the run in {directory} already ended" in errors:
             load_run(directory)
         elif not self.wrong:
             self.wrong += wrong_origin(output, last)

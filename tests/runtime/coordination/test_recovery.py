@@ -451,14 +451,14 @@ def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        (["--resume", "nowhere"], "--resume nowhere: there is no such directory"),
+        (["--resume", "nowhere"], "--resume nowhere: no such directory"),
         (
             ["--resume", "."],
             ". has no checkpoint to resume from; enable checkpoints with --checkpoint SECONDS",
         ),
         (
             ["--resume", ".", "--out", "x"],
-            "--resume . goes on in that directory: leave --out x out",
+            "--resume . writes to that directory; remove --out x",
         ),
         (
             ["--method", "SGD", "--checkpoint", "0"],

@@ -178,13 +178,13 @@ def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
     results = [job.finish() for job in jobs]
     assert [code for code, _, _ in results] == [0, 0], results
     coordinator = next(n for n in ("a", "b") if (tmp_path / n / "run.json").exists())
-    took_part = next(errors for _, _, errors in results if "took part" in errors)
+    took_part = next(errors for _, _, errors in results if "ran process" in errors)
     lines = took_part.splitlines()
     assert lines[0].startswith("offbeat: joined the run at ")
     assert lines[0].replace("takes", "took") == lines[1]
     assert not (tmp_path / ("b" if coordinator == "a" else "a")).exists()
     _, output, errors = Command("replay", coordinator, cwd=tmp_path).finish()
-    assert "equal to the bit" in output, errors
+    assert "bitwise identical" in output, errors
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
@@ -258,7 +258,7 @@ def test_ranks_carry_out_a_run(port: int, tmp_path: Path):
     (code, output, errors), (code_of_other, _, told) = as_ranks(*options, cwd=tmp_path, port=port)
     assert (code, code_of_other) == (0, 0), errors + told
     assert "run as processes: 2 workers" in output
-    assert "took part with process 1" in told
+    assert "ran process 1" in told
     assert (tmp_path / "run" / "run.json").exists()
 
 
@@ -330,8 +330,8 @@ def test_whoever_comes_for_a_run_that_is_over_is_told_so(port: int, tmp_path: Pa
     )
     before = contents(tmp_path)
     line = (
-        "offbeat: the run in run is over, after 1,600 samples; a larger --budget.samples or "
-        "--budget.seconds lets it go on\n"
+        "offbeat: the run in run already ended after 1,600 samples; increase --budget.samples or "
+        "--budget.seconds to continue\n"
     )
     join = ["--join", f"127.0.0.1:{port}"]
     first = started("--resume", "run", *join, cwd=tmp_path)
@@ -350,7 +350,7 @@ def test_the_number_of_ranks_must_be_that_of_the_processes(port: int, tmp_path: 
     options = ["--method", "AsyncSGD", *SMALL, "--out", "run"]
     ended = as_ranks(*options, cwd=tmp_path, port=port)
     text = (
-        "offbeat: 2 workers and 1 servers of AsyncSGD take 3 processes, and there are 2 ranks: "
+        "offbeat: 2 workers and 1 servers of AsyncSGD need 3 processes, but there are 2 ranks: "
         "start 3 ranks, or change --workers"
     )
     for code, _, errors in ended:
@@ -572,7 +572,7 @@ def test_a_file_of_machines_starts_them_all(tmp_path: Path):
     code, output, errors = job.finish()
     assert code == 0, errors
     assert "3 " not in errors
-    assert errors.count("took part with process") == 2
+    assert errors.count("ran process") == 2
     assert "2 workers + 1 server" in output
 
 
@@ -669,7 +669,7 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
     ("rsh", "line"),
     [
         ("'unclosed", '--rsh is "\'unclosed", which a shell cannot read: No closing quotation'),
-        ("", "--rsh is empty; name a command such as ssh"),
+        ("", "--rsh is empty; specify a command such as ssh"),
     ],
 )
 def test_a_remote_shell_that_makes_no_sense_is_named(
@@ -717,14 +717,20 @@ def test_who_takes_part_never_coordinates(tmp_path: Path, monkeypatch, capsys):
     [
         (["--join", "here"], "--join is 'here'; it must be HOST:PORT, such as 10.0.0.1:29400"),
         (["--join", "127.0.0.1:0"], "--join is '127.0.0.1:0'; it must be HOST:PORT"),
-        (["--join", "127.0.0.1:29400"], "machines that meet need a common secret: give --secret"),
-        (["--slots", "2"], "--slots goes with --join HOST:PORT; without it the run stays here"),
+        (
+            ["--join", "127.0.0.1:29400"],
+            "a multi-machine run requires a shared secret: pass --secret",
+        ),
+        (["--slots", "2"], "--slots requires --join HOST:PORT; omit it for a single-machine run"),
         (["--nodes", "nowhere"], "cannot read --nodes nowhere"),
         (["--join", "127.0.0.1:1", "--secret", "nowhere"], "cannot read --secret nowhere"),
-        (["--join", "a..b:29400"], "--join a..b:29400: there is no host a..b: this can be no name"),
+        (
+            ["--join", "a..b:29400"],
+            "--join a..b:29400: cannot resolve host a..b: invalid host name",
+        ),
         (["--patience", "-1"], "--patience is -1; it must be a positive number of seconds"),
-        (["--take-part"], "--take-part goes with --join HOST:PORT, where the run is coordinated"),
-        (["--tls", "here"], "--tls goes with --join HOST:PORT; without it the run stays here"),
+        (["--take-part"], "--take-part requires --join HOST:PORT, the coordinator's address"),
+        (["--tls", "here"], "--tls requires --join HOST:PORT; omit it for a single-machine run"),
     ],
 )
 def test_bad_options_are_one_line(

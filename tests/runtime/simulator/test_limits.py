@@ -254,7 +254,7 @@ def test_a_rate_far_too_high_is_one_line_and_a_directory_that_can_be_read(
     lines = capsys.readouterr().err.strip().splitlines()
     assert len(lines) == 1
     assert lines[0].startswith("offbeat: diverged: ")
-    assert lines[0].endswith(f"lower the learning rate; what was recorded is in {out}")
+    assert lines[0].endswith(f"lower the learning rate; partial results are in {out}")
     stored = load_run(out)
     assert stored.stop == "error"
     assert stored.error is not None

@@ -28,7 +28,7 @@ from ...experiments.experiment import Experiment, optimizer_class
 from ...experiments.runs import Metrics, versions
 from ...experiments.serialization import to_config
 from ...util import yaml12
-from ...util.durable import put_back, write_directory
+from ...util.files import put_back, write_directory
 from ..engine.status import Status
 
 FORMAT = 2

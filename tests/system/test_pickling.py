@@ -1,0 +1,44 @@
+"""Methods, messages, states, problems and models defined in a notebook work in child processes."""
+
+import io
+import json
+import subprocess
+import sys
+from pathlib import Path
+from types import ModuleType
+
+import pytest
+
+from offbeat.system.pickling import Pickler
+
+
+def test_notebook_definitions_work_in_child_processes(tmp_path):
+    code = Path(__file__).with_name("notebook_session.py").read_text()
+    done = subprocess.run(
+        [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=180
+    )
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    found = json.loads(done.stdout)
+
+    for mode in ("run", "replayed", "resumed", "compared"):
+        assert found[mode] == found["simulated"], mode
+    serial, parallel = found["swept"]
+    assert serial == parallel
+    assert len(set(serial)) == 2
+
+    # Receiving results leaves the notebook's classes bound to its global variables.
+    assert found["same class"]
+    assert found["scale"] == 0.5
+
+    for error in found["errors"]:
+        assert "cannot be sent to worker processes (cannot pickle '_thread.lock'" in error
+
+
+@pytest.mark.parametrize(("file", "by_value"), [("train.py", []), (None, ["Model"])])
+def test_definitions_in_a_script_are_sent_by_name(monkeypatch, file, by_value):
+    main = ModuleType("__main__")
+    main.__file__, main.Model = file, type("Model", (), {"__module__": "__main__"})
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    pickler = Pickler(io.BytesIO())
+    pickler.dump(main.Model())
+    assert [definition.qualname for definition in pickler.definitions] == by_value
