@@ -1,4 +1,4 @@
-"""Ledger: what a method conserves."""
+"""Conservation invariants that a method can declare for testing."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from .node import Node
 
 @dataclass(frozen=True, kw_only=True)
 class Ledger:
-    """A quantity that messages carry from node to node, and only `Node.apply` creates.
+    """A conserved quantity that messages move between nodes and only `Node.apply` creates.
 
         held by live nodes + in flight or unread + lost = start + joined + applied
 
     Args:
-        held: what a node has of it (k,).
-        carried: what a message has of it (k,), or None if nothing.
+        held: returns the amount that a node holds, with shape (k,).
+        carried: returns the amount that a message carries, with shape (k,), or None.
     """
 
     held: Callable[[Node], Tensor]

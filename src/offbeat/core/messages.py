@@ -1,14 +1,14 @@
-"""Messages: frozen records of tensors and numbers, with their wire form.
+"""Message classes and their wire format.
 
-A message class is declared in the file of the method that sends it:
+Declare a message next to the method that sends it:
 
     @message
     class Push:
         gradient: Tensor  # (d,)
         taken_at: int
 
-On the wire a message is a fixed-size header (its kind and every number; of every tensor its dtype
-and shape) and the tensors' bytes, each a part of one frame. Nothing is ever pickled.
+A message is sent as one frame: a fixed-size header (message type, scalar fields, and the dtype and
+shape of each tensor) followed by the tensor data. Messages are never pickled.
 """
 
 from __future__ import annotations
@@ -118,7 +118,9 @@ class Codec:
             moved.__dict__[name] = message.__dict__[name].to(device)
         return moved  # pyright: ignore[reportReturnType]
 
-    def parts(self, message: object, pool: Allocator | None = None) -> tuple[bytes, *tuple[Tensor, ...]]:
+    def parts(
+        self, message: object, pool: Allocator | None = None
+    ) -> tuple[bytes, *tuple[Tensor, ...]]:
         """The message as its header and its tensors, all contiguous and on the CPU.
 
         A tensor that is so already is not copied; another is, if large into a slot of `pool`.
@@ -136,7 +138,8 @@ class Codec:
             if code is None or dimensions > MAX_DIMENSIONS:
                 raise MessageError(
                     f"{self.name}.{name} is a {tensor.dtype} tensor of {dimensions} dimensions; "
-                    f"messages carry at most {MAX_DIMENSIONS} and {', '.join(map(str, DTYPES))}"
+                    f"messages support at most {MAX_DIMENSIONS} dimensions and the dtypes "
+                    f"{', '.join(map(str, DTYPES))}"
                 )
             described += (code, dimensions, *tensor.shape, *_NO_EXTENTS[dimensions])
             tensors.append(_sendable(tensor, pool))
@@ -161,8 +164,8 @@ class Codec:
         length = len(packed) - at
         if length != self.header.size or len(bodies) != len(self.tensors):
             raise MessageError(
-                f"{self.name}: a header of {length} bytes and {len(bodies)} tensors where "
-                f"{self.header.size} and {len(self.tensors)} are needed"
+                f"{self.name}: got a header of {length} bytes and {len(bodies)} tensors; "
+                f"expected {self.header.size} and {len(self.tensors)}"
             )
         _, *values = self.header.unpack_from(packed, at)
         contents: dict[str, Any] = dict(zip(self.numbers, values, strict=False))
@@ -172,18 +175,18 @@ class Codec:
             shape = values[first + 2 : first + 2 + dimensions]
             first += 2 + MAX_DIMENSIONS
             if code >= len(DTYPES) or dimensions > MAX_DIMENSIONS or min(shape, default=0) < 0:
-                raise MessageError(f"{self.name}.{name}: not a tensor: dtype {code}, shape {shape}")
+                raise MessageError(f"{self.name}.{name}: invalid dtype {code} or shape {shape}")
             dtype, count = DTYPES[code], math.prod(shape)
             if count * dtype.itemsize != len(body):
                 raise MessageError(
                     f"{self.name}.{name}: shape {shape} needs {count * dtype.itemsize} bytes, "
-                    f"there are {len(body)}"
+                    f"got {len(body)}"
                 )
             flat = torch.frombuffer(body, dtype=dtype) if count else torch.empty(0, dtype=dtype)
             try:
                 contents[name] = flat if dimensions == 1 else flat.view(shape)
             except RuntimeError:  # An empty tensor with extents beyond all bounds.
-                raise MessageError(f"{self.name}.{name}: not a tensor: shape {shape}") from None
+                raise MessageError(f"{self.name}.{name}: invalid shape {shape}") from None
         message = object.__new__(self.cls)
         message.__dict__.update(contents)
         return message
@@ -192,7 +195,7 @@ class Codec:
         for name, accepted in self._accepted:
             if not isinstance(values[name], accepted):
                 raise MessageError(
-                    f"{self.name}.{name} is declared {accepted[0].__name__} and holds "
+                    f"{self.name}.{name} is declared {accepted[0].__name__} but holds "
                     f"{type(values[name]).__name__}"
                 )
 
@@ -203,10 +206,13 @@ _BY_KIND: dict[int, Codec] = {}
 
 @dataclass_transform(frozen_default=True)
 def message(cls: type[T]) -> type[T]:
-    """Declare a message: a frozen dataclass whose fields are `Tensor`, `int`, `float` or `bool`.
+    """Class decorator that declares a message type for `Node.send` and `Node.recv`.
+
+    The class becomes a frozen dataclass. Its fields must be `Tensor` (at most 4 dimensions), `int`,
+    `float` or `bool`.
 
     Raises:
-        MessageError: a field of another type.
+        MessageError: if a field has any other type.
     """
     record = dataclasses.dataclass(frozen=True, eq=False)(cls)
     codec = _register(record, f"{cls.__module__}:{cls.__qualname__}", _field_types(record))
@@ -219,7 +225,7 @@ def _register(record: type, name: str, hints: dict[str, type]) -> Codec:
     codec = Codec(record, name, hints)
     known = _BY_KIND.get(codec.kind)
     if known is not None and known.name != codec.name:
-        raise MessageError(f"rename {codec.name}: its wire id is that of {known.name}")
+        raise MessageError(f"rename {codec.name}: its message ID collides with {known.name}")
     _BY_TYPE[record] = codec
     _BY_KIND[codec.kind] = codec
     return codec
@@ -249,11 +255,11 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
         MessageError: an unknown kind, or parts that do not fit it.
     """
     if not parts or len(parts[0]) - at < _KIND.size:
-        raise MessageError(f"{[len(part) for part in parts]} bytes are no message")
+        raise MessageError(f"truncated message with part sizes {[len(part) for part in parts]}")
     (kind,) = _KIND.unpack_from(parts[0], at)
     codec = _BY_KIND.get(kind)
     if codec is None:
-        raise MessageError(f"unknown kind of message {kind:#010x}")
+        raise MessageError(f"unknown message type {kind:#010x}")
     return codec.unpack(parts, at)
 
 
@@ -276,6 +282,6 @@ def _field_types(cls: type) -> dict[str, type]:
         if not allowed(hints[field.name]):
             raise MessageError(
                 f"{cls.__qualname__}.{field.name} is declared {field.type}; "
-                "a message holds Tensor, int, float and bool"
+                "message fields must be Tensor, int, float or bool"
             )
     return {field.name: hints[field.name] for field in dataclasses.fields(cls)}

@@ -1,4 +1,4 @@
-"""Method: an algorithm as one coroutine per role, written once for every runtime."""
+"""Base classes for training methods, which are written once and run in every runtime."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ S = TypeVar("S")
 
 
 class Holder(Protocol):
-    """What `Method.model` may ask: a node, or the copy of one that a real run sends home."""
+    """The view of a node that `Method.model` receives: a node, or a snapshot of one."""
 
     @property
     def rank(self) -> int: ...
@@ -32,7 +32,7 @@ class Holder(Protocol):
 
 
 class ModelLost(Exception):
-    """What a method's parameters stand on is gone with the nodes that held it."""
+    """Raised when the nodes that held the model's parameters have failed or left."""
 
 
 class NextRound(Suspension[None]):
@@ -53,40 +53,52 @@ class NextRound(Suspension[None]):
 # A dataclass without fields: then the command line resolves the fields' types of every subclass.
 @dataclass(frozen=True)
 class Method(ABC):
-    """Hyper-parameters, and what each role does. Subclasses are frozen dataclasses.
+    """Base class for distributed training methods.
 
-    One round of a worker is `step`. `background` names further coroutine methods, each of which
-    runs on every worker beside `step`, round after round. The docstring names the paper, as
-    `offbeat.util.citation` reads it.
+    A subclass is a frozen dataclass whose fields are its hyperparameters. It implements `step`,
+    which each worker calls once per round. `background` names additional coroutine methods that
+    each worker calls repeatedly, concurrently with `step`. A "Reference:" paragraph in the
+    subclass's docstring supplies the citation for `offbeat cite`.
     """
 
     family: ClassVar[str] = "user"
     background: ClassVar[tuple[str, ...]] = ()
     messages: ClassVar[tuple[type, ...]] = ()
     synchronous: ClassVar[bool] = False
-    """Every worker makes the same number of steps; otherwise whoever is free takes the next."""
+    """Whether all workers take the same number of steps. If not, faster workers take more."""
     keeps_pace: ClassVar[bool] = False
-    """Though not synchronous, a worker waits at times for others that have made fewer steps."""
+    """Whether workers of an asynchronous method sometimes wait for slower workers."""
     survives_loss: ClassVar[bool] = False
-    """The other workers go on when one departs, and late ones are let in."""
+    """Whether training continues when a worker fails or leaves, and workers can join late."""
     chooses_samples: ClassVar[bool] = False
-    """It says which samples a gradient is of, and so cannot run in a user's own loop."""
+    """Whether the method selects the samples of each gradient. `distribute` rejects it if so."""
     unequal_rounds: ClassVar[bool] = False
-    """A worker may need others that have made more rounds than itself; so it cannot run in a
-    user's own loop, whose ranks make equally many and then meet."""
+    """Whether a worker may depend on peers that have run more rounds than it has.
+
+    `distribute` rejects such methods, because its ranks run equally many rounds and then
+    synchronize.
+    """
     shares_parameters: ClassVar[bool] = False
-    """All workers change one vector in the memory of one machine, without locks; so it cannot run
-    on several machines or in a user's own loop, is not replayed, and conserves nothing."""
+    """Whether all workers update one vector in shared memory without locks.
+
+    Such methods require a single machine, support neither `distribute` nor replay, and have no
+    conservation invariant.
+    """
     replicated: ClassVar[bool] = False
-    """All workers hold the same parameters, which `node.apply_mean` alone changes, so that those of
-    one machine may keep them once. A subclass with a `step` of its own has to declare it anew."""
+    """Whether all workers hold the same parameters and change them only with `node.apply_mean`.
+
+    Workers on one machine may then share one copy. A subclass that overrides `step` must set this
+    again.
+    """
     outer_steps: ClassVar[bool] = False
-    """Between local steps it steps from a model of its own, and so cannot be inside a method that
-    does so too."""
+    """Whether the method takes outer steps on its own copy of the model between local steps.
+
+    Two such methods cannot be nested.
+    """
     serial: ClassVar[dict[str, Any] | None] = {}
-    """The settings under which one worker without latency is serial SGD; None if there are none."""
+    """Settings under which one worker with zero latency equals serial SGD, or None if none do."""
     ledger: ClassVar[Ledger | None] = None
-    """What the method conserves."""
+    """The method's conservation invariant, if it has one."""
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
@@ -96,22 +108,22 @@ class Method(ABC):
 
     @abstractmethod
     async def step(self, node: Node) -> None:
-        """One round of a worker."""
+        """Run one round on a worker."""
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
-        """The parameters (d,) that the live nodes stand for: by default the workers' mean.
+        """Return the parameters to evaluate, of shape (d,). Defaults to the live workers' mean.
 
         Raises:
-            ModelLost: the nodes that held them are gone.
+            ModelLost: if the nodes that held the parameters have failed or left.
         """
         if not nodes:
-            raise ModelLost("no worker is left")
+            raise ModelLost("no workers remain")
         return torch.stack([node.parameters for node in nodes]).mean(dim=0)
 
     def validate(self, workers: int) -> None:
-        """Raise ValueError, in one line, if this method cannot run on that many workers.
+        """Raise a one-line `ValueError` if the method cannot run with this many workers.
 
-        By default every topology among its settings has to connect them.
+        By default, checks that every `Topology` field connects the workers.
         """
         for field in dataclasses.fields(self):
             value = getattr(self, field.name)
@@ -124,32 +136,36 @@ class Method(ABC):
 
     @property
     def colocate(self) -> bool:
-        """Whether servers live on the workers' hosts instead of hosts of their own."""
+        """Whether servers run in the workers' processes instead of separate ones."""
         return False
 
     def staleness_bound(self, workers: int) -> int | None:
-        """The most steps that a gradient which is applied may have missed; None if any number."""
+        """Return the maximum staleness of an applied gradient in steps, or None if unbounded."""
         return 0 if self.synchronous else None
 
     def agreed(self, round: int) -> bool:
-        """Whether all workers hold equal parameters at the end of that round."""
+        """Return whether all workers hold equal parameters at the end of `round`."""
         return False
 
     async def settle(self, node: Node) -> None:
-        """Take in what others have sent in rounds that are over, before all parameters are averaged
-        (for methods that wrap this one). By default nothing is under way between two rounds."""
+        """Receive the messages of completed rounds that are still in flight.
+
+        A wrapping method calls this before it averages all parameters. Does nothing by default.
+        """
 
     def restart(self, node: Node, x: Tensor) -> None:
-        """Go on from parameters that are common to all workers (for methods that wrap this one; not
-        asked of one with `outer_steps`)."""
+        """Continue from parameters `x`, which are the same on all workers.
+
+        Called by a wrapping method, and never on a method with `outer_steps`.
+        """
         node.load(x)
 
     def roles(self, node: Node) -> dict[str, Coroutine[Any, Any, None]]:
-        """What runs on that node, by name."""
+        """Return the coroutines to run on `node`, by name."""
         return {"worker": self._work(node)} | self.beside(node)
 
     def beside(self, node: Node) -> dict[str, Coroutine[Any, Any, None]]:
-        """The background roles of a worker, by name."""
+        """Return a worker's background coroutines, by name."""
         return {name: self._repeat(node, name) for name in self.background}
 
     async def _work(self, node: Node) -> None:
@@ -169,11 +185,11 @@ class Method(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class ServerMethod(Method):
-    """A method whose parameters live on servers.
+    """Base class for parameter server methods. Subclasses implement `step` and `serve`.
 
     Args:
-        servers: how many nodes share the parameters, cut at tensor boundaries.
-        colocated: servers run on the workers' hosts, one each, instead of on hosts of their own.
+        servers: number of servers. Parameters are sharded across them at tensor boundaries.
+        colocated: run each server in a different worker's process instead of a separate process.
     """
 
     servers: int = 1
@@ -184,27 +200,27 @@ class ServerMethod(Method):
 
     @abstractmethod
     async def serve(self, node: Node) -> None:
-        """One round of a server."""
+        """Run one round on a server."""
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
-        """The servers' parts, in order."""
+        """Concatenate the servers' shards in rank order."""
         held = sorted((n for n in nodes if n.is_server), key=lambda n: n.rank)
         if len(held) < self.servers:
-            raise ModelLost(f"{self.servers - len(held)} of {self.servers} servers are gone")
+            raise ModelLost(f"{self.servers - len(held)} of {self.servers} servers were lost")
         return torch.cat([self.part_of_model(node) for node in held])
 
     def part_of_model(self, server: Holder) -> Tensor:
-        """What a server has of the model, (d,) of its shard: by default the parameters it holds."""
+        """Return a server's shard of the model to evaluate. Defaults to its parameters."""
         return server.parameters
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
         if self.servers < 1:
-            raise ValueError(f"servers is {self.servers}; a parameter server needs at least 1")
+            raise ValueError(f"servers must be at least 1, got {self.servers}")
         if self.colocated and self.servers > workers:
             raise ValueError(
-                f"{self.servers} servers cannot be colocated with {workers} workers, one each; "
-                "lower servers or raise cluster.workers"
+                f"{self.servers} servers cannot be colocated with {workers} workers (one each); "
+                "reduce servers or increase cluster.workers"
             )
 
     @property

@@ -1,4 +1,4 @@
-"""Node: the handle that a role receives, and all that it knows of the world."""
+"""`Node`, through which a method computes and communicates, and the protocols behind it."""
 
 from __future__ import annotations
 
@@ -40,16 +40,18 @@ class Shard:
 
 @dataclass(kw_only=True, eq=False)
 class Node:
-    """One participant: a worker or a server.
+    """A worker or a parameter server, as seen by the method that runs on it.
 
-    Methods read `parameters`; only `load`, `mix`, `apply` and `apply_mean` change it.
+    Methods may read `parameters`, but must change them only through `load`, `mix`, `apply` and
+    `apply_mean`. In shapes, `d` is the number of parameters. A *version* is the number of optimizer
+    steps that have been applied to the parameters.
     """
 
     rank: int
     workers: range
     servers: range
     parameters: Tensor
-    """(d,); on a server, its shard."""
+    """Flat parameter vector of shape (d,). A server holds only its shard."""
     layout: Layout
     """Names and shapes of `parameters`."""
     runtime: Runtime
@@ -58,26 +60,26 @@ class Node:
     batch_size: int
     seed: int
     shards: tuple[Shard, ...] = ()
-    """The servers and what part of the parameters each holds; empty without servers."""
+    """The parameter shard of each server. Empty if the method has no servers."""
     minibatches: Callable[[int], Tensor] | None = None
-    """Gives `minibatch`; None where the samples are the user's own loop's."""
+    """Implements `minibatch`. None under `distribute`, where the training loop supplies data."""
     shared: SharedParameters | None = None
-    """Where `parameters` lie if all workers share them."""
+    """The storage of `parameters`, if all workers share one vector."""
     replicated: bool = False
-    """Whether all workers hold the same parameters, which `apply_mean` alone changes."""
+    """Whether all workers hold the same parameters and change them only with `apply_mean`."""
     part: slice | None = None
-    """What of its parameters this worker steps, where those of one machine keep them once."""
+    """The slice that this worker updates when the workers of a machine share one replica."""
     free: bool = False
-    """Whether this worker steps parameters of its own, at its own pace."""
+    """Whether this worker updates its own parameters asynchronously."""
     survives_loss: bool = True
-    """Whether the method goes on without those who have departed; if not, `peers` keeps them."""
+    """Whether the method tolerates node failure. If not, `peers` includes departed nodes."""
 
     round: int = 0
-    """Rounds of `step` or `serve` that this node has completed."""
+    """Number of `step` or `serve` calls that this node has completed."""
 
     def __post_init__(self) -> None:
         self.rng = Draws(f"{self.seed}/{self.rank}")
-        """This node's own random numbers, the same in every runtime."""
+        """This node's `random.Random` generator. Its sequence is the same in every runtime."""
         self.versions = [0] * (1 if self.is_server else max(1, len(self.shards)))
         self.requests = 0
         self.samples = 0
@@ -85,15 +87,15 @@ class Node:
         self.departed: set[int] = set()
         self.first_round: dict[int, int] = {}
         self.rounds_of: dict[int, int] = {}
-        """Of peers that have left: the rounds that they took part in, whenever that is learnt."""
+        """Number of rounds completed by each peer that has left, once known."""
         self.states: dict[type, Any] = {}
         self.in_step = False
-        """Whether it is in the midst of `apply_mean`."""
+        """Whether `apply_mean` is in progress."""
         self._mixes = 0
         self._mixes_at_snapshot = 0
         self._outer: dict[str, OuterOptimizer] = {}
         self.saved_outer: dict[str, OuterState] = {}
-        """Of a restored node: of those that the method has not asked for again."""
+        """Restored states of outer optimizers that the method has not requested yet."""
         self._collectives: dict[tuple[Group, int | None], int] = {}
         self._optimizer: ParameterOptimizer | None = None
         # A server's step, or one on shared parameters or at one's own pace, uses one worker's
@@ -115,9 +117,9 @@ class Node:
 
     @property
     def server(self) -> int:
-        """The only server's rank."""
+        """Rank of the server. Use `shards` if there is more than one."""
         if len(self.servers) != 1:
-            raise ValueError(f"there are {len(self.servers)} servers, not one; use node.shards")
+            raise ValueError(f"expected 1 server, got {len(self.servers)}; use node.shards")
         return self.servers[0]
 
     @property
@@ -127,12 +129,15 @@ class Node:
 
     @property
     def version(self) -> int:
-        """Optimizer steps that `parameters` have had; the oldest shard's on a worker of several."""
+        """Version of `parameters`. With several servers, a worker reports its oldest shard."""
         self.recount()
         return min(self.versions)
 
     def is_live(self, rank: int, round: int | None = None) -> bool:
-        """Whether that node takes part in that round, by default this, as far as is known here."""
+        """Return whether `rank` participates in `round` (default: the current round).
+
+        This is the local view; news of a failure may not have arrived yet.
+        """
         round = self.round if round is None else round
         if rank in self.departed:
             return round < self.rounds_of.get(rank, 0)
@@ -140,13 +145,14 @@ class Node:
 
     @property
     def has_all(self) -> bool:
-        """Whether all workers take part, and have from the start, as far as is known here."""
+        """Whether, in this node's view, no worker has departed or joined late."""
         return not (self.departed or self.first_round)
 
     def peers(self, topology: Topology) -> Neighbors:
-        """Neighbours in this round and the weights they are given (they sum to one).
+        """Return this round's neighbours and their mixing weights, which sum to one.
 
-        Only live ones, if the method survives a loss; else who awaits a departed one says so.
+        Departed nodes are excluded if the method tolerates node failure. Otherwise, receiving from
+        one raises `PeerLost`.
         """
         live = self.is_live if self.survives_loss and not self.has_all else None
         return neighbors(topology, len(self.workers), self.rank, self.round, live)
@@ -154,7 +160,7 @@ class Node:
     # State
 
     def state(self, state_type: type[S]) -> S:
-        """This node's own durable state of that type, made by `state_type()` at the first call."""
+        """Return this node's checkpointed state, calling `state_type()` on first use."""
         try:
             return self.states[state_type]
         except KeyError:
@@ -163,9 +169,13 @@ class Node:
     def outer(
         self, name: str, start: Tensor, factory: Callable[..., Optimizer], **settings: Any
     ) -> OuterOptimizer:
-        """A further optimizer, on a vector that begins as `start`, made at the first call.
+        """Return the outer optimizer called `name`, creating it on first use.
 
-        `factory` is a `torch.optim` class and `settings` are its arguments.
+        Args:
+            name: identifies the optimizer on this node.
+            start: initial value of the vector to optimize.
+            factory: a `torch.optim` class.
+            settings: keyword arguments for `factory`.
         """
         if name not in self._outer:
             self._outer[name] = OuterOptimizer(
@@ -178,26 +188,26 @@ class Node:
 
     @property
     def optimizer(self) -> ParameterOptimizer:
-        """The inner optimizer: `lr` and `reset()` are for methods to use."""
+        """The inner optimizer. Methods may use its `lr` and `reset()`."""
         if self._optimizer is None:
             self.take_optimizer(self.make_optimizer())
         assert self._optimizer is not None
         return self._optimizer
 
     def make_optimizer(self) -> ParameterOptimizer:
-        """An inner optimizer that has made no step yet, on all of the parameters."""
+        """Create a new inner optimizer over all parameters."""
         optimizer = ParameterOptimizer(self.parameters, self.layout, self.optimizer_factory)
         optimizer.scale(self.schedule.factor(self.samples))
         return optimizer
 
     def take_optimizer(self, optimizer: ParameterOptimizer) -> None:
-        """Step with that one from now on; of `part` only, where there is one."""
+        """Replace the inner optimizer, restricting it to `part` if that is set."""
         if self.part is not None:
             optimizer.keep(self.part)
         self._optimizer = optimizer
 
     def scaled(self, factor: float) -> Tensor:
-        """factor * x, a new vector (d,); large ones lie where they are sent from without a copy."""
+        """Return `factor * parameters` as a new vector, in a zero-copy send buffer if large."""
         large = self.parameters.nbytes > COPIED
         out = self.runtime.buffer(self.parameters) if large else None
         return scaled(self.parameters, factor, out)
@@ -211,10 +221,14 @@ class Node:
         part: Shard | slice | None = None,
         taken_at: int | None = None,
     ) -> None:
-        """Replace the parameters, or a part of them, by `x`, which has had `version` steps.
+        """Copy `x` into the parameters.
 
-        With `taken_at` this is a step of the method's own, along what was taken at that version:
-        the trace has its staleness.
+        Args:
+            x: the new values.
+            version: the version of `x`. By default the node's version is unchanged.
+            part: the shard or slice to replace. Defaults to all parameters.
+            taken_at: if `x` results from an update that the method computed itself, the version
+                that the update was based on. The trace then records a step and its staleness.
         """
         if self.replicated:
             self._refuse_own("load")
@@ -231,7 +245,10 @@ class Node:
     def mix(
         self, *, scale: float = 1.0, add: Tensor | None = None, part: Shard | slice | None = None
     ) -> None:
-        """x, or a part of it, <- scale * x + add: an averaging with others, no optimizer step."""
+        """Set `x = scale * x + add` in place, where `x` is the parameters or `part` of them.
+
+        Use this to average with peers. It does not count as an optimizer step.
+        """
         if self.replicated:
             self._refuse_own("mix")
         x = self.parameters
@@ -250,13 +267,16 @@ class Node:
         taken_at: int | Sequence[int] | None = None,
         lr_scale: float = 1.0,
     ) -> None:
-        """One step of the inner optimizer along a gradient of this node's, or a vector (d,).
+        """Take one step of the inner optimizer.
 
-        Of a vector `taken_at` is the version that it was taken at; of a mean of several
-        gradients, the version of each.
+        Args:
+            gradient: a result of `gradient()`, or a vector of shape (d,).
+            taken_at: the version at which the gradient was computed, or one version per gradient
+                for a mean of several. Required for a vector.
+            lr_scale: multiplies the learning rate for this step.
 
         Raises:
-            TypeError: a vector without `taken_at`.
+            TypeError: if a vector is passed without `taken_at`.
         """
         if self.replicated:
             self._refuse_own("apply")
@@ -266,18 +286,21 @@ class Node:
         else:
             values = gradient
         if taken_at is None:
-            raise TypeError("node.apply(vector) needs taken_at: the version of the gradient")
+            raise TypeError(
+                "node.apply(vector) requires taken_at, the gradient's parameter version"
+            )
         self._step(values, (taken_at,) if isinstance(taken_at, int) else tuple(taken_at), lr_scale)
 
     async def apply_mean(self, gradient: Gradient) -> None:
-        """One step of the inner optimizer along the mean of all workers' gradients.
+        """Take one step of the inner optimizer with the mean gradient of all workers.
 
-        The bits are those of `apply(await all_reduce(gradient), taken_at=gradient.version)`. Where
-        the workers of a method that is `replicated` are on one machine, they may keep the
-        parameters once, and each step a part of them: until this is over they are not to be read.
+        The result is bitwise identical to `apply(await all_reduce(gradient),
+        taken_at=gradient.version)`. For a `replicated` method, workers on one machine may share one
+        copy of the parameters and each update a slice, so do not read the parameters until this
+        call returns.
 
         Raises:
-            PeerLost: a worker has departed.
+            PeerLost: if a worker has failed or left.
         """
         tag = self._next_tag(self.workers, None)
         self.in_step = True
@@ -301,29 +324,29 @@ class Node:
             self.shared.count(self.rank)
 
     def drop(self, gradients: int = 1) -> None:
-        """Make no step along that many gradients: their samples are spent all the same.
+        """Count the samples of discarded gradients without taking a step.
 
-        So the schedule of the learning rate ends with the budget, whatever is dropped.
+        This keeps the learning rate schedule aligned with the sample budget.
         """
         self.samples += self._samples_per_gradient * gradients
 
     def _refuse_own(self, name: str) -> NoReturn:
         raise RuntimeError(
-            f"node.{name}() changes one worker's parameters alone, and a method that is "
-            "`replicated` says that it changes them by node.apply_mean() only"
+            f"node.{name}() changes only one worker's parameters, but a method that is "
+            "`replicated` must change them only through node.apply_mean()"
         )
 
     def catch_up(self, number: int) -> None:
-        """All workers together had been granted that many gradients before the one that is here.
+        """Move an asynchronous worker's learning rate schedule to the global gradient count.
 
-        A free worker's place in the schedule is that of all: else a fast one would come to its end
-        when slow ones are in the middle.
+        `number` counts the gradients granted to all workers before the current one. Using it keeps
+        fast and slow workers at the same point of the schedule.
         """
         if self.free and number >= 0:
             self.samples = number * self.batch_size
 
     def recount(self) -> None:
-        """Take in the steps that other workers have made, if all share the parameters."""
+        """Update the version and sample count from the shared parameters, if any."""
         if self.shared is not None:
             self.versions[0] = self.shared.version
             self.samples = self.versions[0] * self.batch_size
@@ -331,7 +354,7 @@ class Node:
     # Messages
 
     def send(self, to: int, message: Any) -> None:
-        """Send by value and return at once; what is sent to a departed node is lost."""
+        """Send a message by value without blocking. Messages to departed nodes are dropped."""
         self.runtime.send(self, to, message)
 
     def recv(
@@ -341,19 +364,23 @@ class Node:
         tag: tuple[int, int] | None = None,
         departures: bool = False,
     ) -> Receive[M]:
-        """Await the next message of that type: `sender, message = await node.recv(Type)`.
+        """Wait for the next message of a type: `sender, message = await node.recv(Type)`.
 
-        `tag` takes only messages whose own `tag` equals it. With `departures` whoever departs
-        meanwhile ends the wait: for a server that may be waiting for just that worker.
+        Args:
+            message_type: a class declared with `@message`.
+            source: accept messages only from this rank.
+            tag: accept only messages whose `tag` attribute equals this.
+            departures: stop waiting if any peer departs. Useful for a server that may be waiting
+                for that worker.
 
         Raises:
-            PeerLost: the named source has departed and has nothing left to be read; or, with
-                `departures`, any peer has departed since.
+            PeerLost: if `source` has departed and has no unread messages, or if `departures` is set
+                and any peer departs.
         """
         return Receive(message_type, source, tag, departures)
 
     def poll(self, message_type: type[M], source: int | None = None) -> tuple[int, M] | None:
-        """The same if one is already here, else None; never suspends."""
+        """Return `(sender, message)` if such a message has arrived, else None. Never blocks."""
         return self.runtime.poll(self, Receive(message_type, source, None))
 
     # Suspending
@@ -364,21 +391,23 @@ class Node:
         batch: Tensor | None = None,
         cancel_on: type | None = None,
     ) -> GradientRequest:
-        """Await a minibatch gradient at a snapshot taken now.
+        """Compute a minibatch gradient at the current parameters: `await node.gradient()`.
 
-        `at` (d,), which is not to be changed before the gradient is there, replaces the node's
-        parameters as the point; `batch`, indices of training samples, replaces the next minibatch
-        of this worker's shard. With `cancel_on` the arrival of a message of that type gives None
-        instead, and leaves the message.
+        Args:
+            at: a vector of shape (d,) to use instead of the parameters. Do not modify it until the
+                gradient is ready.
+            batch: indices of training samples to use instead of this worker's next minibatch.
+            cancel_on: a message type. If such a message arrives first, the result is None and the
+                message stays unread.
 
         Raises:
-            RuntimeError: when awaited after the parameters were changed; or in the midst of
-                `apply_mean`, if the method is `replicated`.
+            RuntimeError: if the parameters change between the call and the `await`, or if a
+                `replicated` method calls this during `apply_mean`.
         """
         if self.in_step and self.replicated:
             raise RuntimeError(
-                "node.gradient() in the midst of node.apply_mean(): others may be changing the "
-                "parameters, as the method is `replicated`; await apply_mean() first"
+                "node.gradient() was called during node.apply_mean(), while other workers may be "
+                "updating the `replicated` parameters; await apply_mean() first"
             )
         self.recount()
         step = self.requests
@@ -391,42 +420,44 @@ class Node:
         return GradientRequest(self, point, batch, cancel_on, step, versions, self.changes)
 
     def minibatch(self, number: int) -> Tensor:
-        """Sample numbers (b,) of one minibatch of the whole training set, for `gradient(batch=)`.
+        """Return the sample indices of global minibatch `number`, for `gradient(batch=...)`.
 
-        They are in the order in which a single worker would go through all samples, epoch after
-        epoch; the same on every node.
+        Minibatches follow the order in which a single worker would iterate over the whole training
+        set, across epochs. The order is the same on every node.
         """
         return self._require_minibatches()(number)
 
     def _require_minibatches(self) -> Callable[[int], Tensor]:
         if self.minibatches is None:
             raise ValueError(
-                "in the user's own loop the samples of a gradient are the loop's: a method cannot "
-                "choose them"
+                "a method cannot choose samples under distribute(), where the training loop "
+                "supplies the data; use simulate() or run()"
             )
         return self.minibatches
 
     def sleep(self, seconds: float) -> Sleep:
-        """Await that many seconds."""
+        """Wait for `seconds` of virtual or wall time: `await node.sleep(0.1)`."""
         return Sleep(seconds)
 
     def start(self, coroutine: Coroutine[Any, Any, R]) -> Started[R]:
-        """Run a coroutine beside this role; await what is returned for its result."""
+        """Run a coroutine concurrently on this node. Await the returned task for its result."""
         return self.runtime.start(self, coroutine.__name__, coroutine)
 
     def all_reduce(
         self, x: Gradient | Tensor, group: Sequence[int] | None = None, key: int | None = None
     ) -> Awaitable[Tensor]:
-        """Await the mean of `x` over all workers or a group, in which all give the same shape.
+        """Average `x` across workers: `mean = await node.all_reduce(x)`.
 
-        The mean of a gradient is a vector (d,).
-
-        Several may be open at once under different keys. Each member makes its calls under one
-        key in the same order.
+        Args:
+            x: a tensor with the same shape on every member, or a gradient, whose mean has shape
+                (d,).
+            group: the participating ranks. Defaults to all workers.
+            key: distinguishes concurrent all-reduces. All members must issue the calls for one key
+                in the same order.
 
         Raises:
-            PeerLost: a member has departed.
-            RuntimeError: when awaited after `x` was changed.
+            PeerLost: if a member has failed or left.
+            RuntimeError: if `x` changes between the call and the `await`.
         """
         members: Group = self.workers
         if group is not None and list(group) != list(members):
@@ -446,13 +477,13 @@ class Node:
         return hash_of((members, key)), sequence
 
     def barrier(self) -> Awaitable[Tensor]:
-        """Await until every worker has come to its barrier."""
+        """Wait until every worker has reached the barrier: `await node.barrier()`."""
         zeros = torch.zeros(len(self.workers), device=self.parameters.device)
         return self.all_reduce(zeros, key=-1)
 
 
 class Runtime(Protocol):
-    """What a node asks of the runtime that carries it."""
+    """The operations that every runtime provides to its nodes."""
 
     def now(self, node: Node) -> float: ...
     def send(self, node: Node, to: int, message: Any) -> None: ...

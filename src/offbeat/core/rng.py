@@ -1,4 +1,4 @@
-"""Draws: random numbers whose state of some moment can be had later."""
+"""A random number generator with lazy state snapshots."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Suspensions: what a role awaits, and what it is answered."""
+"""The awaitable requests that a method makes through `Node`, and their results."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class Requester(Protocol):
 
 
 class PeerLost(Exception):
-    """The peer from which a role awaited something has crashed or left."""
+    """Raised when an awaited peer has failed or left. `peer` is its rank."""
 
     def __init__(self, peer: int) -> None:
-        super().__init__(f"node {peer} is gone")
+        super().__init__(f"node {peer} has failed or left")
         self.peer = peer
 
 
@@ -44,12 +44,12 @@ class Suspension(Generic[R]):
 
 
 class Gradient:
-    """A minibatch gradient at a snapshot of the parameters.
+    """A minibatch gradient, as returned by `await node.gradient()`.
 
     Args:
-        values: (d,), dense, sparse or in pieces, as the model gives it.
-        versions: of each shard of the snapshot; one number unless servers share the parameters.
-        loss: of the minibatch.
+        values: the d gradient values: dense, sparse or one tensor per parameter.
+        versions: the parameter version at which it was computed, one per shard.
+        loss: the minibatch loss.
     """
 
     __slots__ = ("_sparse", "_values", "_vector", "loss", "versions")
@@ -63,7 +63,7 @@ class Gradient:
 
     @property
     def vector(self) -> Tensor:
-        """(d,), dense; of a gradient that is sparse or in pieces made when first asked for."""
+        """The gradient as a dense vector of shape (d,), built on first use if necessary."""
         if self._vector is None:
             assert not isinstance(self._values, Tensor)
             self._vector = self._values.dense()
@@ -71,17 +71,17 @@ class Gradient:
 
     @property
     def dense(self) -> Dense:
-        """`vector`, or the pieces of it while nobody has wanted it whole."""
+        """`vector` if it has been built; otherwise the unconcatenated tensors, if available."""
         if self._vector is not None:
             return self._vector
         return self._values if isinstance(self._values, PiecewiseVector) else self.vector
 
     def sparse(self) -> tuple[Tensor, Tensor]:
-        """Coordinates that may be other than zero, (k,) int64 increasing, and their values (k,).
+        """Return sorted int64 indices and values, both of shape (k,), covering all nonzeros.
 
-        They are those that the model's own sparse gradients name, where it gives such
-        (`nn.Embedding(sparse=True)`), and all of its dense parameters; of a model without sparse
-        gradients, and in the user's loop, the entries of `vector` that are not zero.
+        If the model produces sparse gradients (`nn.Embedding(sparse=True)`), these are their
+        entries plus all entries of the dense parameters. Otherwise, and under `distribute`, they
+        are the nonzero entries of `vector`.
         """
         if self._sparse is None:
             vector = self.vector
@@ -136,9 +136,9 @@ class Reduction:
             self.node.changes != self.changes and _overlap(self.operand, self.node.parameters)
         ):
             raise RuntimeError(
-                f"node {self.node.rank}: what all_reduce() is to average was changed between the "
-                "call and its await; await node.all_reduce(...) where you call it, or in what "
-                "node.start() runs"
+                f"node {self.node.rank}: the input of all_reduce() was changed between the "
+                "call and its await; await node.all_reduce(...) where you call it, or in a "
+                "coroutine passed to node.start()"
             )
         return self.mean.__await__()
 
@@ -191,6 +191,6 @@ class Meet(Suspension[Tensor]):
 
 
 class Started(Protocol[R_co]):
-    """A coroutine that runs beside the role that started it; await it for its result."""
+    """A task returned by `Node.start`. Await it for the coroutine's result."""
 
     def __await__(self) -> Generator[Any, Any, R_co]: ...

@@ -1,4 +1,4 @@
-"""Trace: the typed record of a run, one table per kind of thing that happens."""
+"""The event trace of a run, with one table per event type."""
 
 from __future__ import annotations
 
@@ -89,14 +89,14 @@ class Rows:
 
 
 class Trace:
-    """Rows are appended as tuples while the run goes on, and read as structured arrays.
+    """The events of a run, as read-only NumPy structured arrays.
 
-    Tables and columns are those of `TABLES`; times are integer nanoseconds since the run began.
-    `kinds` names the message classes that `messages["kind"]` numbers.
+    `TABLES` lists the tables and their columns. Times are integer nanoseconds since the start of
+    the run. `messages["kind"]` indexes `kinds`, the names of the message classes.
     """
 
     until: int | None = None
-    """When recording stopped though the run went on, in nanoseconds since the run began."""
+    """The time in nanoseconds at which recording stopped, if before the end of the run."""
 
     def __init__(self) -> None:
         self.rows = {name: Rows(columns) for name, columns in TABLES.items()}
@@ -104,7 +104,7 @@ class Trace:
         self._kind_numbers: dict[str, int] = {}
 
     def kind(self, name: str) -> int:
-        """The number under which a message class's name is recorded."""
+        """Return the index of a message class name in `kinds`, adding it if necessary."""
         number = self._kind_numbers.get(name)
         if number is None:
             number = self._kind_numbers[name] = len(self.kinds)
@@ -116,42 +116,45 @@ class Trace:
 
     @property
     def gradients(self) -> NDArray[np.void]:
-        """When each node computed, and the minibatch loss."""
+        """One row per computed gradient: node, start and end times, and minibatch loss."""
         return self.table("gradients")
 
     @property
     def steps(self) -> NDArray[np.void]:
-        """One row per gradient applied: the step's version, its staleness in optimizer steps, and
-        how many mixings the node saw since the gradient's snapshot."""
+        """One row per applied gradient.
+
+        Records the parameter version, the staleness in optimizer steps, and the number of
+        `Node.mix` calls since the gradient was requested.
+        """
         return self.table("steps")
 
     @property
     def messages(self) -> NDArray[np.void]:
-        """Every message: when sent, when its transfer began, when it arrived."""
+        """One row per message, with its send, transfer start and arrival times."""
         return self.table("messages")
 
     @property
     def waits(self) -> NDArray[np.void]:
-        """When each node's worker role waited for a message, a collective or a sleep."""
+        """Intervals in which a worker waited for a message, a collective or a sleep."""
         return self.table("waits")
 
     @property
     def work(self) -> NDArray[np.void]:
-        """When each server's processor worked on a message that had reached it."""
+        """Intervals in which a server processed a message."""
         return self.table("work")
 
     @property
     def faults(self) -> NDArray[np.void]:
-        """Crashes, departures, arrivals and changes of speed; `kind` indexes FAULT_KINDS."""
+        """Crashes, departures, joins and speed changes. `kind` indexes `FAULT_KINDS`."""
         return self.table("faults")
 
     @property
     def size(self) -> int:
-        """Rows of all tables together."""
+        """Total number of rows in all tables."""
         return sum(map(len, self.rows.values()))
 
     def cut(self, until: int) -> None:
-        """Leave out what happened, or was not over, after that many nanoseconds."""
+        """Drop the events that end later than `until` nanoseconds."""
         self.until = until
         for name, columns in TABLES.items():
             table, rows = self.table(name), Rows(columns)
@@ -159,7 +162,7 @@ class Trace:
             self.rows[name] = rows
 
     def merge(self, other: Trace) -> None:
-        """Add another host's rows, behind those that are here."""
+        """Append the rows of another process's trace."""
         renumbered = np.array([self.kind(name) for name in other.kinds], dtype="i4")
         for name in TABLES:
             table = other.table(name)
@@ -169,7 +172,7 @@ class Trace:
             self.rows[name].extend(table)
 
     def columns(self) -> dict[str, dict[str, NDArray[np.generic]]]:
-        """Every table's columns, to be sent elsewhere with `kinds`."""
+        """Return each table as a dictionary of contiguous column arrays."""
         tables = {name: self.table(name) for name in TABLES}
         return {
             name: {column: np.ascontiguousarray(table[column]) for column, _ in TABLES[name]}
@@ -180,19 +183,19 @@ class Trace:
     def of_columns(
         cls, tables: Mapping[str, Mapping[str, NDArray[np.generic]]], kinds: Iterable[str]
     ) -> Trace:
-        """The trace whose `columns` and `kinds` these are.
+        """Build a trace from the result of `columns()` and from `kinds`.
 
         Raises:
-            ValueError: a table or column is missing, or its columns differ in length.
+            ValueError: if a table or column is missing, or the columns of a table differ in length.
         """
         trace = cls()
         for name, columns in TABLES.items():
             try:
                 held = [tables[name][column] for column, _ in columns]
             except KeyError as error:
-                raise ValueError(f"a trace lacks {error} of its table {name}") from None
+                raise ValueError(f"trace table {name} is missing {error}") from None
             if len({column.shape for column in held}) > 1 or held[0].ndim != 1:
-                raise ValueError(f"the columns of a trace's table {name} differ in length")
+                raise ValueError(f"the columns of trace table {name} differ in length")
             rows = np.empty(len(held[0]), dtype=columns)
             for (column, _), values in zip(columns, held, strict=True):
                 rows[column] = values
@@ -202,7 +205,7 @@ class Trace:
         return trace
 
     def hash(self) -> str:
-        """SHA-256 over every row: equal for equal runs."""
+        """Return a SHA-256 digest of all rows. Identical runs have the same digest."""
         digest = hashlib.sha256(repr(self.kinds).encode())
         for name in TABLES:
             digest.update(self.table(name).tobytes())

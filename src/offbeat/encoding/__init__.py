@@ -1,12 +1,12 @@
-"""Encoding: values as bytes and back, without pickle.
+"""Serialization of Python values without pickle.
 
-The form is a safetensors file. Its tensors are named after where they lie in the value, and its
-metadata holds the rest as one JSON text, in which an object's first key says what it is:
+The format is a safetensors file. Each tensor is named by its path in the value. Everything else is
+stored in the metadata as JSON, where the first key of an object gives its type:
 
     {"tuple": [...]}  {"tensor": "states.Slow.start"}  {"dataclass": "module:Name", "fields": {...}}
 
-Reading imports nothing and calls nothing that the bytes name: dataclasses, enums and named tuples
-are found among the modules that are imported already, and filled in without their constructors.
+Decoding never imports or calls anything named by the data. Dataclasses, enums and named tuples are
+looked up in modules that are already imported, and restored without calling their constructors.
 """
 
 from .form import EncodingError as EncodingError

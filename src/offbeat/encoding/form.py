@@ -1,4 +1,4 @@
-"""The form of an encoding: what its writer and its reader have in common."""
+"""Format definitions shared by the encoder and the decoder."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ _BUILT_IN = (int, float, str, bytes, tuple, list, dict, set, frozenset, deque, B
 
 
 class EncodingError(ValueError):
-    """A value that has no encoding, or bytes that are none. The text is one line."""
+    """Raised when a value cannot be encoded or data cannot be decoded."""
 
 
 def type_name(cls: type) -> str:
-    """The name under which a class is found again: `module:qualname`."""
+    """Return the name under which a class is stored: `module:qualname`."""
     # What is __main__ here is __mp_main__ in a process that multiprocessing has started.
     module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
     return f"{module}:{cls.__qualname__}"

@@ -1,4 +1,4 @@
-"""Reading: the value that an encoding was made of."""
+"""Decode values written by `encode`."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ def decode(
     types: Iterable[type] = (),
     device: str | torch.device = "cuda",
 ) -> Any:
-    """The value that `encode` was given, newly made.
+    """Reconstruct the value that was passed to `encode`.
 
     Args:
-        data: what `encode` returned; memory that is the value's own is made, not shared.
-        types: further dataclasses, enums and named tuples, such as are defined inside functions.
-        device: where tensors go that were on any CUDA device: by default to this thread's present
-            one. The others come to the CPU, as do all where there is none.
+        data: the result of `encode`. The returned value shares no memory with it.
+        types: additional dataclasses, enums and named tuples, such as those defined in functions.
+        device: the device for tensors saved from CUDA; defaults to the current CUDA device. Other
+            tensors are loaded on the CPU, as are all tensors if CUDA is unavailable.
 
     Raises:
-        EncodingError: the bytes are no encoding, or name a class that is not here or that differs.
+        EncodingError: if the data is invalid, or names a class that is missing or has changed.
     """
     data = bytes(data)
     try:
@@ -54,7 +54,7 @@ def decode(
     except EncodingError:
         raise
     except KeyError as error:
-        raise EncodingError(f"no encoding of a value: it lacks {error}") from None
+        raise EncodingError(f"invalid encoded data: missing {error}") from None
     except (
         SafetensorError,
         ValueError,
@@ -67,7 +67,7 @@ def decode(
         struct.error,
     ) as error:
         reason = " ".join(str(error).split()) or type(error).__name__
-        raise EncodingError(f"no encoding of a value: {reason}") from None
+        raise EncodingError(f"invalid encoded data: {reason}") from None
 
 
 def _metadata(data: bytes) -> Mapping[str, str]:
@@ -113,7 +113,7 @@ class _Decoder:
         tag = next(iter(tree), "nothing")
         reader = self._readers.get(tag)
         if reader is None:
-            raise EncodingError(f"no encoding of a value: {tag!r} is no kind of value")
+            raise EncodingError(f"invalid encoded data: unknown tag {tag!r}")
         return reader(tree.pop(tag), **tree)
 
     def _items(self, trees: Any) -> list[Any]:
@@ -122,7 +122,7 @@ class _Decoder:
     def _named(self, name: str, dtype: torch.dtype) -> Tensor:
         held = self._tensors[name]
         if held.dtype != dtype:
-            raise EncodingError(f"no encoding of a value: tensor {name} is {held.dtype}")
+            raise EncodingError(f"invalid encoded data: tensor {name} is {held.dtype}")
         return held
 
     def _tensor(
@@ -144,7 +144,7 @@ class _Decoder:
 
     def _array(self, name: str, dtype: str, shape: list[int]) -> Any:
         if ARRAY_TYPE.fullmatch(dtype) is None:
-            raise EncodingError(f"no encoding of a value: {dtype!r} is no type of array")
+            raise EncodingError(f"invalid encoded data: unsupported array dtype {dtype!r}")
         octets = self._tensors[name].reshape(-1).view(torch.uint8).numpy().tobytes()
         held = np.frombuffer(octets, np.dtype(dtype)) if octets else np.empty(0, np.dtype(dtype))
         return held.reshape(shape).copy()
@@ -171,7 +171,7 @@ class _Decoder:
         for field in (*wanted, *found):
             if field not in found or field not in wanted:
                 lacks = "lacks" if field in wanted else "has"
-                raise EncodingError(f"{name} differs here: what was written {lacks} {field!r}")
+                raise EncodingError(f"{name} has changed: the saved value {lacks} field {field!r}")
         return {field: self.value(held) for field, held in found.items()}
 
     def _type(self, name: str, is_such: Callable[[type], bool]) -> Any:
@@ -184,8 +184,8 @@ class _Decoder:
                 found = vars(found).get(part) if hasattr(found, "__dict__") else None
         if not isinstance(found, type) or not _has_name(found, name) or not is_such(found):
             raise EncodingError(
-                f"no class {name!r} of its kind is here: import its module first, "
-                "or give the class in types"
+                f"cannot find a matching class {name!r}; import its module first, "
+                "or pass the class in `types`"
             )
         return found
 
@@ -200,5 +200,5 @@ def _has_name(cls: type, name: str) -> bool:
 
 def _of(kind: type, value: Any) -> Any:
     if not isinstance(value, kind):
-        raise EncodingError(f"no encoding of a value: {value!r:.40} where {kind.__name__} is due")
+        raise EncodingError(f"invalid encoded data: expected {kind.__name__}, got {value!r:.40}")
     return value

@@ -1,4 +1,4 @@
-"""Writing: a value as JSON and named tensors."""
+"""Encode a value as JSON and named tensors."""
 
 from __future__ import annotations
 
@@ -35,17 +35,18 @@ _EXACT = 1 << 53
 
 
 def encode(value: Any, replace: Callable[[Any], Any] = lambda value: value) -> bytes:
-    """The bytes of a value, readable as a safetensors file.
+    """Serialize a value in the safetensors format.
 
-    It may be made of None, bool, int, float, str, bytes, tensors, numpy arrays and scalars, list,
-    tuple, dict, set, frozenset, deque, Path, and of dataclass instances, enums and named tuples. A
-    tensor that occurs several times is written once. Tensors of other devices are noted as such.
+    Supports None, bool, int, float, str, bytes, tensors, NumPy arrays and scalars, list, tuple,
+    dict, set, frozenset, deque, Path, dataclass instances, enums and named tuples. A tensor that
+    occurs several times is stored once. Tensors that are not on the CPU are marked as such.
 
     Args:
-        replace: gives for a value that has no encoding one that has, to be written in its place.
+        value: the value to serialize.
+        replace: called with each unsupported value; returns a supported value to store instead.
 
     Raises:
-        EncodingError: saying where in the value something else is.
+        EncodingError: if a part of the value is unsupported. The message gives its path.
     """
     encoder = _Encoder(replace)
     try:
@@ -113,7 +114,7 @@ class _Encoder:
         where = f"{at or 'the value'}: "
         if isinstance(value, enum.Enum):
             if kind.__members__.get(str(value.name)) is not value:
-                raise EncodingError(f"{where}{value!r} is no single member of its enum")
+                raise EncodingError(f"{where}{value!r} is not a single member of its enum")
             return {"enum": type_name(kind), "member": value.name}
         if is_named_tuple(kind):
             fields = {name: getattr(value, name) for name in kind._fields}
@@ -123,8 +124,8 @@ class _Encoder:
             if other is not value:
                 return self.tree(other, at)
             raise EncodingError(
-                f"{where}{kind.__module__}.{kind.__qualname__} cannot be encoded; hold tensors, "
-                "numbers, strings, their plain containers and dataclasses"
+                f"{where}{kind.__module__}.{kind.__qualname__} cannot be encoded; use tensors, "
+                "numbers, strings, built-in containers or dataclasses"
             )
         try:
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
@@ -136,7 +137,7 @@ class _Encoder:
             if name in fields or isinstance(beside, cached_property):
                 continue
             if beside is not None:
-                raise EncodingError(f"{where}{name} is its class's, and cannot be its own as well")
+                raise EncodingError(f"{where}{name} shadows a class attribute; rename it")
             fields[name] = held
         return {"dataclass": type_name(kind), "fields": self._fields(fields, at)}
 
@@ -150,7 +151,7 @@ class _Encoder:
                 "cannot be encoded; make it dense"
             )
         if value.requires_grad:
-            raise EncodingError(f"{at or 'the value'}: a tensor that requires grad; detach it")
+            raise EncodingError(f"{at or 'the value'}: the tensor requires grad; detach it")
         device = {} if value.device.type == "cpu" else {"device": str(value.device)}
         name = self._names.get(id(value))
         plain = value.dtype in NATIVE
@@ -170,7 +171,7 @@ class _Encoder:
         tag = "array" if isinstance(value, np.ndarray) else "scalar"
         kind = array.dtype.str
         if ARRAY_TYPE.fullmatch(kind) is None:
-            raise EncodingError(f"{at or 'the value'}: an array of {array.dtype} has no encoding")
+            raise EncodingError(f"{at or 'the value'}: an array of {array.dtype} cannot be encoded")
         form = {"dtype": kind, "shape": list(array.shape)}
         try:
             held = torch.from_numpy(array)

@@ -1,4 +1,4 @@
-"""Memory: large temporaries are given the same pages again, instead of new ones at every step.
+"""Configure glibc's allocator to reuse the pages of large temporary tensors.
 
 glibc returns the memory of a large freed tensor to the system, and the next tensor of that size
 begins with page faults, which cost more than what is then done with it.

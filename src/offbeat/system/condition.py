@@ -1,4 +1,4 @@
-"""Changed: a condition whose notices cost nothing where nobody waits."""
+"""A condition variable with a fast `notify_all` when no thread is waiting."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cores: how many there are, and what this process has: threads, open files."""
+"""Count the available CPU cores and this process's threads and open files."""
 
 import math
 import os

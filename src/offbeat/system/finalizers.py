@@ -1,4 +1,4 @@
-"""Garbage: what is to be done when nothing refers to an object any more."""
+"""Low-overhead callbacks that run when an object is garbage collected."""
 
 from __future__ import annotations
 

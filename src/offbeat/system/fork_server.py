@@ -1,4 +1,4 @@
-"""Fork server: what only the server of forks imports, before all else.
+"""Setup code that only the fork server imports, before any other module.
 
 It outlives a SIGTERM to its whole group: a cluster, or `timeout`, may send it to all processes of a
 command, and the command's own decides then. And it never looks for garbage, of which imports make

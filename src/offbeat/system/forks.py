@@ -1,4 +1,4 @@
-"""Forks: the server that a machine's processes are forked from, having imported everything once."""
+"""Start and stop the fork server, which imports torch once for all child processes."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ _FOR_SERVER = "offbeat"
 UNGUARDED = 97
 """Exit code of a process in which the program starts processes where it is only imported."""
 GUARD = (
-    "the program starts processes where they only import it; "
-    'put what starts them under `if __name__ == "__main__":`'
+    "the script starts processes while a child process is importing it; "
+    'move that code under `if __name__ == "__main__":`'
 )
 
 

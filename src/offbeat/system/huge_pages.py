@@ -1,4 +1,4 @@
-"""Huge pages: a process that goes on for a while gets its memory in pages of two megabytes.
+"""Move the memory of a long-running process to 2 MB huge pages.
 
 A step of a small model touches thousands of small pages all over Python's and torch's memory, more
 than a processor has the addresses of at hand. The system would do this by itself where it is told

@@ -1,4 +1,4 @@
-"""Interrupts: who heeds Ctrl-C, SIGTERM, or SIGHUP of a terminal that is closed, for a while."""
+"""Context managers that handle Ctrl-C, SIGTERM and SIGHUP."""
 
 from __future__ import annotations
 

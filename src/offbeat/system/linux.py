@@ -1,4 +1,4 @@
-"""Linux: what Python lacks of the system where it was built for an older C library, as conda's is.
+"""Linux system calls that are missing from Python builds for older C libraries, such as conda's.
 
 Files in memory whose size is sealed, and descriptors of processes (`man 2 memfd_create`, `man 2
 pidfd_open`). A call or constant of `os`, `signal` or `fcntl` is there on some machines only.

@@ -1,4 +1,4 @@
-"""Work shared out over processes, which end with the one that shares it."""
+"""A parallel map over worker processes that exit with their parent."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SIMULATING = ("torch._dynamo",)
 
 
 class WorkerKilled(RuntimeError):
-    """A process that shared the work is gone, with no word from it."""
+    """Raised when a worker process exits without returning its result."""
 
 
 class Share(Protocol):
@@ -111,9 +111,7 @@ def _in_order(
 
 
 def _killed() -> WorkerKilled:
-    return WorkerKilled(
-        "a process that shared the work was killed; if memory ran out, use fewer jobs"
-    )
+    return WorkerKilled("a worker process was killed; if it ran out of memory, use fewer jobs")
 
 
 def _begin(watched: Any) -> None:

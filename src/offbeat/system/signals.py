@@ -1,4 +1,4 @@
-"""Signals: handlers written in Python wait while the thread that they interrupt cannot bear it."""
+"""Defer Python signal handlers during a critical section."""
 
 from __future__ import annotations
 

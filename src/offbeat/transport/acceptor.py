@@ -1,4 +1,4 @@
-"""Acceptor: lets hosts in that prove to belong, and nobody else."""
+"""Accept and authenticate incoming connections."""
 
 import contextlib
 import functools
@@ -103,7 +103,7 @@ class Acceptor:
     def tick(self, now: float) -> None:
         """End the handshakes that are overdue at monotonic time `now`."""
         for stranger in [s for s in self._strangers if now - s.came > HANDSHAKE_SECONDS]:
-            self._refuse(stranger, "no answer to the challenge in time")
+            self._refuse(stranger, "the handshake timed out")
         for listener in self._listeners.values():
             self._reactor.expect(listener, select.EPOLLIN)
         if now - self._counted > LOG_SECONDS:
@@ -121,7 +121,7 @@ class Acceptor:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(address.removeprefix("unix:"))
         for stranger in list(self._strangers):
-            self._refuse(stranger, "this host is closing", logging.DEBUG)
+            self._refuse(stranger, "this process is shutting down", logging.DEBUG)
 
     def forget(self) -> None:
         """Close the descriptors only: those of a forked child, whose parent still listens."""
@@ -174,7 +174,7 @@ class Acceptor:
         slowest = next(stranger for stranger in self._strangers if stranger.where == crowd)
         if time.monotonic() - slowest.came < MOMENT:
             return False
-        self._refuse(slowest, f"there are {STRANGERS} in a handshake already")
+        self._refuse(slowest, f"{STRANGERS} handshakes are already in progress")
         return True
 
     def _challenge(self, stranger: _Stranger) -> None:
@@ -199,12 +199,12 @@ class Acceptor:
             )
             if not self._may_join(frame.source):
                 stranger.sock.sendall(header(Kind.TAKEN, self._host, 0))
-                raise FrameError(f"there is a host {frame.source} already")
+                raise FrameError(f"process {frame.source} is already connected")
             stranger.sock.sendall(header(Kind.WELCOME, self._host, PROOF_BYTES) + welcome)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return
         except (OSError, EOFError) as error:
-            self._refuse(stranger, str(error) or "it left in the handshake")
+            self._refuse(stranger, str(error) or "disconnected during the handshake")
             return
         self._remove(stranger)
         self._on_host(frame.source, stranger.sock)

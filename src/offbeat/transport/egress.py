@@ -1,4 +1,4 @@
-"""Turns: large frames leave for other machines one after the other, where that loses nothing.
+"""Egress scheduling: send large remote frames one at a time when that costs no throughput.
 
 Connections that send at the same time share the line, so that two models of the same size both
 arrive when both are through. In turns the first arrives in half that time, and the second no later:

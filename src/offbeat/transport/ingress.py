@@ -1,4 +1,4 @@
-"""Intake: large frames from other machines are read one after the other, where that loses nothing.
+"""Ingress scheduling: receive large remote frames one at a time when that costs no throughput.
 
 Two that arrive together share this host's line, and whoever needs the first waits until both are
 nearly through. If the second is not read, its sender soon stops, for the system keeps little that

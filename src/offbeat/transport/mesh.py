@@ -1,4 +1,4 @@
-"""Mesh: the connections of one host to all others, served by one thread."""
+"""The connections from one process to all its peers, served by one thread."""
 
 import contextlib
 import math
@@ -254,7 +254,7 @@ class Mesh:
             self._lose(peer, graceful=False)
 
     def _refuse(self, peer: Peer, error: Exception) -> None:
-        text = f"host {self._host} drops the connection to host {peer.host}: {error}"
+        text = f"process {self._host} dropped the connection to process {peer.host}: {error}"
         self.reactor.report(ConnectionError(text))
         self._lose(peer, graceful=False)
 

@@ -1,4 +1,4 @@
-"""Peer: the connection to another host, and all that is said on it after the handshake."""
+"""The protocol spoken with a peer after the handshake."""
 
 import contextlib
 import ctypes
@@ -133,7 +133,7 @@ class Peer:
             return None
         kind, source, payload = frame
         if source != self.host:
-            raise FrameError(f"frame {kind.name} in the name of host {source}")
+            raise FrameError(f"frame {kind.name} claims to be from process {source}")
         if kind is _DATA:
             parts = split(payload, self._borrow, self._take_back)
             if self._offers and sum(map(len, parts)) <= COPIED:
@@ -154,7 +154,7 @@ class Peer:
             with contextlib.suppress(NoDescriptorLeft):  # Then all goes over the socket.
                 self.lanes.accept(self._descriptors.take())
         elif kind is not Kind.BEAT:
-            raise FrameError(f"frame {kind.name} after the handshake")
+            raise FrameError(f"unexpected frame {kind.name} after the handshake")
         return None
 
     def place(self, payload: Tensor) -> Place | None:
@@ -170,7 +170,7 @@ class Peer:
             return self._mappings.view(slot, token, offset, length, given=where is Where.GIVEN)
         found = self._pool.returned(token, self.host, offset, length)
         if found is None:
-            raise FrameError(f"{length} bytes at {offset} of loan {token}, which it was not given")
+            raise FrameError(f"the peer does not own {length} bytes at {offset} of buffer {token}")
         return found
 
     @property
@@ -195,13 +195,13 @@ class Peer:
         fd = self._descriptors.take()
         if payload.nbytes != SLOT.size:
             os.close(fd)
-            raise FrameError(f"SLOT of {payload.nbytes} bytes")
+            raise FrameError(f"invalid SLOT of {payload.nbytes} bytes")
         number, size = SLOT.unpack(payload)
         self._mappings.add(number, size, fd)
 
     def _take_back(self, token: int) -> None:
         if not self._pool.give_back(token, self.host):
-            raise FrameError(f"release of loan {token}, which it has not")
+            raise FrameError(f"the peer released buffer {token}, which it had not borrowed")
 
     # Sending
 
@@ -360,5 +360,5 @@ class Peer:
 def _numbers(kind: Kind, payload: memoryview) -> list[int]:
     """What a RELEASE or a RETIRED frame lists."""
     if payload.nbytes % _NUMBER.size:
-        raise FrameError(f"{kind.name} of {payload.nbytes} bytes")
+        raise FrameError(f"invalid {kind.name} of {payload.nbytes} bytes")
     return [number for (number,) in _NUMBER.iter_unpack(payload)]

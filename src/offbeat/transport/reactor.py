@@ -1,4 +1,4 @@
-"""Reactor: waits for descriptors and runs what is due.
+"""The transport's epoll event loop.
 
 It has a thread of its own; another one that has nothing else to do may `serve` in its stead, and
 then what arrives for it wakes nobody but itself.
@@ -145,7 +145,7 @@ class Reactor:
         """
         caller = threading.get_ident()
         if caller in (self._own, self._server):
-            raise RuntimeError("serve() in a callback would wait for its own thread")
+            raise RuntimeError("serve() cannot be called from a callback: it would deadlock")
         self._wanted = True
         if self._polling:
             self.waker.wake()

@@ -1,4 +1,4 @@
-"""Stream: the socket to another host, what waits to be written to it, and how it ends."""
+"""The socket to a peer, with its send queue and shutdown sequence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Point-to-point transport: whole frames between hosts, over a full mesh of stream sockets."""
+"""Point-to-point transport of frames between processes, over a full mesh of stream sockets."""
 
 import functools
 import os
@@ -24,40 +24,40 @@ RETRY_SECONDS = 0.1
 
 
 class Transport:
-    """One host's connections to all others, and the thread that serves them.
+    """The connections from one process to its peers, and the thread that serves them.
 
-    All callbacks run in that thread, one at a time and with no lock held; while one runs, nothing
-    is received, and until it returns `close` and `abort` wait. They may come before `connect`
-    returns (a peer can be faster) and until `close` returns. The thread is no daemon: a program
-    ends only after `close` or `abort`, which leaving a `with` block calls.
+    Callbacks run in that thread, one at a time and with no lock held. A running callback blocks
+    receiving, `close` and `abort`. Callbacks can start before `connect` returns and continue until
+    `close` returns. The thread is not a daemon, so call `close` or `abort`, or use a `with` block,
+    before the program exits.
 
-    A host that was lost may connect again, as may one that was never there: see `connect`.
+    Lost peers can reconnect and new peers can join; see `connect`.
 
     Args:
-        host: number of this host.
-        listen: one or more of "unix:/path" (a new file) and "tcp:ip:port" ("tcp:[ip]:port" for
-            IPv6) where port 0 lets the system choose.
-        secret: what all hosts of the run know and nobody else does.
-        on_frame: called with source host and the frame's parts, per source in the order sent. They
-            are the callee's own, writable memory, which is recycled when nothing refers to it.
-        on_lost: called with a host and whether it closed gracefully, once for each time that it
-            joined, after its last frame. Not called for hosts that this one leaves by `close` or
-            `abort`. If the thread fails, which `on_error` is told, all are lost.
-        on_error: called with what a callback raised, or a `ConnectionError` for what a peer sent
-            and a host may not send; default: print it. Strangers refused are only logged.
-        on_joined: called with a host that is connected now, before its first frame.
+        host: the ID of this process.
+        listen: one or more addresses: "unix:/path" (a new file), "tcp:ip:port", or "tcp:[ip]:port"
+            for IPv6. Port 0 selects a free port.
+        secret: the authentication secret shared by all processes of the run.
+        on_frame: called with the sender's ID and the frame's parts, in send order per sender. The
+            callback owns the parts, which are writable and are recycled once unreferenced.
+        on_lost: called with a peer's ID and whether it closed gracefully, once per connection and
+            after its last frame. Not called as a result of this transport's `close` or `abort`. If
+            the thread fails, `on_error` is called and all peers are lost.
+        on_error: called with an exception from a callback, or a `ConnectionError` for a peer's
+            protocol violation. Prints it by default. Refused connections are only logged.
+        on_joined: called with the ID of a newly connected peer, before its first frame.
         on_tick: called every `tick` seconds.
-        tick: seconds; also how often handshakes and silences are looked at.
-        patience: seconds of silence after which a host on another machine is lost, more if its line
-            is slow (`liveness.py` has the rule).
-        max_frame_bytes: longest frame sent or accepted.
-        socket_buffer_bytes: size of the sockets' buffers, the system's default if None.
-        tls: certificates by which TCP connections are made private; all hosts of a run must agree.
-        terse: hosts that say too little to be given a lane.
+        tick: interval in seconds, also used to check handshake and liveness timeouts.
+        patience: liveness timeout in seconds for remote peers. It is extended on slow links; see
+            `wire/liveness.py`.
+        max_frame_bytes: maximum size of a sent or received frame.
+        socket_buffer_bytes: socket buffer size, or None for the system default.
+        tls: certificates for encrypting TCP connections. Use them in all processes or in none.
+        terse: IDs of low-traffic processes that need no shared-memory queue.
 
     Raises:
-        ValueError: no usable address, or an empty secret.
-        OSError: the address is taken, or not of this machine.
+        ValueError: if an address is invalid or the secret is empty.
+        OSError: if an address is in use or is not local.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class Transport:
         terse: Container[int] = (),
     ) -> None:
         if not secret:
-            raise ValueError(f"host {host}: the secret is empty")
+            raise ValueError(f"process {host}: the secret is empty")
         self.host = host
         self._secret = secret
         self._max_frame_bytes = max_frame_bytes
@@ -100,7 +100,7 @@ class Transport:
             terse=terse,
         )
         self.pool = mesh.pool
-        """Tensors of its slots are sent to hosts of this machine without a copy."""
+        """Allocates shared-memory tensors that are sent to local peers without a copy."""
         try:
             acceptor = Acceptor(
                 [listen] if isinstance(listen, str) else listen,
@@ -116,7 +116,7 @@ class Transport:
             mesh.reactor.forget()
             raise
         self.addresses = acceptor.addresses
-        """Where other hosts reach this one, in the order of `listen`."""
+        """The addresses at which peers reach this process, in the order of `listen`."""
         os.register_at_fork(
             after_in_child=functools.partial(_forget_in_child, weakref.ref(mesh)),
         )
@@ -144,15 +144,15 @@ class Transport:
     def connect(
         self, addresses: Mapping[int, str], timeout: float, *, there: Collection[int] = ()
     ) -> None:
-        """Connect to all hosts of `addresses`, within `timeout` seconds.
+        """Connect to all processes in `addresses` within `timeout` seconds.
 
-        Of two hosts the one with the lower number dials, so both must call this. One that comes
-        late, or back, itself dials all who are `there` already, and those do nothing. Hosts that
-        are connected, and this one, are skipped; calling again adds hosts.
+        Both ends must call this; the lower ID initiates the connection. A process that joins late
+        or reconnects lists the running peers in `there`, and those need not call anything. This
+        process and connected peers are skipped, so repeated calls add peers.
 
         Raises:
-            HostLate: naming host and address, if one does not call in time.
-            ConnectionError: the same, if one refuses.
+            HostLate: if a peer does not connect in time.
+            ConnectionError: if a peer refuses the connection.
         """
         self._forbid_in_thread("connect")
         deadline = time.monotonic() + timeout
@@ -174,12 +174,12 @@ class Transport:
             )
             if absent := missing():
                 why = (
-                    "this host closed"
+                    "did not connect before this transport was closed"
                     if self._mesh.leaving or self._mesh.ended
-                    else "did not connect"
+                    else f"did not connect within {timeout} s"
                 )
-                names = ", ".join(f"host {h} at {addresses[h]}" for h in absent)
-                raise HostLate(f"host {self.host}, within {timeout} s: {names}: {why}")
+                names = ", ".join(f"process {h} at {addresses[h]}" for h in absent)
+                raise HostLate(f"process {self.host}: {names} {why}")
 
     def _dial(self, host: int, address: str, deadline: float, *, patient: bool) -> None:
         while True:
@@ -210,23 +210,24 @@ class Transport:
             self._reached.discard(host)
 
     def send(self, to: int, *parts: Part) -> bool:
-        """Send the parts as one frame; never blocks, from any thread.
+        """Send the parts as one frame. Thread-safe and non-blocking.
 
-        A part is bytes or a contiguous tensor on the CPU. Bytes belong to the transport afterwards:
-        do not write to them. A tensor in a slot of `pool` is read where it lies: do not write to
-        it either, `changed_after_send` finds out; nor to one that `is_given` back. Any other tensor
-        is copied.
+        Each part is a bytes-like object or a contiguous CPU tensor. Bytes, tensors from `pool` and
+        transferred tensors (see `is_given`) are not copied and must not be modified afterwards;
+        `changed_after_send` detects this for `pool` tensors. Other tensors are copied.
 
         Returns:
-            False if the frame was dropped because that host is lost or this one is closing. True
-            says that it was written or queued, not that it arrived.
+            True if the frame was written or queued, which does not guarantee delivery. False if it
+                was dropped because the peer is lost or this transport is closing.
 
         Raises:
-            ValueError: no such host was ever connected, or the frame is too long.
+            ValueError: if the peer was never connected or the frame is too large.
         """
         peer = self._mesh.peers.get(to)
         if peer is None:
-            raise ValueError(f"host {self.host} is not connected to host {to}: connect() first")
+            raise ValueError(
+                f"process {self.host} is not connected to process {to}; call connect() first"
+            )
         if peer.send_on_lane(parts):
             return True
         length = 0
@@ -234,76 +235,73 @@ class Transport:
             length += len(part) if isinstance(part, (bytes, bytearray)) else part.nbytes
         if length > self._max_frame_bytes:
             raise ValueError(
-                f"host {self.host}: a frame of {length} bytes for host {to}, "
-                f"the limit is {self._max_frame_bytes}"
+                f"process {self.host}: a frame of {length} bytes for process {to} "
+                f"exceeds the limit of {self._max_frame_bytes}"
             )
         return peer.send(parts)
 
     def changed_after_send(self) -> str | None:
-        """One line on a tensor that was written while its receiver may read it, else None.
+        """Return an error message if a tensor was modified after it was sent, else None.
 
-        It looks at tensors of `pool` that were sent and are not released by their receivers yet.
+        Checks only tensors from `pool` that their receivers have not released yet.
         """
         return self.pool.changed_after_send()
 
     def join(self, pieces: Sequence[Tensor], *, read_only: bool = False) -> Tensor | None:
-        """Flat tensors of one dtype, one after the other, without a copy.
+        """Concatenate flat tensors of one dtype without copying, or return None if impossible.
 
-        Each is whole: a payload that was received in a slot, or lies in one of `pool`. It must
-        begin, in its slot, as far into a page as it will in the whole (`stitching.padding`). The
-        tensor returned is the caller's own to write, unless it is `read_only`, which saves a look
-        at its pages afterwards; the pieces are kept while it lives.
-
-        Returns:
-            None where that cannot be.
+        Each piece must be a whole payload received in shared memory or a tensor from `pool`, and
+        must start at the page offset it will have in the result (see `contiguous.padding`). The
+        result keeps the pieces alive. It is writable unless `read_only` is set, which saves a later
+        check for modified pages.
         """
         return self._mesh.join(pieces, read_only=read_only)
 
     def is_given(self, tensor: Tensor) -> bool:
-        """Whether it is a received payload that this host may write to, and send back.
+        """Return whether the sender transferred ownership of a received tensor to this process.
 
-        It was made by `pool.tensor(given=True)`. As a whole it is sent back without a copy, and
-        then both hosts have the same memory, which neither may write any more.
+        Such a tensor comes from `pool.tensor(given=True)`. It can be modified and then sent back
+        whole without a copy. After that both processes share it, and neither may modify it.
         """
         return self._mesh.is_given(tensor)
 
     @property
     def outbox_bytes(self) -> int:
-        """Bytes queued for all peers together: sent by the caller, not yet taken by the system."""
+        """Total bytes queued for all peers that the kernel has not accepted yet."""
         return self._mesh.outbox_bytes
 
     def wait_outbox(self, below: int, timeout: float | None) -> bool:
-        """Wait until fewer than `below` bytes are queued; False if `timeout` seconds passed."""
+        """Wait until fewer than `below` bytes are queued. Return False on timeout."""
         self._forbid_in_thread("wait_outbox")
         self.hand_over()
         if below < 1:
-            raise ValueError(f"below = {below}: the outbox never holds less than 0 bytes")
+            raise ValueError(f"below must be at least 1, got {below}")
         with self._mesh.changed:
             return self._mesh.changed.wait_for(lambda: self._mesh.outbox_bytes < below, timeout)
 
     def receiving(self) -> set[int]:
-        """The hosts that are sending a frame of which a part has come."""
+        """Return the peers from which a frame has been partially received."""
         return {host for host, peer in list(self._mesh.peers.items()) if peer.is_amid_frame}
 
     def call_soon(self, fn: Callable[[], None]) -> bool:
-        """Run `fn` in the transport's thread, in order of the calls; False if it has ended.
+        """Queue `fn` to run in the transport thread. Return False if the thread has stopped.
 
-        `close` first runs what was called before it, `abort` does not.
+        Calls run in order. `close` runs pending calls first; `abort` discards them.
         """
         return self._mesh.reactor.call_soon(fn)
 
     def serve(self, until: Callable[[], object]) -> bool:
-        """Do the transport's work in the calling thread until `until()`; False if it has ended.
+        """Run the event loop in this thread until `until()` is true; return False if it stopped.
 
-        For a thread that waits for what a frame brings: it then wakes no other. `until` is asked
-        after every event, every tick and every `wake`. Afterwards the transport's own thread takes
-        over after some hundredths of a second, or at once upon `hand_over`.
+        This saves a thread switch when waiting for a frame. `until` is checked after every event,
+        tick and `wake`. The transport thread resumes some tens of milliseconds later, or
+        immediately on `hand_over`.
         """
         return self._mesh.reactor.serve(until)
 
     @property
     def spins(self) -> bool:
-        """Whether `serve` may keep its core awake for what is likely to come soon; not at first."""
+        """Whether `serve` may busy-wait for frames that are expected soon. Initially False."""
         return self._mesh.reactor.spins
 
     @spins.setter
@@ -311,30 +309,30 @@ class Transport:
         self._mesh.reactor.spins = may
 
     def stand_by(self) -> None:
-        """Leave what arrives to the caller, who will `serve` soon; until then look at times."""
+        """Announce a call to `serve`. Until then the transport thread polls only occasionally."""
         self._mesh.reactor.stand_by()
 
     def hand_over(self) -> None:
-        """Let the transport's own thread work, if another one did until now."""
+        """Return the event loop to the transport thread."""
         self._mesh.reactor.hand_over()
 
     def wake(self) -> None:
-        """Let whoever serves ask again whether to go on."""
+        """Make `serve` check its condition again."""
         self._mesh.reactor.waker.wake()
 
     def hurry(self, silence: float) -> None:
-        """From now on hosts on other machines are lost after so many seconds of silence."""
+        """Cap the liveness timeout for remote peers at `silence` seconds."""
         self._mesh.most_silence = silence
 
     def close(self, timeout: float | None = 5.0) -> bool:
-        """Leave gracefully: send what is queued and a goodbye, then wait for the peers' ends.
+        """Close gracefully: flush queued frames, notify the peers, and wait for them to disconnect.
 
-        Frames that peers had queued for this host are still delivered, so if all close at once,
-        nothing is lost.
+        Frames that peers have already queued are still delivered, so nothing is lost if all
+        processes close at once.
 
         Returns:
-            Whether all that was done within `timeout` seconds; if not, it ends as by `abort`.
-            Without a timeout it takes as long as the peers are there.
+            Whether this finished within `timeout` seconds. If not, the transport is aborted. With
+                `timeout=None`, waits as long as the peers are alive.
         """
         self._forbid_in_thread("close")
         self.hand_over()
@@ -348,12 +346,12 @@ class Transport:
         return done
 
     def abort(self) -> None:
-        """Close at once; what is queued is dropped and to the peers this host is lost."""
+        """Close immediately and drop queued frames. Peers see this process as lost."""
         self._mesh.reactor.stop()
 
     def _forbid_in_thread(self, name: str) -> None:
         if self._mesh.reactor.is_current:
-            raise RuntimeError(f"{name}() in a callback would wait for its own thread")
+            raise RuntimeError(f"{name}() cannot be called from a callback: it would deadlock")
 
 
 def _forget_in_child(mesh: "weakref.ref[Mesh]") -> None:

@@ -1,4 +1,4 @@
-"""Waker: ends another thread's epoll wait."""
+"""Wake another thread from its epoll wait."""
 
 import os
 import threading

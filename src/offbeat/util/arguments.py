@@ -1,4 +1,4 @@
-"""Arguments: what whoever calls from Python, perhaps without a type checker, has given."""
+"""Run-time type checks for arguments of the Python API."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ def require_made(name: str, value: Any, kind: type, example: str) -> None:
         return
     if isinstance(value, type) and issubclass(value, kind):
         made = value.__name__
-        raise ValueError(f"{name} is the class {made}; give one made of it, as in {name}={made}()")
+        raise ValueError(f"{name} is the class {made}; pass an instance, such as {name}={made}()")
     shown = repr(value)
     if len(shown) > _LONGEST or "\n" in shown:
-        shown = f"an object of the class {type(value).__name__}"
-    raise ValueError(f"{name} is {shown}; give a {kind.__name__.lower()}, as in {name}={example}")
+        shown = f"an instance of {type(value).__name__}"
+    raise ValueError(f"{name} is {shown}; pass a {kind.__name__.lower()}, such as {name}={example}")

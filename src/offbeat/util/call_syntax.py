@@ -1,4 +1,4 @@
-"""Classes with settings, written as calls: `Name(setting=value)`, `my_file.py:Name(...)`."""
+"""Parse the call syntax of options: `Name(setting=value)` or `my_file.py:Name(...)`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def config_of(text: str) -> dict[str, Any]:
     try:
         spec = _spec(ast.parse(f"{dotted}{bracket}{settings}", mode="eval").body)
     except (SyntaxError, ValueError):
-        raise ValueError(f"cannot read {text!r}; write Name or Name(setting=value)") from None
+        raise ValueError(f"cannot parse {text!r}; expected Name or Name(setting=value)") from None
     return {"class_path": spec} if isinstance(spec, str) else spec
 
 
@@ -35,7 +35,7 @@ def _spec(node: ast.expr) -> Any:
     """jsonargparse's form of a call with keywords, of a name, of a list or of a literal."""
     if isinstance(node, ast.Call):
         if node.args or any(keyword.arg is None for keyword in node.keywords):
-            raise ValueError("settings have names")
+            raise ValueError("only keyword arguments are supported")
         settings = {str(keyword.arg): _spec(keyword.value) for keyword in node.keywords}
         return {"class_path": _spec(node.func), "init_args": settings}
     if isinstance(node, ast.Name | ast.Attribute):

@@ -1,4 +1,4 @@
-"""Citations: the papers that a class's docstring names."""
+"""Extract paper citations from class docstrings."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What ends a run."""
+"""Exceptions that end a run."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ _NOT_THE_USERS = tuple(
 
 
 class RunError(Exception):
-    """A run that cannot go on. The text is one line for the user."""
+    """Raised when a run cannot continue. The message is a single line."""
 
 
 class NotResumed(RunError):
-    """A run that was to go on and did not come to it; what it had left is as it was."""
+    """Raised when a run fails to resume. Its saved files are unchanged."""
 
 
 class RoleError(RunError):
-    """A role raised an exception, or awaited what no node offers."""
+    """Raised when a method's coroutine fails, or awaits something that `Node` did not provide."""
 
 
 class CaptureError(RunError, ValueError):
-    """A node that is not between two rounds, or a state that is not the node's."""
+    """Raised when saving a node in the middle of a round, or loading a mismatched state."""
 
 
 def place_of(error: BaseException) -> str:

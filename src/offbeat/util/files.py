@@ -1,4 +1,4 @@
-"""Files that are whole or not there, and files that one process holds at a time."""
+"""Atomic writes of files and directories, and file locks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Notices: what a process says on standard error while it waits long for others."""
+"""Status messages on standard error, including reminders during long waits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names from a user's own file: `my_file.py:MyMethod` wherever a class is named.
+"""Import classes and functions from references such as `my_file.py:MyMethod`.
 
 The file is imported under its stem, with its folder on `sys.path`, so that what is pickled to a
 spawned process is found there under the same name.
@@ -70,13 +70,13 @@ def import_path(reference: str) -> str:
         raise ValueError(f"{reference!r} does not have the form my_file.py:MyMethod")
     path = Path(match["file"]).expanduser().resolve()
     if not path.is_file():
-        raise ValueError(f"there is no file {match['file']} to take {match['name']} from")
+        raise ValueError(f"cannot import {match['name']}: file {match['file']} does not exist")
     module = _import(path)
     if not hasattr(module, match["name"]):
         own = [n for n, v in vars(module).items() if getattr(v, "__module__", None) == path.stem]
         close = difflib.get_close_matches(match["name"], own, n=3, cutoff=0.4) or own[:5]
-        has = f"; it has {', '.join(close)}" if close else ""
-        raise ValueError(f"{match['file']} has no {match['name']}{has}")
+        has = f"; it defines {', '.join(close)}" if close else ""
+        raise ValueError(f"{match['file']} does not define {match['name']}{has}")
     found = getattr(module, match["name"])
     if isinstance(found, functools.partial) and not hasattr(found, "__name__"):
         # By these jsonargparse, and `reference`, know a function.
@@ -117,7 +117,7 @@ def _import(path: Path) -> ModuleType:
     if not path.stem.isidentifier() or keyword.iskeyword(path.stem):
         name = re.sub(r"\W", "_", path.stem)
         name = name if name.isidentifier() and not keyword.iskeyword(name) else f"my_{name}"
-        raise ValueError(f"cannot import {path}: Python has no such names; call it {name}.py")
+        raise ValueError(f"cannot import {path}: invalid module name; rename it to {name}.py")
     folder = str(path.parent)
     if folder not in sys.path:
         # At the end, so that the user's files hide no installed module.
@@ -130,6 +130,6 @@ def _import(path: Path) -> ModuleType:
     found = getattr(module, "__file__", None)
     if found is None or Path(found).resolve() != path:
         raise ValueError(
-            f"cannot import {path}: there is another module named {path.stem}; rename the file"
+            f"cannot import {path}: another module is already named {path.stem}; rename the file"
         )
     return module

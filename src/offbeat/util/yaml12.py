@@ -1,6 +1,6 @@
-"""YAML with the numbers of its version 1.2, as jsonargparse reads it: `12e5` is one.
+"""Read and write YAML with YAML 1.2 number syntax, as jsonargparse does.
 
-To PyYAML that is a text. What it wrote of a text `12e5` would come back as a number.
+PyYAML treats `12e5` as a string and writes it unquoted, so it would be read back as a number.
 """
 
 from __future__ import annotations

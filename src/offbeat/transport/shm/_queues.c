@@ -274,7 +274,7 @@ static PyObject *lane_take(Lane *self, PyObject *Py_UNUSED(ignored)) {
     for (uint32_t i = 0; i < count && count <= PARTS; i++)
         total = length[i] > ROOM ? SIZE_MAX / 2 : total + aligned(length[i]);
     if (count == 0 || count > PARTS || total > ROOM) {
-        PyErr_SetString(PyExc_ValueError, "a frame in shared memory that is none");
+        PyErr_SetString(PyExc_ValueError, "invalid frame in shared memory");
         return NULL;
     }
     PyObject *parts = PyList_New(count);
@@ -351,7 +351,7 @@ static int are_lanes(PyObject *lanes) {
     for (Py_ssize_t i = 0; are && i < PyList_GET_SIZE(lanes); i++)
         are = Py_IS_TYPE(PyList_GET_ITEM(lanes, i), &LaneType);
     if (!are)
-        PyErr_SetString(PyExc_TypeError, "a list of lanes");
+        PyErr_SetString(PyExc_TypeError, "expected a list of queues");
     return are;
 }
 

@@ -1,4 +1,4 @@
-"""Slots: pooled shared memory in which hosts of one machine hand each other payloads.
+"""A pool of shared-memory buffers (slots) for large payloads between processes on one machine.
 
 A slot is an anonymous file in memory (memfd). Its owner writes it; a receiver on the same machine
 is given the descriptor once, over their Unix connection, and maps it (`mappings.py`). From then on
@@ -60,7 +60,7 @@ class Slot:
             populate = mmap.MAP_POPULATE if prefault else 0
             self.memory = mmap.mmap(self.fd, size, flags=mmap.MAP_SHARED | populate)
         except OSError as error:
-            text = f"no shared memory of {size} bytes: {error.strerror}"
+            text = f"cannot allocate {size} bytes of shared memory: {error.strerror}"
             raise OSError(error.errno, text) from error
         self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
 
@@ -257,7 +257,7 @@ class Pool:
                 if tensor is not None and tensor._version != original.version:
                     return (
                         f"a tensor of shape {tuple(tensor.shape)} was changed after it was sent to "
-                        f"host {original.host}, which may still read it: send a clone of it"
+                        f"process {original.host}, which may still read it; send a clone instead"
                     )
         return None
 

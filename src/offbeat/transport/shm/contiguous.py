@@ -1,4 +1,4 @@
-"""Stitching: pieces that lie in several hosts' slots, read as one tensor without a copy.
+"""Map several shared-memory buffers as one contiguous tensor without copying.
 
 A region of addresses is reserved, and the pages of each piece are mapped into it where they
 belong. Like a received payload it is mapped privately: whoever writes to it gets copies of the
@@ -137,7 +137,7 @@ class _Region:
             offset,
         )
         if found != self.address + first:
-            raise OSError(ctypes.get_errno(), f"cannot map {last - first} bytes of a slot")
+            raise OSError(ctypes.get_errno(), f"cannot map {last - first} bytes of shared memory")
 
     def lend(self, pieces: Sequence[Tensor], returned: deque[_Region]) -> Any:
         """Its bytes, as a ctypes array; it is appended to `returned` when that is garbage."""

@@ -1,4 +1,4 @@
-"""Mappings: other hosts' slots, read in place.
+"""Map the shared-memory buffers of other processes for zero-copy reads.
 
 A slot is mapped privately: its pages are the sender's own until the receiver writes one, and then
 that page alone becomes a copy. So a received payload is the receiver's, at no cost unless used.
@@ -62,7 +62,7 @@ class DescriptorReceiver:
         if flags & _TRUNCATED:
             self._arrived.append(_REFUSED)
         if len(self._arrived) > DESCRIPTORS_PER_READ:
-            raise FrameError("more descriptors than may be")
+            raise FrameError("received too many file descriptors")
         return count
 
     def take(self) -> int:
@@ -73,9 +73,9 @@ class DescriptorReceiver:
             NoDescriptorLeft: it came, but could not be had.
         """
         if not self._arrived:
-            raise FrameError("a slot without its descriptor")
+            raise FrameError("received a shared buffer without its file descriptor")
         if (fd := self._arrived.popleft()) == _REFUSED:
-            raise NoDescriptorLeft("more descriptors than `ulimit -Hn` allows")
+            raise NoDescriptorLeft("too many open files; raise `ulimit -Hn`")
         return fd
 
     def close(self) -> None:
@@ -143,11 +143,13 @@ class Mappings:
         """
         try:
             if number in self._slots:
-                raise FrameError(f"slot {number} for the second time")
+                raise FrameError(f"shared buffer {number} was announced twice")
             if len(self._slots) >= SLOT_LIMIT:
-                raise FrameError(f"slot {number} is one of more than {SLOT_LIMIT}")
+                raise FrameError(
+                    f"shared buffer {number} exceeds the limit of {SLOT_LIMIT} buffers"
+                )
             if size <= 0 or not is_sealed(fd, size):
-                raise FrameError(f"slot {number} is no sealed memory of {size} bytes")
+                raise FrameError(f"shared buffer {number} is not sealed memory of {size} bytes")
         except FrameError:
             os.close(fd)
             raise
@@ -161,7 +163,7 @@ class Mappings:
         """
         slot = self._slots.pop(number, None)
         if slot is None:
-            raise FrameError(f"slot {number} is retired, and there is none")
+            raise FrameError(f"cannot retire unknown shared buffer {number}")
         slot.is_retired = True
         self._bytes -= slot.size * (len(slot.idle) + len(slot.idle_shared))
         slot.idle.clear()
@@ -179,7 +181,7 @@ class Mappings:
         """
         slot = self._slots.get(number)
         if slot is None or length < 1 or offset + length > slot.size:
-            raise FrameError(f"{length} bytes at {offset} of slot {number}, which has them not")
+            raise FrameError(f"shared buffer {number} does not contain {length} bytes at {offset}")
         idle = slot.idle_shared if given else slot.idle
         if not idle or len(self._read) > PUT_OFF:
             self.tidy()
@@ -213,7 +215,7 @@ class Mappings:
 
     def _map(self, slot: _Mapped, *, shared: bool) -> mmap.mmap:
         if self._bytes + slot.size > BYTE_LIMIT:
-            raise FrameError(f"more than {BYTE_LIMIT} bytes to map")
+            raise FrameError(f"cannot map more than {BYTE_LIMIT} bytes")
         try:
             # Of a shared mapping each page would have to be made writable by itself.
             flags = mmap.MAP_SHARED | mmap.MAP_POPULATE if shared else mmap.MAP_PRIVATE

@@ -1,4 +1,4 @@
-"""Pages: which of a privately mapped file's pages this process has made its own by writing."""
+"""Detect the modified pages of a copy-on-write mapping."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Payload of a DATA frame: its parts, each in the frame itself or lent in a slot.
+"""The payload format of a DATA frame, whose parts are inline or in shared-memory buffers.
 
 It begins with a table: the number of parts and that of loans that the sender reads no more; then
 for each part where it is, the slot, the loan's token, the offset in the slot and the length; then
@@ -85,13 +85,13 @@ def split(
         FrameError: it is no payload.
     """
     if payload.nbytes < _COUNTS.size:
-        raise FrameError(f"payload of {payload.nbytes} bytes")
+        raise FrameError(f"payload of {payload.nbytes} bytes is too short")
     count, released = _COUNTS.unpack_from(payload)
     tokens = _COUNTS.size + count * _ENTRY.size
     end = tokens + released * _TOKEN.size
     if end > payload.nbytes:
         raise FrameError(
-            f"payload of {payload.nbytes} bytes with a table of {count} parts and {released} loans"
+            f"payload of {payload.nbytes} bytes cannot hold {count} parts and {released} releases"
         )
     if released:
         for (token,) in _TOKEN.iter_unpack(payload[tokens:end]):
@@ -101,15 +101,15 @@ def split(
         if where in _IN_SLOTS:
             parts.append(borrow(_IN_SLOTS[where], slot, token, offset, length))
         elif where != _IN_FRAME:
-            raise FrameError(f"payload with a part in place {where}, which there is not")
+            raise FrameError(f"payload has a part with unknown location {where}")
         elif length == 0:
             parts.append(payload[:0])
         else:
             start = end + -end % ALIGNMENT
             end = start + length
             if end > payload.nbytes:
-                raise FrameError(f"payload of {payload.nbytes} bytes with a part up to {end}")
+                raise FrameError(f"payload of {payload.nbytes} bytes has a part that ends at {end}")
             parts.append(payload[start:end])
     if end != payload.nbytes:
-        raise FrameError(f"payload of {payload.nbytes} bytes of which {end} are parts")
+        raise FrameError(f"payload of {payload.nbytes} bytes has trailing data after byte {end}")
     return parts

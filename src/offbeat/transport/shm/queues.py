@@ -1,4 +1,4 @@
-"""Lanes: small frames between two hosts of one machine, by way of memory that both have mapped.
+"""Shared-memory queues (lanes) for small frames between two processes on one machine.
 
 To copy a small model costs little. To describe it to a socket, and to say where in a slot it lies,
 takes a hundred calls of Python. On a lane one call writes a frame and one takes it.
@@ -86,7 +86,7 @@ class Lanes:
             if not AVAILABLE:
                 return
             if self.outgoing is not None or not is_sealed(fd, SIZE):
-                raise FrameError("what was handed over is no lane")
+                raise FrameError("received an invalid shared-memory queue")
             with contextlib.suppress(OSError):  # Who offers goes on to read the socket.
                 self.outgoing = Lane(fd)
         finally:

@@ -1,4 +1,4 @@
-"""Addresses: "unix:/path", "unix:@name", "tcp:ip:port", and sockets that listen there."""
+"""Parse and listen on addresses: "unix:/path", "unix:@name" or "tcp:ip:port"."""
 
 import ipaddress
 import os
@@ -20,7 +20,7 @@ def socket_address(address: str) -> tuple[socket.AddressFamily, str | tuple[str,
         length = len(os.fsencode(rest))
         if length > UNIX_PATH_BYTES:
             raise ValueError(
-                f"socket path of {length} bytes, the system allows {UNIX_PATH_BYTES}: {rest!r}; "
+                f"socket path of {length} bytes exceeds the limit of {UNIX_PATH_BYTES}: {rest!r}; "
                 "choose a shorter directory"
             )
         return socket.AF_UNIX, f"\0{rest[1:]}" if rest.startswith("@") else rest
@@ -29,7 +29,7 @@ def socket_address(address: str) -> tuple[socket.AddressFamily, str | tuple[str,
         ip = ipaddress.ip_address(host.strip("[]"))
         family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
         return family, (str(ip), int(port))
-    raise ValueError(f"address {address!r} is neither 'unix:/path' nor 'tcp:ip:port'")
+    raise ValueError(f"invalid address {address!r}; expected 'unix:/path' or 'tcp:ip:port'")
 
 
 def address_towards(name: str) -> str:
@@ -57,7 +57,7 @@ def listen(address: str, buffer_bytes: int | None) -> tuple[socket.socket, str]:
     """A listening socket, and the address at which others reach it."""
     family, target = socket_address(address)
     if isinstance(target, tuple) and ipaddress.ip_address(target[0]).is_unspecified:
-        raise ValueError(f"others cannot connect to {address!r}: name one interface's address")
+        raise ValueError(f"peers cannot connect to {address!r}; use a specific interface address")
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         if isinstance(target, tuple):

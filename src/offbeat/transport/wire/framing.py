@@ -1,4 +1,4 @@
-"""Frames: what travels on a connection.
+"""The frame format and its parser.
 
 A frame is a header (magic, version, kind, source host, payload length) and an opaque payload.
 """
@@ -167,7 +167,7 @@ class FrameReader:
             got = bytes(self._staged[self._first : self._first + HEADER.size])
             return FrameError(f"expected a frame, got the bytes {got!r}")
         if version != VERSION:
-            return FrameError(f"frame of version {version}, but this is version {VERSION}")
+            return FrameError(f"unsupported protocol version {version}; expected {VERSION}")
         if kind not in _KINDS:
-            return FrameError(f"frame of unknown kind {kind}")
-        return FrameError(f"frame of {length} bytes, the limit is {self.limit}")
+            return FrameError(f"unknown frame type {kind}")
+        return FrameError(f"frame of {length} bytes exceeds the limit of {self.limit}")

@@ -74,7 +74,7 @@ def check_answer(frame: Frame, *, secret: bytes, host: int, nonce: bytes, sessio
         FrameError: the frame is no answer, or its sender does not know the secret.
     """
     if frame.kind is not Kind.ANSWER:
-        raise FrameError(f"expected an answer to the challenge, got {frame.kind.name}")
+        raise FrameError(f"expected a challenge response, got {frame.kind.name}")
     answer = bytes(frame.payload)
     dialer_nonce, claimed = answer[:NONCE_BYTES], answer[NONCE_BYTES:]
     prove = functools.partial(
@@ -87,7 +87,7 @@ def check_answer(frame: Frame, *, secret: bytes, host: int, nonce: bytes, sessio
         session=session,
     )
     if not hmac.compare_digest(claimed, prove("dial")):
-        raise FrameError("wrong secret" + (", or somebody in between" if session else ""))
+        raise FrameError("wrong secret" + (", or an intercepted connection" if session else ""))
     return prove("accept")
 
 
@@ -127,9 +127,9 @@ def dial(
             set_timeout()
             frame = reader.step(sock)
         if frame.source != to:
-            raise FrameError(f"host {frame.source} answers there")
+            raise FrameError(f"that address belongs to process {frame.source}")
         if frame.kind is Kind.TAKEN:
-            raise HostTaken(f"there is a host {host} already")
+            raise HostTaken(f"process {host} is already connected")
         if frame.kind is not kind or frame.payload.nbytes != length:
             raise FrameError(f"expected {kind.name}, got {frame.kind.name}")
         return frame.payload
@@ -162,7 +162,7 @@ def dial(
         set_timeout()
         sock.sendall(header(Kind.ANSWER, host, len(answer)) + answer)
         if not hmac.compare_digest(receive(Kind.WELCOME, PROOF_BYTES), prove("accept")):
-            raise FrameError("wrong secret there")
+            raise FrameError("the peer has the wrong secret")
         sock.settimeout(None)
         return sock
     except (OSError, EOFError) as error:
@@ -172,16 +172,16 @@ def dial(
         if isinstance(error, HostTaken):
             kind = HostTaken
         elif isinstance(error, TimeoutError):
-            reason = f"no answer within {timeout:.3g} s"
+            reason = f"no response within {timeout:.3g} s"
             if listens:
-                reason += " by what listens there (is that another program?)"
+                reason += " (is another program listening at that address?)"
         elif isinstance(error, ssl.SSLError):
             kind = HandshakeError
-            reason = f"TLS fails (have both ends certificates of one authority?): {error.reason}"
+            reason = f"TLS failed (are both certificates signed by the same CA?): {error.reason}"
         elif isinstance(error, (EOFError, ConnectionResetError)):
             kind = HandshakeError
-            reason = "refused in the handshake (is the secret that of the same run?)"
+            reason = "handshake refused (do both ends use the same secret?)"
         elif isinstance(error, FrameError):
             kind = HandshakeError
-        text = f"host {host} cannot connect to host {to} at {address}: {reason}"
+        text = f"process {host} cannot connect to process {to} at {address}: {reason}"
         raise kind(text) from error

@@ -1,4 +1,4 @@
-"""Liveness: whether the machine at the other end of a TCP connection is still there.
+"""Failure detection for TCP connections.
 
 Between processes of one machine the end of a connection says so. A machine that loses power, or a
 link that is cut, says nothing. So each end sends a BEAT whenever it has written nothing for

@@ -1,4 +1,4 @@
-"""Outbox: frames on their way into a socket, as far as it has not taken them."""
+"""The queue of frames that a socket has not accepted yet."""
 
 import errno
 import socket

@@ -1,4 +1,4 @@
-"""TLS between machines: both ends show a certificate that the run's authority has signed."""
+"""Mutual TLS between machines, with certificates signed by one certificate authority."""
 
 import socket
 import ssl
@@ -20,13 +20,13 @@ class TLSError(ValueError):
 
 @dataclass(frozen=True, kw_only=True)
 class TLS:
-    """Files, in PEM form, by which the hosts of a run know each other (TLS 1.3).
+    """The PEM files for mutual TLS.
 
-    Names in certificates are not looked at: whoever has one of this authority may take part, if
-    it knows the run's secret. So make an authority of your own, and do not name a public one.
+    Host names are not verified: any peer with a certificate from this CA and the run's secret can
+    join. Use a private CA, not a public one.
 
     Raises:
-        TLSError: a file cannot be read, is none such, or key and certificate are of two pairs.
+        TLSError: if a file is unreadable or invalid, or the key does not match the certificate.
     """
 
     cert: Path
@@ -41,7 +41,7 @@ class TLS:
 
     @classmethod
     def of_folder(cls, folder: Path) -> Self:
-        """The files cert.pem, key.pem and ca.pem of a folder."""
+        """Load cert.pem, key.pem and ca.pem from a directory."""
         return cls(cert=folder / "cert.pem", key=folder / "key.pem", ca=folder / "ca.pem")
 
     def context(self, *, server: bool) -> ssl.SSLContext:
@@ -62,17 +62,17 @@ class TLS:
         try:
             context.load_verify_locations(self.ca)
         except ssl.SSLError as error:
-            raise TLSError(f"tls.ca: {self.ca} holds no certificate in PEM form") from error
+            raise TLSError(f"tls.ca: {self.ca} contains no PEM certificate") from error
         try:
             # Empty: better no passphrase than a prompt in the middle of a run.
             context.load_cert_chain(self.cert, self.key, password="")
         except ssl.SSLError as error:
             if error.reason == "KEY_VALUES_MISMATCH":
-                text = f"tls.key: {self.key} is not the key of the certificate {self.cert}"
+                text = f"tls.key: {self.key} does not match the certificate {self.cert}"
             else:
                 text = (
-                    f"tls.cert, tls.key: {self.cert} or {self.key} is not in PEM form, or the key "
-                    "has a passphrase: take it off (openssl pkey)"
+                    f"tls.cert, tls.key: {self.cert} or {self.key} is not in PEM format, or the key "
+                    "has a passphrase; remove it with `openssl pkey`"
                 )
             raise TLSError(text) from error
         return context
