@@ -315,7 +315,7 @@ def test_the_summary_counts_servers_apart(here, capsys):
     assert "staleness  mean 2." in out
     assert [path.name.endswith("-AsyncSGD") for path in Path("runs").iterdir()] == [True]
     assert main(["simulate", "--method", "AsyncSGD", "--method.colocated", "true", *SMALL]) == 0
-    assert "4 workers, 1 server colocated with them" in capsys.readouterr().out
+    assert "4 workers, 1 colocated server" in capsys.readouterr().out
 
 
 def test_a_users_file_gives_method_and_problem_here_and_in_a_fresh_process(mine, tmp_path):
@@ -384,7 +384,7 @@ def test_a_real_run_is_replayed_to_the_bit(here, capsys):
     assert "run as processes: 2 workers + 1 server" in capsys.readouterr().out
     with claimed(Path("real")):
         assert main(["replay", "real"]) == 2
-    assert "the run in real is still going on" in capsys.readouterr().err
+    assert "the run in real is still in progress" in capsys.readouterr().err
     assert main(["replay", "real"]) == 0
     assert "all 20 parameters are bitwise identical" in capsys.readouterr().out
     spoiled = load_file("real/model.safetensors")
@@ -414,7 +414,7 @@ def test_what_each_method_sends_is_measured_on_request(capsys, monkeypatch):
     out = capsys.readouterr().out
     sent = {line.split()[0]: line.split() for line in out.splitlines() if "20" in line}
     assert float(sent["ADPSGD"][6]) == pytest.approx(2, rel=0.01)
-    assert "\nSent: bytes that all nodes send for each gradient" in out
+    assert "\nSent: total traffic per gradient" in out
 
 
 def test_each_method_s_row_is_what_it_declares():
@@ -463,7 +463,7 @@ def test_help_asks_for_what_is_needed_and_offers_what_can_be_chosen(name, capsys
     assert "--workers WORKERS Number of workers; short for --cluster.workers" in out
     assert "--problem PROBLEM" in out
     assert "--optimizer OPTIMIZER" in out
-    assert out.count("(required") == (0 if name == "compare" else 1)
+    assert out.count("(required,") == (0 if name == "compare" else 1)
     assert "default: null" not in out
     assert "offbeat.problems.Digits" in out
     assert "torch.optim.Adam," in out
@@ -501,7 +501,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
     [
         (["simulat"], "unknown command simulat; did you mean simulate?"),
         ([*SIMULATE, "--lr", "0.1"], "unknown option --lr; did you mean --optimizer.lr?"),
-        ([*SIMULATE, "--samples", "9"], "no option --samples; did you mean --budget.samples?"),
+        ([*SIMULATE, "--samples", "9"], "unknown option --samples; did you mean --budget.samples?"),
         (["simulate"], "no method was given: add --method NAME; `offbeat methods` lists them"),
         (
             ["simulate", "--method", "SPG"],
@@ -529,7 +529,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "CompressedAllReduceSGD(compressor=Zip)"],
-            "method.compressor: unknown compressor Zip; there are ",
+            "method.compressor: unknown compressor Zip; choose from ",
         ),
         (
             ["simulate", "--method", "CompressedAllReduceSGD(compressor=TopK(fraction=0))"],
@@ -605,7 +605,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             [*SIMULATE, "--cluster.faults", "[{kind: crush, rank: 1, at: 2}]"],
             "cluster.faults.kind must be one of 'crash', 'leave', 'join', 'slow', not 'crush'",
         ),
-        ([*SIMULATE, "--cluster.faults", "[{kind: crash, rank: 1}]"], "cluster.faults lacks at"),
+        ([*SIMULATE, "--cluster.faults", "[{kind: crash, rank: 1}]"], "cluster.faults requires at"),
         (
             [*SIMULATE, "--problem.batch_size", "51"],
             "worker 0 holds 50 samples, fewer than batch_size 51: use smaller minibatches",
@@ -654,12 +654,12 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         (["simulate", "--method", "1.py:Mine"], "Python has no such names; call it my_1.py"),
         (
             ["simulate", "--method", "SGD", "--problem", "my_file.py:untyped"],
-            "problem: my_file.untyped is no Problem; name a subclass of it, or a function whose "
+            "problem: my_file.untyped is not a subclass of Problem; specify a subclass, or a function whose "
             "result is annotated `-> Problem`",
         ),
-        ([*SIMULATE, "--config", "none.yaml"], "there is no config file none.yaml"),
-        ([*SIMULATE, "--config", "broken.yaml"], "config file broken.yaml, line 2 is no YAML"),
-        ([*SIMULATE, "--config", "text.yaml"], "config file text.yaml holds no options"),
+        ([*SIMULATE, "--config", "none.yaml"], "config file none.yaml does not exist"),
+        ([*SIMULATE, "--config", "broken.yaml"], "config file broken.yaml, line 2 is not valid YAML"),
+        ([*SIMULATE, "--config", "text.yaml"], "config file text.yaml must be a mapping"),
         ([*SIMULATE, "--config", "typo.yaml"], "unknown option --sed; did you mean --seed"),
         (
             [*SIMULATE, "--config", "number.yaml"],
@@ -672,7 +672,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--workers", "9" * 20], "it must be at most 1,000,000"),
         ([*SIMULATE, "--config", "loop.yaml"], "loop.yaml contains a circular reference"),
         (["replay", "nowhere"], "nowhere has no run.json"),
-        (["simulate", "--config", "{seed: ["], "config text, line 1 is no YAML: "),
+        (["simulate", "--config", "{seed: ["], "config text, line 1 is not valid YAML: "),
         (["methods", "--all"], "unknown option --all; `offbeat methods --help` lists all options"),
         (["methods", "ADPSDG"], "unknown method ADPSDG; did you mean ADPSGD"),
         (["methods", "BackupSyncSGD(backups=4)"], "backups is 4; it must be from 0 to below the"),
@@ -680,9 +680,9 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         (["compare", "AsyncSDG"], "unknown method AsyncSDG; did you mean AsyncSGD"),
         (["compare", "AsyncSGD(server=2)"], "method: AsyncSGD has no setting 'server'; did you"),
         (["compare", "AsyncSGD(2)"], "cannot read 'AsyncSGD(2)'; write Name or Name(setting="),
-        (["compare", "SGD", "--rates", "a,b"], "--rates a,b: give numbers with commas between"),
-        (["compare", "SGD", "--rates", "0.1,-1"], "rates are -1.0, 0.1; give positive numbers"),
-        (["compare", "SGD", "--target", "93"], "target is 93; an accuracy is from 0 to 1"),
+        (["compare", "SGD", "--rates", "a,b"], "--rates a,b: expected comma-separated numbers"),
+        (["compare", "SGD", "--rates", "0.1,-1"], "rates are -1.0, 0.1; learning rates must be positive"),
+        (["compare", "SGD", "--target", "93"], "target is 93; an accuracy must be above 0 and at most 1"),
         (["compare", "SGD", "--jobs", "0"], "--jobs is 0; it must be at least 1"),
         (["compare", "SGD", "--out", "my_file.py/x"], "cannot write to --out my_file.py/x"),
     ],
@@ -704,7 +704,7 @@ def test_bad_input_gets_one_line_and_leaves_nothing(argv, told, mine, capsys):
 def test_a_simulated_run_is_not_replayed(here, capsys):
     main(["simulate", "--method", "SGD", *SMALL, "--out", "simulated"])
     assert main(["replay", "simulated"]) == 2
-    assert "only real runs are replayed" in capsys.readouterr().err
+    assert "only real runs can be replayed" in capsys.readouterr().err
 
 
 # Python

@@ -58,10 +58,10 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("experiment.yaml", b"", "is not a valid experiment: the following arguments are required"),
         ("experiment.yaml", b"method: SGD\nxyz: 1\n", "is not a valid experiment: "),
         ("experiment.yaml", b"cluster: {co9lectives: ring}", "is not a valid experiment: "),
-        ("run.json", b"[]", "run.json is damaged: the run mode is missing"),
-        ("run.json", b"null", "run.json is damaged: the run mode is missing"),
+        ("run.json", b"[]", "run.json is corrupt: the run mode is missing"),
+        ("run.json", b"null", "run.json is corrupt: the run mode is missing"),
         ("journals/node-0.journal", None, "node-0.journal"),
-        ("journals/node-0.journal", b"", "node-0.journal is no journal of a run"),
+        ("journals/node-0.journal", b"", "node-0.journal is not a journal file"),
         ("journals/node-0.journal", ..., "node-0.journal cannot be read: Is a directory"),
     ],
 )
@@ -97,7 +97,7 @@ def test_a_run_claims_its_directory_for_as_long_as_it_goes_on(monkeypatch):
 
     def meanwhile(experiment, progress):
         with (
-            pytest.raises(UsageError, match="the run in out is still going on"),
+            pytest.raises(UsageError, match="the run in out is still in progress"),
             claimed(Path("out")),
         ):
             pass
@@ -125,7 +125,7 @@ def test_a_claim_holds_where_a_directory_s_lock_is_one_machine_s_alone(monkeypat
         (lock,) = Path("run").iterdir()
         assert stat.S_IMODE(lock.stat().st_mode) == 0o600, "others cannot hold it"
         with (
-            pytest.raises(UsageError, match="the run in run is still going on"),
+            pytest.raises(UsageError, match="the run in run is still in progress"),
             claimed(Path("run")),
         ):
             pass
@@ -139,7 +139,7 @@ def test_who_opened_a_claim_before_it_was_removed_comes_too_early(monkeypatch):
 
     Path("run").mkdir()
     monkeypatch.setattr(directories, "hold", removed_meanwhile)
-    with pytest.raises(UsageError, match="is still going on"), claimed(Path("run")):
+    with pytest.raises(UsageError, match="is still in progress"), claimed(Path("run")):
         pass
 
 
@@ -196,13 +196,13 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
 @pytest.mark.parametrize(
     ("variables", "line", "code"),
     [
-        ({"WORLD_SIZE": "2"}, "one of several ranks by WORLD_SIZE=2, but RANK, MASTER_ADDR", 2),
+        ({"WORLD_SIZE": "2"}, "the environment has WORLD_SIZE=2, but RANK, MASTER_ADDR", 2),
         ({"RANK": "1", "WORLD_SIZE": "2", "MASTER_PORT": "1"}, "but MASTER_ADDR is not set", 2),
-        ({"RANK": "3"}, "ranks by RANK=3, but WORLD_SIZE", 2),
-        (RANKED | {"RANK": "2"}, "RANK is '2'; it must be an integer from 0", 1),
-        (RANKED | {"RANK": "-1"}, "RANK is '-1'; it must be an integer from 0", 1),
+        ({"RANK": "3"}, "the environment has RANK=3, but WORLD_SIZE", 2),
+        (RANKED | {"RANK": "2"}, "RANK is '2'; it must be an integer >= 0", 1),
+        (RANKED | {"RANK": "-1"}, "RANK is '-1'; it must be an integer >= 0", 1),
         (RANKED | {"WORLD_SIZE": "two"}, "WORLD_SIZE is 'two'; it must be an integer", 1),
-        (RANKED | {"MASTER_PORT": "70000"}, "MASTER_PORT is '70000'; it must be a whole", 1),
+        (RANKED | {"MASTER_PORT": "70000"}, "MASTER_PORT is '70000'; it must be an integer", 1),
         (RANKED | {"MASTER_ADDR": "no.invalid"}, "'no.invalid' cannot be resolved", 1),
     ],
 )

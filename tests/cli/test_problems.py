@@ -114,7 +114,7 @@ def test_problems_fit_the_terminal_with_every_column_whole(home):
     titles = [str(column.header) for table in tables for column in table.columns]
     assert set(titles) == {
         *("problem", "samples", "inputs", "classes", "here"),
-        *("data from", "network", "parameters"),
+        *("source", "network", "parameters"),
     }
     console = Console(width=80, file=io.StringIO(), record=True)
     for table in tables:

@@ -89,7 +89,7 @@ def test_a_run_that_has_diverged_is_no_success_when_it_is_resumed(
     before = contents(Path("kept"))
     capsys.readouterr()
     assert main(["run", "--resume", "kept"]) == 1
-    assert "already ended after 1,600 samples, with an error: diverged" in capsys.readouterr().err
+    assert "already ended after 1,600 samples with an error: diverged" in capsys.readouterr().err
     assert contents(Path("kept")) == before
 
 
@@ -101,7 +101,7 @@ def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
         shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
 
     monkeypatch.setattr("offbeat.cli.commands.run.checked", check)
-    assert told(capsys) == "offbeat: the run in kept went on until just now: resume it again"
+    assert told(capsys) == "offbeat: the checkpoints in kept changed during startup; resume it again"
 
 
 def test_it_is_rank_0_that_goes_on_where_its_job_was(copied: Path, monkeypatch, capsys):
@@ -121,7 +121,7 @@ def test_a_damaged_checkpoint_may_have_any_depth(copied: Path):
     (newest / "checkpoint.json").write_text("[" * 200_000)
     found, (note,) = latest_checkpoint(copied)
     assert found.samples < int(newest.name)
-    assert "is damaged: maximum recursion depth" in note
+    assert "is corrupt: maximum recursion depth" in note
 
 
 def test_a_run_whose_launcher_was_killed_before_it_wrote_results_gets_them(copied: Path, capsys):
@@ -165,9 +165,9 @@ def test_a_synchronous_run_is_over_when_the_workers_that_are_left_have_had_their
 @pytest.mark.parametrize(
     ("option", "value", "line"),
     [
-        ("--method", "LocalSGD", "method is AsyncSGD there and LocalSGD here"),
-        ("--cluster.workers", "3", "cluster.workers is 2 there and 3 here"),
-        ("--seed", "9", "seed is 0 there and 9 here"),
+        ("--method", "LocalSGD", "method is AsyncSGD in the checkpoint and LocalSGD in this run"),
+        ("--cluster.workers", "3", "cluster.workers is 2 in the checkpoint and 3 in this run"),
+        ("--seed", "9", "seed is 0 in the checkpoint and 9 in this run"),
     ],
 )
 def test_another_experiment_is_refused(option, value, line, copied: Path, capsys):
@@ -193,7 +193,7 @@ def test_what_was_not_written_so_is_damage(name, value, copied: Path, capsys):
     before = contents(copied)
     for file in copied.glob("checkpoints/*/checkpoint.json"):
         file.write_text(json.dumps(json.loads(file.read_text()) | {name: value}))
-    assert "checkpoint.json is damaged: its contents have changed" in told(capsys)
+    assert "checkpoint.json is corrupt: checksum mismatch" in told(capsys)
     assert contents(copied).keys() == before.keys()
 
 

@@ -30,7 +30,7 @@ def test_without_names_all_that_need_no_settings(capsys):
     assert set(TOPOLOGIES) - with_settings <= set(found)
     assert not with_settings & set(found)
     assert found["Hypercube"] == ["none"]
-    assert "Hypercube: Hypercube needs a power of two of workers, not 6: take 4 or 8" in output
+    assert "Hypercube: Hypercube needs a power-of-two number of workers, not 6: use 4 or 8" in output
 
 
 def test_the_figures_of_a_ring(capsys):
@@ -70,7 +70,7 @@ def test_draws_the_same_bytes_each_time(size, suffix, names, tmp_path, capsys):
     paths = [tmp_path / f"{k}.{suffix}" for k in range(2)]
     for path in paths:
         assert main(["topologies", *names, "--workers", str(size), "--draw", str(path)]) == 0
-    assert f"drawn in {paths[1]}" in capsys.readouterr().out.replace("\n", "")
+    assert f"wrote {paths[1]}" in capsys.readouterr().out.replace("\n", "")
     assert paths[0].read_bytes() == paths[1].read_bytes()
     if suffix == "svg":
         assert "RandomMatching" in paths[0].read_text()
@@ -97,12 +97,12 @@ def test_properties():
         (["Torus(4)"], "cannot read 'Torus(4)'; write Name or Name(setting=value)"),
         (["Torus(row=4)"], "Torus has no setting 'row'; did you mean rows?"),
         (["none.py:Mine"], "there is no file none.py to take Mine from"),
-        (["Hypercube", "--workers", "6"], "Hypercube needs a power of two of workers, not 6"),
+        (["Hypercube", "--workers", "6"], "Hypercube needs a power-of-two number of workers, not 6"),
         (["Ring", "--draw", "ring.gif"], "--draw ring.gif: the path must end in .png or .svg"),
         (["Ring", "--draw", "no/ring.png"], "cannot write to --draw no/ring.png: No such file"),
-        (["Ring", "--round", "1"], "--round says which round to draw: add --draw PATH"),
-        (["SmallWorld(neighbors=3)"], "neighbors is 3: give an even integer >= 2"),
-        (["EdgeList(path='none.txt')"], "there is no edge list"),
+        (["Ring", "--round", "1"], "--round requires --draw PATH"),
+        (["SmallWorld(neighbors=3)"], "neighbors is 3: expected an even integer >= 2"),
+        (["EdgeList(path='none.txt')"], "edge list not found"),
     ],
     ids=" ".join,
 )

@@ -18,8 +18,6 @@ from collections.abc import Generator, Sequence
 from types import FrameType
 
 from ..system.cores import threads_here
-from ..system.platforms import require_linux
-from ..util.errors import RunError
 from ..util.notices import say
 from ..util.version import __version__
 from .help import COMMANDS, overview
@@ -117,18 +115,20 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
         print(f"offbeat {__version__}", flush=True)
         return 0
     name, *options = arguments
-    if name == "run":
-        try:
-            require_linux("`offbeat run`")
-        except RunError as error:
-            say(str(error))
-            return 2
     # Commands are imported on demand because importing torch takes seconds.
     with _importing() if is_command else contextlib.nullcontext():
         from ..system.forks import end_server
         from ..system.interrupts import interrupted_by_sigterm
+        from ..system.platforms import require_linux
+        from ..util.errors import RunError
         from .errors import UsageError, nearest, one_line
 
+        if name == "run":
+            try:
+                require_linux("offbeat run")
+            except RunError as error:
+                say(str(error))
+                return 2
         home = (
             importlib.import_module(f".commands.{name}", __package__) if name in COMMANDS else None
         )
