@@ -116,8 +116,8 @@ def test_recorded_times_are_read_from_a_file_once(tmp_path):
     ("text", "told"),
     [
         (None, "cannot read compute.seconds from .*times.csv: No such file"),
-        ("", "compute.seconds holds no times"),
-        ("0.1\nfast\n", "times.csv, line 2: 'fast' is no number of seconds"),
+        ("", "compute.seconds is empty"),
+        ("0.1\nfast\n", "times.csv, line 2: expected a number of seconds, got 'fast'"),
         ("0.1\n-2\n", r"compute.seconds\[1\] is -2; it must be a positive number"),
         ("0.1\nnan\n", r"compute.seconds\[1\] is nan"),
     ],
@@ -157,18 +157,24 @@ def test_a_slow_worker_takes_that_many_times_longer():
         ({"latency": float("nan")}, "cluster.latency is nan"),
         ({"bandwidth": -5.0}, "cluster.bandwidth is -5 bytes/s; it must be at least 1"),
         ({"bandwidth": 0.0}, "cluster.bandwidth is 0"),
-        ({"workers": 2, "slow": {2: 3.0}}, "cluster.slow names worker 2 of 2"),
+        (
+            {"workers": 2, "slow": {2: 3.0}},
+            "cluster.slow refers to worker 2, but cluster.workers is 2",
+        ),
         ({"workers": 2, "slow": {1: 0.0}}, "cluster.slow of worker 1 is 0; it must be a positive"),
         (
             {"workers": 1, "faults": (Fault(kind="join", rank=0, at=1.0),)},
-            "every worker join late; one must be there",
+            "every worker join late; at least one must be present",
         ),
-        ({"workers": 2, "computes": {-1: Constant()}}, "cluster.computes names worker -1 of 2"),
+        (
+            {"workers": 2, "computes": {-1: Constant()}},
+            "cluster.computes refers to worker -1, but cluster.workers is 2",
+        ),
         ({"server_work": -1e-9}, "cluster.server_work is -1e-09 s/byte; it must not be negative"),
-        ({"all_reduce": "star"}, "cluster.all_reduce is 'star'; it is one of ring, whole-ring, di"),
-        ({"sites": (EAST, WEST), "workers": 4}, "cluster.sites are 2 places, and nothing joins"),
-        ({"sites": (EAST,), "workers": 3}, "cluster.sites are 2 places, and nothing joins them"),
-        ({"backbone": WAN}, "cluster.backbone joins sites; give cluster.sites too"),
+        ({"all_reduce": "star"}, "cluster.all_reduce is 'star'; choose from ring, whole-ring, di"),
+        ({"sites": (EAST, WEST), "workers": 4}, "cluster.sites defines 2 unconnected sites"),
+        ({"sites": (EAST,), "workers": 3}, "cluster.sites defines 2 unconnected sites"),
+        ({"backbone": WAN}, "cluster.backbone requires cluster.sites"),
         (
             {"sites": (EAST, Site(name="west", nodes=(1, 2))), "backbone": WAN},
             "cluster.sites puts node 1 in both east and west",
@@ -195,25 +201,28 @@ def test_a_cluster_that_cannot_be_is_refused(wrong, text):
         (lambda: Fault(kind="slow", rank=3, at=1, factor=0), "slow of node 3: factor is 0"),
         (
             lambda: Fault(kind="slow", rank=3, at=1, factor=2, until=0.5),
-            "fault slow of node 3: until is 0.5 seconds, and it begins at 1",
+            "fault slow of node 3: until is 0.5 seconds; it must be after the start at 1",
         ),
         (lambda: Fault(kind="leave", rank=3, at=float("inf")), "node 3: at is inf seconds"),
         (lambda: Normal(deviation=-1), "compute.deviation is -1 s; it must not be negative"),
         (lambda: Normal(seconds=0), "compute.seconds is 0"),
-        (lambda: Pareto(shape=1), "compute.shape is 1; it must be more than 1, or there is no me"),
+        (lambda: Pareto(shape=1), "compute.shape is 1; it must be greater than 1"),
         (lambda: Pareto(seconds=-1), "compute.seconds is -1"),
-        (lambda: Recorded(seconds=()), "compute.seconds holds no times; give at least one"),
+        (lambda: Recorded(seconds=()), "compute.seconds is empty; provide at least one"),
         (lambda: Access(up=0), "access.up is 0 bytes/s; it must be at least 1"),
         (lambda: Access(down=-1), "access.down is -1 bytes/s"),
         (lambda: Access(latency=-1), "access.latency is -1 s; it must not be negative"),
         (lambda: Backbone(latency=-1, bandwidth=1), "backbone.latency is -1 s"),
         (lambda: Backbone(latency=0, bandwidth=0), "backbone.bandwidth is 0 bytes/s"),
-        (lambda: Site(name="east", nodes=()), "site east names no nodes"),
-        (lambda: Site(name="east", nodes=(1, 2, 1)), "site east names node 1 twice"),
-        (lambda: Site(name="east", nodes=(-1,)), "site east names node -1; nodes are numbered"),
-        (lambda: Outage(isolated=(), at=0, until=1), "outage.isolated names no nodes"),
+        (lambda: Site(name="east", nodes=()), "site east must list at least one node"),
+        (lambda: Site(name="east", nodes=(1, 2, 1)), "site east lists node 1 twice"),
+        (lambda: Site(name="east", nodes=(-1,)), "site east lists node -1; nodes are numbered"),
+        (lambda: Outage(isolated=(), at=0, until=1), "outage.isolated must list at least one node"),
         (lambda: Outage(isolated=(1,), at=-1, until=1), "outage.at is -1 s"),
-        (lambda: Outage(isolated=(1,), at=1, until=1), "outage.until is 1 s; it must be a time af"),
+        (
+            lambda: Outage(isolated=(1,), at=1, until=1),
+            "outage.until is 1 s; it must be finite and after",
+        ),
         (lambda: Outage(isolated=(1,), at=1, until=float("inf")), "outage.until is inf s"),
     ],
 )
@@ -232,24 +241,27 @@ def test_links_without_cost_are_allowed():
 @pytest.mark.parametrize(
     ("settings", "told"),
     [
-        ({"access": {5: Access(up=1e6)}}, "cluster.access names node 5; there are 4 workers and 1"),
-        ({"access": {-1: Access()}}, "cluster.access names node -1"),
+        (
+            {"access": {5: Access(up=1e6)}},
+            "cluster.access refers to node 5; valid ranks are 0 to 4",
+        ),
+        ({"access": {-1: Access()}}, "cluster.access refers to node -1"),
         (
             {"sites": (EAST, Site(name="west", nodes=(2, 6))), "backbone": WAN},
-            "cluster.sites: west names node 6; there are 4 workers and 1 servers, 0 to 4",
+            "cluster.sites: west refers to node 6; valid ranks are 0 to 4",
         ),
         (
             {"outages": (Outage(isolated=(0, 9), at=0, until=1),)},
-            "cluster.outages names node 9; there are 4 workers and 1 servers, 0 to 4",
+            "cluster.outages refers to node 9; valid ranks are 0 to 4",
         ),
         (
             {"outages": (Outage(isolated=(0, 1, 2, 3, 4), at=0.5, until=1),)},
-            "cluster.outages at 0.5 s isolates all 5 nodes, which separates nobody",
+            "cluster.outages at 0.5 s isolates all 5 nodes; list only the nodes on one side",
         ),
         (
             # The server is in no site.
             {"sites": (Site(name="all", nodes=(0, 1, 2, 3)),)},
-            "cluster.sites are 2 places, and nothing joins them",
+            "cluster.sites defines 2 unconnected sites",
         ),
     ],
 )
@@ -261,7 +273,7 @@ def test_a_cluster_names_nodes_that_are_there(settings, told):
 def test_servers_are_nodes_too():
     cluster = Cluster(workers=4, access={4: Access(up=1e6)})
     assert small_experiment(AsyncSGD(), cluster=cluster).cluster is cluster
-    with pytest.raises(ValueError, match=r"cluster\.access names node 4"):
+    with pytest.raises(ValueError, match=r"cluster\.access refers to node 4"):
         small_experiment(ADPSGD(), cluster=cluster)
 
 
@@ -297,15 +309,15 @@ def test_a_node_may_come_and_go_several_times():
     [
         (
             plan(("leave", 1, 1.0), ("crash", 1, 2.0)),
-            "crash of node 1 at 2 s, but since its leave at 1 s it is not there any more",
+            "node 1 cannot crash at 2 s; it is already absent after its leave at 1 s",
         ),
         (
             plan(("join", 1, 2.0), ("join", 1, 1.0)),
-            "join of node 1 at 2 s, but since its join at 1 s it is there already",
+            "node 1 cannot join at 2 s; it is already present after its join at 1 s",
         ),
         (
             plan(("join", 1, 1.0), ("crash", 1, 1.0)),
-            "node 1 has both a join and a crash at 1 s; say which comes first",
+            "node 1 has both a join and a crash at 1 s; use different times",
         ),
     ],
 )

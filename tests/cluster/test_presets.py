@@ -169,7 +169,9 @@ def test_a_cluster_may_still_be_a_mapping_or_a_file_of_one(here):
 
 def test_only_what_the_preset_says_is_trimmed(here):
     Path("a.yaml").write_text("cluster: {preset: one-straggler, workers: 2, slow: {3: 2.0}}\n")
-    with pytest.raises(ValueError, match=r"cluster\.slow names worker 3 of 2"):
+    with pytest.raises(
+        ValueError, match=r"cluster\.slow refers to worker 3, but cluster\.workers is 2"
+    ):
         cluster_of("--config", "a.yaml")
 
 
@@ -187,9 +189,9 @@ def test_a_run_with_a_named_cluster_is_repeated_from_its_directory(here, capsys)
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        (["--cluster", "one-stragler"], "there is no cluster one-stragler; did you mean one-str"),
-        (["--cluster", "xyzzy"], f"there is no cluster xyzzy; there are {', '.join(NAMES)}"),
-        (["--config", "a.yaml"], "there is no cluster two-datacentres; did you mean two-data-cen"),
+        (["--cluster", "one-stragler"], "unknown cluster one-stragler; did you mean one-str"),
+        (["--cluster", "xyzzy"], f"unknown cluster xyzzy; choose from {', '.join(NAMES)}"),
+        (["--config", "a.yaml"], "unknown cluster two-datacentres; did you mean two-data-cen"),
         (
             ["--cluster", "one-straggler", "--cluster.workers", "0"],
             "cluster.workers is 0; it must be at least 1",

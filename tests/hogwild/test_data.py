@@ -31,12 +31,12 @@ def test_movielens_formats(tmp_path, text):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is not from 0.5 to 5"),
-        (COMMAS + "7,8,nan,1\n", r"line 5: rating nan is not from 0.5 to 5"),
-        (COLONS + "7::8\n", r"line 4: '7.*8' is no user, item and rating"),
-        (TABBED + "7\teight\t3\t1\n", r"line 4: .* is no user, item and rating"),
-        (TABBED + "7.5\t8\t3\t1\n", r"line 4: .* is no user, item and rating"),
-        (TABBED + "196\t242\t4\t1\n", r"line 4: user 196 has rated item 242 in line 1"),
+        (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is outside the range 0.5 to 5"),
+        (COMMAS + "7,8,nan,1\n", r"line 5: rating nan is outside the range 0.5 to 5"),
+        (COLONS + "7::8\n", r"line 4: expected user, item and rating, got '7.*8'"),
+        (TABBED + "7\teight\t3\t1\n", r"line 4: expected user, item and rating"),
+        (TABBED + "7.5\t8\t3\t1\n", r"line 4: expected user, item and rating"),
+        (TABBED + "196\t242\t4\t1\n", r"line 4: user 196 already rated item 242 on line 1"),
         ("", "has no ratings"),
         ("\n\n", "has no ratings"),
         (COMMAS.splitlines()[0] + "\n", "has no ratings"),
@@ -50,7 +50,7 @@ def test_ratings_that_are_refused(tmp_path, text, said):
 
 
 def test_ratings_that_are_not_there(tmp_path):
-    with pytest.raises(DataError, match="there is no file"):
+    with pytest.raises(DataError, match="file not found"):
         read_ratings(tmp_path / "none", 0.5, 5)
 
 
@@ -96,16 +96,16 @@ def test_dimacs(tmp_path):
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (("a 1 2 1", "a 1 7 1"), "line 6: there is no vertex 7: they are 1 to 6"),
-        (("a 1 2 1", "a 1 x 1"), "line 6: there is no vertex x"),
-        (("a 1 2 1", "a 1 2 -1"), "line 6: capacity -1 is no whole number"),
+        (("a 1 2 1", "a 1 7 1"), "line 6: invalid vertex 7: expected 1 to 6"),
+        (("a 1 2 1", "a 1 x 1"), "line 6: invalid vertex x"),
+        (("a 1 2 1", "a 1 2 -1"), "line 6: capacity -1 is not an integer"),
         (("a 1 2 1", "a 1 1 1"), "line 6: vertex 1 has an arc to itself"),
-        (("a 1 2 1", "edge 1 2"), "line 6: 'edge 1 2' is no line of p max, n, a or c"),
-        (("a 2 1 1", "a 2 1 2"), "line 11: the arc from 2 to 1 has capacity 2, and one between"),
-        (("n 6 t", "n 5 t"), "line 4: vertex 5 as t: there is one s and one t"),
+        (("a 1 2 1", "edge 1 2"), "line 6: expected a p max, n, a or c line, got 'edge 1 2'"),
+        (("a 2 1 1", "a 2 1 2"), "line 11: the arc from 2 to 1 has capacity 2, but an earlier"),
+        (("n 6 t", "n 5 t"), "line 4: vertex 5 cannot be t: expected one s and one t"),
         (("n 6 t", "c"), "has no line `n ID t`"),
-        (("p max 6 7", "c"), "line 3: the line `p max VERTICES ARCS` has to come first"),
-        (("p max 6 7", "p max 7 7"), "has no arc of vertex 7"),
+        (("p max 6 7", "c"), "line 3: the `p max VERTICES ARCS` line must come first"),
+        (("p max 6 7", "p max 7 7"), "has no arc incident to vertex 7"),
     ],
 )
 def test_graphs_that_are_refused(tmp_path, change, said):
@@ -118,7 +118,9 @@ def test_graphs_that_are_refused(tmp_path, change, said):
 def test_a_graph_of_terminals_alone_is_refused(tmp_path):
     path = tmp_path / "empty.max"
     path.write_text("p max 3 2\nn 1 s\nn 2 t\na 1 2 5\na 1 3 0\n")
-    with pytest.raises(DataError, match="no arc with a capacity but between the terminals"):
+    with pytest.raises(
+        DataError, match="no arc with positive capacity except between the terminals"
+    ):
         read_dimacs(path)
 
 
@@ -139,7 +141,7 @@ def test_an_image_is_parted_at_its_edge(tmp_path):
 def test_what_is_no_picture_is_refused(tmp_path):
     path = tmp_path / "text.png"
     path.write_text("hello")
-    with pytest.raises(DataError, match="is no picture that can be read"):
+    with pytest.raises(DataError, match="is not a readable image"):
         GraphCut(image=str(path)).instance()
 
 
@@ -184,15 +186,19 @@ def test_samples_that_are_refused(tmp_path, made, text, said):
         (SparseSVM, {"rho": 0.0}, "rho is 0; it must be above 0 and at most 1"),
         (SparseSVM, {"rho": 0.1, "skew": 1.0}, "skew with rho"),
         (SparseSVM, {"rho": 0.1, "rows": 7}, "7 rows with rho"),
-        (SparseSVM, {"name": "a9a", "train": "x"}, "give one of the two"),
-        (SparseSVM, {"test": "x"}, "needs a train file"),
-        (SparseSVM, {"data_dir": "x"}, "is for data sets by name"),
-        (MatrixCompletion, {"entries": 9, "rows": 2, "columns": 2}, "entries is 9, and a matrix"),
+        (SparseSVM, {"name": "a9a", "train": "x"}, "are mutually exclusive"),
+        (SparseSVM, {"test": "x"}, "requires a train file"),
+        (SparseSVM, {"data_dir": "x"}, "requires a dataset name"),
+        (
+            MatrixCompletion,
+            {"entries": 9, "rows": 2, "columns": 2},
+            "entries is 9, but a 2 by 2 matrix",
+        ),
         (MatrixCompletion, {"held_out": 1.0}, "held_out is 1"),
         (MatrixCompletion, {"least": 5.0}, "least is 5; it must be below most, 5"),
         (GraphCut, {"ways": 1}, "ways is 1; it must be at least 2"),
-        (GraphCut, {"ways": 3, "graph": "x"}, "the graph of a file has two terminals"),
-        (GraphCut, {"image": "y", "graph": "x"}, "give one of the two"),
+        (GraphCut, {"ways": 3, "graph": "x"}, "a graph file has two terminals"),
+        (GraphCut, {"image": "y", "graph": "x"}, "are mutually exclusive"),
     ],
 )
 def test_settings_that_cannot_be(made, settings, said):
@@ -203,10 +209,10 @@ def test_settings_that_cannot_be(made, settings, said):
 @pytest.mark.parametrize(
     ("lines", "said"),
     [
-        ("a 1 2 \u00b2", "line 4: capacity \u00b2 is no whole number from 0 to"),
-        ("a 1 2 99999999999999999999", "line 4: capacity 99999999999999999999 is no whole number"),
-        ("a 1 2 4000000000", "line 4: capacity 4000000000 is no whole number"),
-        ("p max 3 2", "line 4: there is a line `p max VERTICES ARCS` already"),
+        ("a 1 2 \u00b2", "line 4: capacity \u00b2 is not an integer from 0 to"),
+        ("a 1 2 99999999999999999999", "line 4: capacity 99999999999999999999 is not an integer"),
+        ("a 1 2 4000000000", "line 4: capacity 4000000000 is not an integer"),
+        ("p max 3 2", "line 4: duplicate `p max VERTICES ARCS` line"),
     ],
 )
 def test_dimacs_numbers_out_of_range(tmp_path, lines, said):
@@ -222,5 +228,5 @@ def test_none_left_to_train_on():
 
 
 def test_a_skew_that_would_draw_forever():
-    with pytest.raises(ValueError, match=r"skew is 9: an edge of .* choose a smaller one"):
+    with pytest.raises(ValueError, match=r"skew is 9, too large .* use a smaller skew"):
         SparseSVM(rows=20, features=1000, nonzeros=50, skew=9).instance()

@@ -71,7 +71,7 @@ def test_rho_is_chosen_apart_from_delta(rho):
 def test_edges_that_cannot_be(edges):
     offsets = np.cumsum([0, *map(len, edges)])
     vertices = np.array([v for edge in edges for v in edge], np.int32)
-    with pytest.raises(ValueError, match="an edge's vertices have to increase"):
+    with pytest.raises(ValueError, match="at least one vertex, in increasing order"):
         Hypergraph(offsets=offsets, vertices=vertices, count=3)
 
 

@@ -283,10 +283,10 @@ def test_there_are_few_clusters_unless_more_are_asked_for():
 @pytest.mark.parametrize(
     ("changed", "message"),
     [
-        ({"clusters": 3}, "3 clusters of 2 workers: choose fewer"),
+        ({"clusters": 3}, "3 clusters exceed the 2 workers: use fewer"),
         ({"clusters": 0}, "clusters is 0; it must be at least 1"),
         ({"hold": 0}, "hold is 0; it must be at least 1"),
-        ({"watch": True}, r"hogwild\+\+ has several x: there is nothing to watch"),
+        ({"watch": True}, r"watch is not supported with hogwild\+\+"),
     ],
 )
 def test_bad_settings(changed, message):

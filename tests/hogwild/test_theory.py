@@ -92,7 +92,7 @@ def descend(rows, labels, pattern, step, count, lag, seed):
     ("changed", "said"),
     [
         ({"convexity": 0.0}, "convexity is 0; it must be positive and finite"),
-        ({"smoothness": 0.1}, "convexity 0.5 is more than smoothness 0.1"),
+        ({"smoothness": 0.1}, "convexity 0.5 must not exceed smoothness 0.1"),
         ({"gradient": math.inf}, "gradient is inf"),
         ({"lag": -1.0}, "lag is -1; it must not be negative"),
     ],

@@ -54,7 +54,7 @@ def test_all_schemes_end_where_serial_does(problem: SparseProblem):
         found = train(problem, Settings(scheme=scheme))
         # The mean of several runs may be better than each of them, and is on the cuts.
         least = 0.95 if scheme == "averaging" else 0.98
-        # On the cuts clusters end some 5 % higher: docs/hogwild.md says so.
+        # On the cuts clusters end some 5 % higher: docs/reference/hogwild.md says so.
         most = 1.1 if scheme == "hogwild++" and isinstance(problem, GraphCut) else 1.02
         assert least < found.objective / serial.objective < most, scheme
 
@@ -281,7 +281,7 @@ def test_what_is_watched():
     assert 0 <= met.mean_lag <= met.max_lag <= 5000
     alone = train(problem, Settings(scheme="serial", workers=1, watch=True, epochs=1)).collisions
     assert alone.collided.sum() == alone.lost.sum() == alone.max_lag == 0
-    assert any("slower" in note for note in found.notes)
+    assert any("slows down" in note for note in found.notes)
 
 
 def test_only_what_moves_something_is_written():
@@ -352,7 +352,9 @@ def test_more_threads_than_cores_are_said_to_be():
 
 
 def test_thousands_of_threads_are_refused():
-    with pytest.raises(ValueError, match=r"1,025 threads; at most 1,024, and this machine has \d"):
+    with pytest.raises(
+        ValueError, match=r"1,025 threads exceed the limit of 1,024 \(this machine has \d"
+    ):
         train(SparseSVM(rows=100, nonzeros=5), Settings(workers=1025))
 
 
@@ -363,28 +365,28 @@ def test_the_delay_is_waited_after_every_gradient():
 
 
 def test_a_step_that_is_too_large_is_said_to_be():
-    with pytest.raises(Diverged, match=r"serial diverged in epoch \d+ with step 1000; choose a"):
+    with pytest.raises(Diverged, match=r"serial diverged in epoch \d+ with step 1000; use a"):
         train(SparseLeastSquares(**SMALL), Settings(scheme="serial", workers=1, step=1000))
 
 
 def test_a_projection_is_no_atomic_addition():
-    with pytest.raises(ValueError, match="a projection onto the simplex is no addition"):
+    with pytest.raises(ValueError, match="graph cuts do not support atomic adds"):
         train(GraphCut(rows=4, columns=4), Settings(adds="atomic"))
 
 
 @pytest.mark.parametrize(
     ("changed", "said"),
     [
-        ({"scheme": "fastest"}, "there is no scheme fastest; there are serial, hogwild"),
+        ({"scheme": "fastest"}, "unknown scheme fastest; choose from serial, hogwild"),
         ({"workers": 0}, "workers is 0; it must be at least 1"),
         ({"epochs": 0}, "epochs is 0; it must be at least 1"),
         ({"block": 0}, "block is 0; it must be at least 1"),
-        ({"scheme": "serial", "workers": 2}, "serial with 2 workers; it has one"),
+        ({"scheme": "serial", "workers": 2}, "serial scheme requires 1 worker, got 2"),
         ({"step": -1.0}, "step is -1; it must be positive and finite"),
         ({"decay": 1.5}, "decay is 1.5; it must be above 0 and at most 1"),
         ({"delay": -1.0}, "delay is -1 seconds"),
         ({"adds": "fast"}, "adds is 'fast'; it must be plain or atomic"),
-        ({"scheme": "averaging", "watch": True}, "averaging has several x: there is nothing"),
+        ({"scheme": "averaging", "watch": True}, "watch is not supported with averaging"),
     ],
 )
 def test_settings_that_cannot_be(changed, said):

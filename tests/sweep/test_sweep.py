@@ -241,7 +241,7 @@ def test_a_sweep_that_was_ended_in_the_middle_goes_on_to_the_same_table(how, who
     assert 2 <= len(kept) < 6
     if how == signal.SIGINT:
         assert code == 130
-        line = f"offbeat: interrupted: {len(kept)} of 6 cells are done; the same command does"
+        line = f"offbeat: interrupted: {len(kept)} of 6 cells are done; rerun the command"
         assert told.startswith(line)
         assert len(told.splitlines()) == 1
         assert not list(Path("out/cells").glob(".*"))
@@ -256,7 +256,7 @@ def test_a_sweep_that_was_ended_in_the_middle_goes_on_to_the_same_table(how, who
 
 def test_a_cell_s_name_tells_the_rate_that_it_has(capsys):
     over = ["--over", "optimizer=SGD,Adam(lr=0.001)", "--optimizer.lr", "0.05", "--out", "out"]
-    told = "--optimizer.lr and --over optimizer=Adam(lr=0.001) both say it; leave one out"
+    told = "--optimizer.lr conflicts with --over optimizer=Adam(lr=0.001); remove one"
     assert told in refusal(capsys, *SMALL, *over)
 
 
@@ -266,11 +266,12 @@ def test_another_sweep_in_the_same_directory_is_refused(capsys):
     before = tables("out")
     line = refusal(capsys, *SMALL, *over, "--cluster.workers", "3")
     assert line == (
-        "out holds another sweep: cluster.workers is 16 there and 3 here; choose another directory"
+        "out contains a different sweep: cluster.workers was 16 and is now 3; "
+        "choose another directory"
     )
     line = refusal(capsys, *SMALL, "--over", "seed=0,2", "--jobs", "1", "--out", "out")
-    assert "over.seed is ['0', '1'] there and ['0', '2'] here" in line
-    assert "light is False there and True here" in refusal(capsys, *SMALL, *over, "--light")
+    assert "over.seed was ['0', '1'] and is now ['0', '2']" in line
+    assert "light was False and is now True" in refusal(capsys, *SMALL, *over, "--light")
     assert tables("out") == before
     Path("full").mkdir()
     Path("full/file").touch()
@@ -301,7 +302,7 @@ def test_one_process_is_at_a_sweep_where_a_file_system_can_tell(flock, monkeypat
         if flock is without_locks:
             assert main(["sweep", *options]) == 0
         else:
-            assert refusal(capsys, *options) == "another process is at the sweep in out"
+            assert refusal(capsys, *options) == "another process is running the sweep in out"
 
 
 def test_a_changed_file_of_one_s_own_is_another_sweep(capsys):
@@ -314,7 +315,7 @@ def test_a_changed_file_of_one_s_own_is_another_sweep(capsys):
     assert main(["sweep", *options]) == 0
     Path("changing.py").write_text(f"{own}    # As it should have been.\n")
     assert refusal(capsys, *options) == (
-        "out holds a sweep from before changing.py was changed; choose another directory"
+        "out contains a sweep from before changing.py was changed; choose another directory"
     )
     assert tables("out") == before
 
@@ -328,8 +329,8 @@ def test_a_cell_of_a_file_that_was_edited_since_is_not_shown_as_new(capsys):
     assert main(["sweep", *options]) == 0
     Path("wan.yaml").write_text("workers: 2\nlatency: 0.1\n")
     assert refusal(capsys, *options) == (
-        "out/cells/cluster=wan.yaml was made with other settings: cluster.latency is 0.05 there "
-        "and 0.1 here; delete it to have it made again, or choose another directory"
+        "out/cells/cluster=wan.yaml was run with different settings: cluster.latency was 0.05 "
+        "and is now 0.1; delete it to rerun the cell, or choose another directory"
     )
     assert tables("out") == before
     shutil.rmtree("out/cells/cluster=wan.yaml")
@@ -342,7 +343,7 @@ def test_another_order_is_another_sweep(capsys):
     assert main(["sweep", *SMALL, *one, *other, "--out", "out", "--jobs", "1"]) == 0
     before = tables("out")
     told = refusal(capsys, *SMALL, *other, *one, "--out", "out")
-    assert "holds another sweep: over seed, optimizer.lr there" in told
+    assert "contains a different sweep: saved over seed, optimizer.lr," in told
     assert tables("out") == before
 
 
@@ -443,8 +444,8 @@ def test_who_would_tune_on_test_data_is_told_so(capsys):
         return line
 
     assert said("optimizer.lr=0.01,0.02") == (
-        "whoever takes the best optimizer.lr from this tunes on test data: choose by a sweep with "
-        "--evaluate_on validation, and test what was chosen"
+        "selecting the best optimizer.lr from this table tunes on test data: select with "
+        "--evaluate_on validation, then test the selected values"
     )
     assert "best method.servers" in said("method.servers=1,2")
     assert said("optimizer.lr=0.01,0.02", "--evaluate_on=validation") is None
@@ -498,8 +499,8 @@ def test_a_rate_at_the_grid_s_end_is_not_called_the_largest_stable(capsys):
     text = Path("out/sweep.md").read_text()
     assert "| Digits | >= 0.1 |" in text
     assert "| uneven.py:Uneven | none |" in text
-    assert "above chance, which is 10." in text
-    assert "above chance, which is 90." in text
+    assert "above chance (10." in text
+    assert "above chance (90." in text
 
 
 def test_chance_is_the_share_of_the_most_frequent_class():
@@ -522,12 +523,12 @@ def test_chance_is_the_share_of_the_most_frequent_class():
 @pytest.mark.parametrize(
     ("options", "told"),
     [
-        ([], "nothing to sweep over"),
-        (["--over", "seed"], "write FIELD=VALUE"),
-        (["--over", "seed="], "--over seed names no value"),
-        (["--over", "seed=[]"], "--over seed names no value"),
+        ([], "no settings to sweep"),
+        (["--over", "seed"], "expected FIELD=VALUE"),
+        (["--over", "seed="], "--over seed has no values"),
+        (["--over", "seed=[]"], "--over seed has no values"),
         (["--over", "seed=1,,2"], "has an empty value"),
-        (["--over", "seed=1,2,1"], "--over seed names 1 twice"),
+        (["--over", "seed=1,2,1"], "--over seed lists 1 twice"),
         (["--over", "optimizer.lr=0.1,0.10"], "are the same experiment"),
         (["--over", "seed=1", "--over", "seed=2"], "--over seed is given twice"),
         (["--over", "sed=1,2"], "no field sed; did you mean seed?"),
@@ -536,17 +537,23 @@ def test_chance_is_the_share_of_the_most_frequent_class():
         (["--over", "cluster.workers=1,many"], "cluster.workers must be"),
         (["--over", "cluster.workers=0,1"], "it must be at least 1"),
         (["--over", "method=AsyncSGD,AsyncSDG"], "did you mean AsyncSGD"),
-        (["--over", "method=LocalSGD(local_steps=2"], "a ) is missing"),
+        (["--over", "method=LocalSGD(local_steps=2"], "missing closing )"),
         (["--over", "method=LocalSGD(3)"], "write Name or Name(setting=value)"),
         (["--over", "method=AsyncSGD,SGD", "--over", "method.servers=1,2"], "servers"),
-        (["--over", "seed=0,1", "--rows", "optimizer.lr"], "--rows optimizer.lr is not swept"),
+        (
+            ["--over", "seed=0,1", "--rows", "optimizer.lr"],
+            "--rows optimizer.lr is not a swept setting",
+        ),
         (["--over", "seed=0,1", "--columns", "seed"], "--columns seed leaves no swept field"),
-        (["--problem=Digits", "--over", "seed=0,1", "--stable", "optimizer.lr"], "not swept over"),
+        (
+            ["--problem=Digits", "--over", "seed=0,1", "--stable", "optimizer.lr"],
+            "not a swept setting",
+        ),
         (["--over", "optimizer.lr=0.1", "--stable", "optimizer.lr"], "has no accuracy"),
         (["--over", "seed=0,1", "--jobs", "0"], "--jobs is 0"),
         (["--over", "seed=0,1", "--jobs", "x"], "--jobs"),
         (["--over", "seed=0,1", "--margin", "2"], "--margin is 2"),
-        (["--over", "seed=0,1", "--nonsense", "2"], "no option --nonsense"),
+        (["--over", "seed=0,1", "--nonsense", "2"], "unknown option --nonsense"),
     ],
 )
 def test_bad_input_is_told_in_one_line_before_anything_runs(capsys, options, told):
@@ -554,8 +561,8 @@ def test_bad_input_is_told_in_one_line_before_anything_runs(capsys, options, tol
 
 
 def test_a_sweep_needs_a_directory(capsys):
-    assert "give --out DIR" in refusal(capsys, *SMALL, "--over", "seed=0")
-    assert refusal(capsys, *SMALL).endswith("give --over FIELD=VALUES and --out DIR")
+    assert "add --out DIR" in refusal(capsys, *SMALL, "--over", "seed=0")
+    assert refusal(capsys, *SMALL).endswith("add --over FIELD=VALUES and --out DIR")
 
 
 def test_a_cell_that_raises_is_a_row_with_its_reason(here, monkeypatch, capsys):

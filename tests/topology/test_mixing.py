@@ -182,14 +182,14 @@ def test_metropolis_hastings_orders_rows_as_from_networkx_ranks_nodes():
 
 
 def test_metropolis_hastings_refuses_one_way_edges():
-    with pytest.raises(ValueError, match="edge 0 -> 1 has no edge back: symmetric weights need"):
+    with pytest.raises(ValueError, match="edge 0 -> 1 has no reverse edge: symmetric weights need"):
         metropolis_hastings(nx.DiGraph([(0, 1)]))
 
 
 @pytest.mark.parametrize(
     ("W", "text"),
     [
-        (np.ones((2, 3)), r"mixing matrix has shape \(2, 3\): give a square \(n, n\) matrix"),
+        (np.ones((2, 3)), r"mixing matrix has shape \(2, 3\): expected a square \(n, n\) matrix"),
         (np.ones(3), r"shape \(3,\)"),
         (np.array([[1.5, 0.0], [-0.5, 1.0]]), "column 0 .* has weight -0.5 in row 1"),
         (np.array([[0.5, 0.5], [0.5, 0.25]]), "column 1 .* sums to 0.75, not 1: divide it"),
@@ -263,7 +263,9 @@ def test_random_matchings_contract_as_in_closed_form(topology, size, moment, mon
 
 
 def test_random_matrices_whose_rows_do_not_sum_to_1_have_no_known_contraction():
-    with pytest.raises(ValueError, match="TimeVarying has random matrices whose rows do not sum"):
+    with pytest.raises(
+        ValueError, match="TimeVarying: it has random matrices whose rows do not sum"
+    ):
         contraction(TimeVarying(topologies=[Star(), RandomMatching()]), 5)
 
 

@@ -311,26 +311,26 @@ W_DISCONNECTED = [[1.0, 0.0], [0.0, 1.0]]
         (
             weighted(3),
             4,
-            r"WeightedGraph is for 3 workers but there are 4: give a \(4, 4\) matrix "
+            r"WeightedGraph is for 3 workers but there are 4: use a \(4, 4\) matrix "
             "or change the number of workers",
         ),
         (
             WeightedGraph(weights=[[0.5, 0.5], [0.5]]),
             2,
-            "row 1 of WeightedGraph has 1 weights but there are 2 rows: give a square matrix",
+            "row 1 of WeightedGraph has 1 weights but there are 2 rows: expected a square matrix",
         ),
         (WeightedGraph(weights=W_DISCONNECTED), 2, "no path leads from worker 0 to worker 1"),
         (
             WeightedGraph(weights=[[0.5, 0.75], [0.5, 0.5]]),
             2,
             r"column 1 of the mixing matrix sums to 1.25, not 1: divide it by its sum "
-            r"\(W\[i\]\[j\] is the weight with which j's vector enters i\)",
+            r"\(W\[i\]\[j\] is the weight that worker i applies to worker j's vector\)",
         ),
         (
             WeightedGraph(weights=[[1.5, 0.5], [-0.5, 0.5]]),
             2,
             r"column 0 of the mixing matrix has weight -0.5 in row 1 "
-            r"\(the column sums to 1.0\): give weights >= 0",
+            r"\(the column sums to 1.0\): weights must be >= 0",
         ),
         (WeightedGraph(weights=[[float("nan"), 0.5], [0.5, 0.5]]), 2, "column 0 .* weight nan"),
     ],
@@ -347,7 +347,7 @@ def test_edges_of_different_rounds_connect_together():
 
 
 def test_a_negative_seed_is_refused():
-    with pytest.raises(ValueError, match="seed is -1: give an integer >= 0"):
+    with pytest.raises(ValueError, match="seed is -1: expected an integer >= 0"):
         BipartiteMatching(seed=-1)
 
 
@@ -506,19 +506,19 @@ def test_self_weights():
 @pytest.mark.parametrize(
     ("topology", "size", "text"),
     [
-        (Hypercube(), 6, "Hypercube needs a power of two of workers, not 6: take 4 or 8"),
-        (Torus(rows=3), 16, r"rows=3\) needs a multiple of 3 workers, not 16: take 15 or 18"),
-        (Torus(rows=5), 3, "take 5$"),
-        (RandomRegular(degree=3), 7, "does not exist for 7 workers, since their product is odd"),
-        (RandomRegular(degree=8), 8, "needs at least 9 workers, not 8: give a smaller degree"),
-        (SmallWorld(), 4, "needs at least 5 workers, not 4: give fewer neighbours"),
-        (TimeVarying(topologies=[Ring(), Hypercube()]), 6, "Hypercube needs a power of two"),
-        (MetropolisHastings(topology=Hypercube()), 6, "Hypercube needs a power of two"),
+        (Hypercube(), 6, "Hypercube needs a power-of-two number of workers, not 6: use 4 or 8"),
+        (Torus(rows=3), 16, r"rows=3\) needs a multiple of 3 workers, not 16: use 15 or 18"),
+        (Torus(rows=5), 3, "use 5$"),
+        (RandomRegular(degree=3), 7, "does not exist for 7 workers: .* must be even"),
+        (RandomRegular(degree=8), 8, "needs at least 9 workers, not 8: use a smaller degree"),
+        (SmallWorld(), 4, "needs at least 5 workers, not 4: use fewer neighbors"),
+        (TimeVarying(topologies=[Ring(), Hypercube()]), 6, "Hypercube needs a power-of-two"),
+        (MetropolisHastings(topology=Hypercube()), 6, "Hypercube needs a power-of-two"),
         (
             MetropolisHastings(topology=DirectedRing()),
             4,
             "MetropolisHastings needs an undirected topology, but DirectedRing has an edge 0 -> 1 "
-            "and none back",
+            "with no reverse edge",
         ),
         (SelfWeight(topology=Ring(), weight=[0.5]), 4, "has 1 weights but there are 4 workers"),
     ],
@@ -535,13 +535,13 @@ def test_sizes_that_do_not_exist(topology, size, text):
     [
         (lambda: RandomMatching(seed=-1), "seed is -1"),
         (lambda: SmallWorld(seed=-1), "seed is -1"),
-        (lambda: SmallWorld(neighbors=3), "neighbors is 3: give an even integer >= 2"),
-        (lambda: SmallWorld(rewiring=1.5), "rewiring is 1.5: give a number from 0 to 1"),
-        (lambda: RandomRegular(degree=1), "degree is 1: give an integer >= 2"),
+        (lambda: SmallWorld(neighbors=3), "neighbors is 3: expected an even integer >= 2"),
+        (lambda: SmallWorld(rewiring=1.5), "rewiring is 1.5: expected a number from 0 to 1"),
+        (lambda: RandomRegular(degree=1), "degree is 1: expected an integer >= 2"),
         (lambda: Tree(branching=0), "branching is 0"),
         (lambda: Torus(rows=0), "rows is 0"),
         (lambda: TimeVarying(topologies=[]), "TimeVarying has no topologies"),
-        (lambda: SelfWeight(topology=Ring(), weight=1.0), "weight is 1.0: give a number >= 0"),
+        (lambda: SelfWeight(topology=Ring(), weight=1.0), "weight is 1.0: expected a number >= 0"),
     ],
 )
 def test_settings_that_are_refused(make, text):
@@ -552,7 +552,7 @@ def test_settings_that_are_refused(make, text):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("0 1\n1 two\n", "line 2 is '1 two': write two ranks such as `0 1`"),
+        ("0 1\n1 two\n", "line 2 is '1 two': expected two ranks such as `0 1`"),
         ("0 1\n\n# x\n1 2 3\n", "line 4 is '1 2 3'"),
         ("0 -1\n", "line 1 is '0 -1'"),
         ("# nothing\n", "has no edges"),
@@ -563,7 +563,7 @@ def test_edge_lists_that_cannot_be_read(tmp_path, content, text):
     path.write_text(content)
     with pytest.raises(ValueError, match=text):
         EdgeList(path=str(path))
-    with pytest.raises(ValueError, match="there is no edge list"):
+    with pytest.raises(ValueError, match="edge list not found"):
         EdgeList(path=str(tmp_path / "none.txt"))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
@@ -97,7 +98,9 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
 
 
 def require_threads(count: int) -> None:
-    """Raise ValueError for more than 1,024 threads."""
+    """Raise ValueError for more than 1,024 threads, or on Windows."""
+    if sys.platform == "win32":  # The kernels call sched_yield and clock_gettime.
+        raise ValueError("Hogwild! threads are not supported on Windows: use simulated workers")
     if count > MOST_THREADS:
         raise ValueError(
             f"{count:,} threads exceed the limit of {MOST_THREADS:,} (this machine has "
