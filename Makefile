@@ -1,4 +1,4 @@
-# Everything from a fresh machine: `make demo`, `make test`. Only Python 3.11 and make are needed.
+# `make demo`, `make check` and `make test` work on a fresh machine with Python 3.11 and make.
 
 PYTHON ?= python3
 BIN := .venv/bin
@@ -6,25 +6,25 @@ READY := .venv/.ready
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 UV := $(BIN)/uv pip install --quiet --python $(BIN)/python
 
-# Modules are compiled when they are first imported, and once, whatever the shell has set.
+# Packages are installed without bytecode, so let Python cache it on first import.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup demo test tests chaos lint types format clean
+.PHONY: setup demo check quick-tests test tests chaos lint types format clean
 
 setup: $(READY)
 
 $(READY): pyproject.toml constraints.txt $(shell find src -name '*.c')
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	# uv takes a sixth of pip's time, but reads none of its settings: these may name a smaller build
-	# of torch, or the only index that can be reached.
+	# uv is faster than pip but ignores pip's configuration, which may select a smaller torch build
+	# or the only reachable index. So pip installs torch, and is the fallback for the rest.
 	$(PIP) -c constraints.txt --no-deps torch uv
 	$(UV) -c constraints.txt -e '.[dev]' || $(PIP) -c constraints.txt -e '.[dev]'
-	# Tests compare with its optimizers, which need none of what the rest of it does.
+	# Tests use timm's optimizers as a reference. Those need none of timm's dependencies.
 	$(UV) -c constraints.txt --no-deps timm
 	touch $(READY)
 
-# Compare methods of every family in the simulator and write the report; run one for real and replay
-# that run. Without names `compare` takes all methods.
+# Compare methods of every family in the simulator and write a report, then run one method as real
+# processes and replay it.
 COMPARED := SGD AllReduceSGD CompressedAllReduceSGD PowerSGD \
 	BackupSyncSGD StaleSynchronousSGD AsyncSGD DANA \
 	DPSGD ADPSGD StochasticGradientPush ChocoSGD \
@@ -36,19 +36,28 @@ demo: $(READY)
 	$(BIN)/offbeat run --method AsyncSGD --optimizer.lr 0.1 --workers 2 --out demo/real --plots
 	$(BIN)/offbeat replay demo/real
 
-# With `--jobs 2` lint and tests run side by side.
+# The quick check: lint, types and the tests listed in tests/quick.txt.
+check: $(READY)
+	$(MAKE) --jobs 2 lint quick-tests
+
+quick-tests: $(READY)
+	$(BIN)/pytest -ra @tests/quick.txt
+
+# Lint, types and all tests. With `--jobs 2`, lint and tests run in parallel.
 test: lint tests
 
 tests: $(READY)
 	$(BIN)/pytest -ra -n 3 --dist worksteal
 
-# Kill, interrupt and starve real runs, and see that nothing hangs and nothing is left.
+# Kill, interrupt and starve real runs, and check for hangs and leaked resources.
 chaos: $(READY)
-	$(BIN)/python benchmarks/chaos.py --out benchmarks/chaos.json
+	mkdir -p build
+	$(BIN)/python benchmarks/chaos.py --out build/chaos.json
 
 lint: types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-logo
 
 types: $(READY)
 	$(BIN)/basedpyright

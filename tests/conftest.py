@@ -46,7 +46,7 @@ def pytest_collection_finish():
 IMPORTED = (
     "offbeat.runtime.loop",
     "offbeat.testing",
-    "offbeat.cli.commands.single_run",
+    "offbeat.cli.commands.run",
     "torch._dynamo",
     "hypothesis",
     "pytest",

@@ -219,7 +219,7 @@ def carry_out_anew(with_thread: bool, found: Connection) -> None:
     ended = threading.Event()
     if with_thread:
         threading.Thread(target=ended.wait).start()
-    del sys.modules["offbeat.cli.commands.single_run"]
+    del sys.modules["offbeat.cli.commands.run"]
     code = main(["run", "--nothing"])
     found.send((code, sys.modules["offbeat.cli.main"].is_alone()))
     ended.set()

@@ -1,6 +1,6 @@
 /* Lanes: small frames from one process to another by way of memory that both have mapped.
  *
- * `lanes.py` says what they are for. Here is what has to be atomic, or would take a dozen calls of
+ * `queues.py` says what they are for. Here is what has to be atomic, or would take a dozen calls of
  * Python: a frame is written by one call and taken by one.
  *
  * Both ends write to this memory, so nothing that is read from it is believed: every number is

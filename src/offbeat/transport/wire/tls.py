@@ -71,7 +71,7 @@ class TLS:
                 text = f"tls.key: {self.key} does not match the certificate {self.cert}"
             else:
                 text = (
-                    f"tls.cert, tls.key: {self.cert} or {self.key} is not in PEM format, or the key "
+                    f"tls.cert, tls.key: {self.cert} or {self.key} is not a PEM file, or the key "
                     "has a passphrase; remove it with `openssl pkey`"
                 )
             raise TLSError(text) from error

@@ -1,0 +1,73 @@
+"""Make offbeat see macOS or Windows, in every process that has this folder on `PYTHONPATH`.
+
+Only offbeat's own imports are affected, because torch and the standard library still run on Linux.
+`EMULATED_PLATFORM` holds `sys.platform` and the missing names of each module, as JSON.
+"""
+
+import builtins
+import ctypes
+import fcntl
+import json
+import multiprocessing.context
+import os
+import sys
+import warnings
+from types import ModuleType, SimpleNamespace
+
+PLATFORM, MISSING = json.loads(os.environ["EMULATED_PLATFORM"])
+REPLACED = {("sys", "platform"): PLATFORM}
+real_import = builtins.__import__
+
+
+class View:
+    """A module without the names that the emulated system lacks."""
+
+    def __init__(self, module):
+        vars(self)["_module"] = module
+
+    def __getattr__(self, name):
+        module = self._module.__name__
+        if name in MISSING.get(module, ()):
+            raise AttributeError(f"{PLATFORM} has no {module}.{name}")
+        return view(REPLACED.get((module, name), getattr(self._module, name)))
+
+    def __setattr__(self, name, value):
+        setattr(self._module, name, value)
+
+
+def view(value):
+    return View(value) if isinstance(value, ModuleType) and value.__name__ in MISSING else value
+
+
+def locking(file, mode, count):
+    """`msvcrt.locking`. A real lock would also block reads of the locked bytes."""
+    assert os.lseek(file, 0, os.SEEK_CUR) > os.fstat(file).st_size
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise PermissionError from None
+
+
+def emulated_import(name, globals=None, locals=None, fromlist=(), level=0):
+    if level or not str((globals or {}).get("__name__")).startswith("offbeat"):
+        return real_import(name, globals, locals, fromlist, level)
+    if PLATFORM == "win32":
+        if name == "msvcrt":
+            return SimpleNamespace(LK_NBLCK=2, locking=locking)
+        if name in ("fcntl", "grp", "posix", "pty", "pwd", "resource", "termios"):
+            raise ModuleNotFoundError(f"{PLATFORM} has no module {name}")
+    return view(real_import(name, globals, locals, fromlist, level))
+
+
+builtins.__import__ = emulated_import
+if PLATFORM == "win32":
+    # Windows rejects CDLL(None).
+    REPLACED["ctypes", "CDLL"] = lambda name, **options: ctypes.CDLL(os.fspath(name), **options)
+for method in ("fork", "forkserver"):
+    del multiprocessing.context._concrete_contexts[method]
+# Importing the real runtime fails, and the C extensions are not built.
+for package in ("worker", "launch", "members", "coordination", "loop"):
+    sys.modules[f"offbeat.runtime.{package}"] = None
+sys.modules["offbeat.transport"] = sys.modules["offbeat.tensors._vectors"] = None
+warnings.filterwarnings("ignore", category=EncodingWarning)
+warnings.filterwarnings("error", category=EncodingWarning, module="offbeat")
