@@ -168,8 +168,9 @@ def _from_json(data: dict[str, Any], met: dict[str, Any]) -> Outcome:
     )
 
 
-def save(outcomes: list[Outcome], directory: Path) -> None:
+def save(outcomes: list[Outcome], directory: Path | str) -> None:
     """Write hogwild.json and collisions.npz to an existing directory."""
+    directory = Path(directory)
     arrays = {
         f"{name}_{k}": getattr(outcome.collisions, name)
         for k, outcome in enumerate(outcomes)
@@ -182,12 +183,13 @@ def save(outcomes: list[Outcome], directory: Path) -> None:
         part.write_text(json.dumps(list(map(_to_json, outcomes)), indent=1), encoding="utf-8")
 
 
-def load(directory: Path) -> list[Outcome]:
+def load(directory: Path | str) -> list[Outcome]:
     """Load saved outcomes, without their parameters x.
 
     Raises:
         ValueError: if the files are missing or corrupt.
     """
+    directory = Path(directory)
     path = directory / FILE
     try:
         written: Any = json.loads(path.read_text(encoding="utf-8"))

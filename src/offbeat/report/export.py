@@ -18,7 +18,7 @@ PROCESS = 1
 """All nodes are threads of one process, so that they stand below each other."""
 
 
-def write_perfetto(run: Run, path: Path) -> Path:
+def write_perfetto(run: Run, path: Path | str) -> Path:
     """Write the trace as JSON in Google's Trace Event Format, with times in microseconds.
 
     Each node has tracks for computing and waiting, sending, and receiving. Messages are flow
@@ -27,6 +27,7 @@ def write_perfetto(run: Run, path: Path) -> Path:
 
     Format: https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
     """
+    path = Path(path)
     with whole(path) as part, part.open("w", encoding="utf-8") as file:
         file.write('{"displayTimeUnit": "ms", "traceEvents": [\n')
         for k, event in enumerate(trace_events(run)):
@@ -95,11 +96,12 @@ class _Threads:
         return self._numbers.setdefault((rank, what, lane), len(self._numbers) + 1)
 
 
-def write_csv_tables(run: Run, directory: Path) -> list[Path]:
+def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
     """Write each trace table as a CSV file, with kinds and outcomes as names.
 
     The columns follow `offbeat.core.trace.TABLES`. Times are nanoseconds from the start of the run.
     """
+    directory = Path(directory)
     directory.mkdir(parents=True, exist_ok=True)
     written: list[Path] = []
     for name, columns in TABLES.items():

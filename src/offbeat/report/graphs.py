@@ -39,13 +39,14 @@ NUMBERED = 32
 
 
 def draw_topologies(
-    topologies: Mapping[str, Topology], size: int, path: Path, round: int | None = None
+    topologies: Mapping[str, Topology], size: int, path: Path | str, round: int | None = None
 ) -> Path:
     """Draw topologies of `size` workers to a PNG or SVG file, chosen by its extension.
 
     A time-varying topology gets one panel per round of its period, up to `ROUNDS`, unless `round`
     selects one. Edges without arrows are bidirectional.
     """
+    path = Path(path)
     panels = [
         (label, topology, k)
         for label, topology in topologies.items()

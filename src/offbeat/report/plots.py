@@ -49,13 +49,13 @@ GRADIENTS = 36
 """How many gradients of the median worker a timeline spans."""
 
 
-def plot_run(run: Run, directory: Path) -> list[Path]:
+def plot_run(run: Run, directory: Path | str) -> list[Path]:
     """Write a run's accuracy.png (or loss.png) and timeline.png."""
     name = type(run.experiment.method).__name__
     return [plot_metric({name: [run]}, directory), plot_timelines({name: run}, directory)]
 
 
-def plot_comparison(comparison: Comparison, directory: Path) -> list[Path]:
+def plot_comparison(comparison: Comparison, directory: Path | str) -> list[Path]:
     """Write the metric plot and timeline.png for all methods that have a result."""
     runs = {entry.label: entry.runs for entry in comparison.entries if entry.runs}
     return [
@@ -65,12 +65,13 @@ def plot_comparison(comparison: Comparison, directory: Path) -> list[Path]:
 
 
 def plot_metric(
-    runs: Mapping[str, Sequence[Run]], directory: Path, target: float | None = None
+    runs: Mapping[str, Sequence[Run]], directory: Path | str, target: float | None = None
 ) -> Path:
     """Accuracy against time, or the loss where there is no accuracy: a line per run.
 
     The legend is in the order in which methods reach the target.
     """
+    directory = Path(directory)
     with mpl.rc_context(STYLE):
         figure, axes = _figure(9.5, 5.2)
         has_accuracy = any(
@@ -117,8 +118,9 @@ def plot_metric(
         return _save(figure, directory / ("accuracy.png" if has_accuracy else "loss.png"))
 
 
-def plot_timelines(runs: Mapping[str, Run], directory: Path) -> Path:
+def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
     """Write timeline.png: node activity in a window of each run, with one row per node."""
+    directory = Path(directory)
     columns = min(2, len(runs))
     lines = math.ceil(len(runs) / columns)
     shown = max(min(_nodes(run), ROWS) for run in runs.values())

@@ -72,11 +72,12 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     return notes
 
 
-def write_csv(comparison: Comparison, directory: Path) -> None:
+def write_csv(comparison: Comparison, directory: Path | str) -> None:
     """Write comparison.csv (one row per final run) and grid.csv (one row per tuning run).
 
     A failure that produced no run gets a row without a seed.
     """
+    directory = Path(directory)
     seconds = comparison.seconds
     rows: list[dict[str, object]] = [
         {

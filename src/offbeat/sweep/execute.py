@@ -22,6 +22,7 @@ from ..experiments.runs import Run, versions
 from ..system.parallel import shared
 from ..util import yaml12
 from ..util.files import PART, hold, whole
+from ..util.progress import count_runs
 from .cells import Cell, grid
 from .results import Row, columns_of, write_csv
 
@@ -35,7 +36,7 @@ def sweep(
     *,
     jobs: int = 1,
     light: bool = False,
-    progress: Callable[[str], None] | None = None,
+    progress: Callable[[str], None] | bool | None = None,
 ) -> list[Row]:
     """Simulate an experiment for every combination of the given settings.
 
@@ -46,7 +47,7 @@ def sweep(
         jobs: number of parallel processes. More than one requires an `if __name__ == "__main__"`
             guard in scripts.
         light: if True, traces are not saved.
-        progress: called with the name of each finished cell.
+        progress: True for a progress bar, or a callback given the name of each finished cell.
 
     Returns:
         One row per cell; the last setting varies fastest.
@@ -55,12 +56,13 @@ def sweep(
         ValueError: if the settings or the directory are invalid.
     """
     cells = grid(experiment, over)
-    return run_cells(cells, Path(directory), jobs=jobs, light=light, progress=progress)
+    with count_runs(progress, "sweep", len(cells)) as advance:
+        return run_cells(cells, directory, jobs=jobs, light=light, progress=advance)
 
 
 def run_cells(
     cells: Sequence[Cell],
-    directory: Path,
+    directory: Path | str,
     *,
     jobs: int = 1,
     light: bool = False,
@@ -72,6 +74,7 @@ def run_cells(
         ValueError: if the directory contains a different sweep or is in use.
         KeyboardInterrupt: if interrupted; completed cells are kept.
     """
+    directory = Path(directory)
     (directory / CELLS).mkdir(parents=True, exist_ok=True)
     claim(directory, cells, light)
     with _alone(directory):
@@ -172,12 +175,13 @@ def is_done(directory: Path, cell: Cell) -> bool:
     return (directory / CELLS / cell.name / RESULT).is_file()
 
 
-def read_rows(directory: Path, cells: Sequence[Cell]) -> list[Row]:
+def read_rows(directory: Path | str, cells: Sequence[Cell]) -> list[Row]:
     """Read the saved results of all cells.
 
     Raises:
         ValueError: if a result file is corrupt.
     """
+    directory = Path(directory)
     rows: list[Row] = []
     for cell in cells:
         path = directory / CELLS / cell.name / RESULT

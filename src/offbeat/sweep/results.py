@@ -71,8 +71,9 @@ def columns_of(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
     return {name: list(dict.fromkeys(cell.values[name] for cell in cells)) for name in names}
 
 
-def write_csv(rows: Sequence[Row], path: Path) -> None:
+def write_csv(rows: Sequence[Row], path: Path | str) -> None:
     """Write one CSV row per cell with its settings, metrics and error."""
+    path = Path(path)
     measured = [f.name for f in fields(Row) if f.name not in ("cell", "values")]
     with whole(path) as part, part.open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)

@@ -26,8 +26,9 @@ INK, GRID = "#808891", "rgba(128, 136, 145, 0.25)"
 DASHES = ("solid", "dash", "dot")
 
 
-def write_pages(outcomes: Sequence[Outcome], directory: Path, command: str) -> list[Path]:
+def write_pages(outcomes: Sequence[Outcome], directory: Path | str, command: str) -> list[Path]:
     """Write report.html and one PNG per figure to an existing directory."""
+    directory = Path(directory)
     every = rows(outcomes)
     written = [write_page(outcomes, directory / "report.html", command)]
     written += [draw_chart(chart, directory) for chart in charts(every)]
@@ -36,7 +37,7 @@ def write_pages(outcomes: Sequence[Outcome], directory: Path, command: str) -> l
     return written
 
 
-def write_page(outcomes: Sequence[Outcome], path: Path, command: str | None = None) -> Path:
+def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | None = None) -> Path:
     """Write a self-contained HTML report that works offline.
 
     Args:
@@ -47,6 +48,7 @@ def write_page(outcomes: Sequence[Outcome], path: Path, command: str | None = No
     Raises:
         OSError: the file cannot be written.
     """
+    path = Path(path)
     every = rows(outcomes)
     environment = Environment(
         loader=PackageLoader("offbeat.report.hogwild", "assets"),
@@ -144,5 +146,5 @@ def _figure(figure: go.Figure) -> Markup:
         font={"color": INK, "size": 12},
         margin={"l": 58, "r": 14, "t": 10, "b": 44},
     )
-    config = {"displaylogo": False, "responsive": True}
+    config = {"displaylogo": False, "responsive": True, "showSendToCloud": False}
     return Markup(figure.to_html(full_html=False, include_plotlyjs=False, config=config))

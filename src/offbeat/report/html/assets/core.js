@@ -4,6 +4,7 @@ const DATA = JSON.parse(document.getElementById("data").textContent);
 const CONFIG = {
   displaylogo: false,
   responsive: true,
+  showSendToCloud: false,
   modeBarButtonsToRemove: ["select2d", "lasso2d", "autoScale2d"],
 };
 const TOP = 28; // Room above a plot for Plotly's buttons.
