@@ -12,9 +12,8 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_map
 
-from ...core.interface import Runtime, SharedParameters
 from ...core.method import Holder
-from ...core.node import Node, Shard
+from ...core.node import Node, Runtime, Shard, SharedParameters
 from ...core.suspensions import GradientRequest
 from ...experiments.experiment import Experiment
 from ...experiments.runs import Metrics
