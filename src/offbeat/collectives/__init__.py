@@ -1,4 +1,4 @@
-"""Collectives as plain messages between nodes, so that they run wherever methods run."""
+"""Collectives built on point-to-point messages, so that they work in every runtime."""
 
 from __future__ import annotations
 
@@ -32,41 +32,41 @@ ALGORITHMS: dict[str, Algorithm] = {
     "gloo": SHARED,
     "nccl": SHARED,
 }
-"""By the name that `Cluster.all_reduce` gives them.
+"""All-reduce algorithms, keyed by the value of `Cluster.all_reduce`.
 
-Where gloo or NCCL carries large vectors members exchange as much, as often, as under `SHARED`.
+For large vectors, Gloo and NCCL use the same message sizes and counts as `SHARED`.
 """
 BACKENDS = {"gloo": "cpu", "nccl": "cuda"}
-"""What carries vectors in place of messages, and on what kind of device these are."""
+"""The `torch.distributed` backends and the device type that each supports."""
 
 
 def algorithm_for(name: str, on_one_machine: bool) -> Algorithm:
-    """What a real run reduces with: members of one machine need no ring, and get its bits."""
+    """Select the algorithm for a real run. On one machine, `SHARED` replaces the ring exactly."""
     return SHARED if name == "ring" and on_one_machine else ALGORITHMS[name]
 
 
 def require_carried(all_reduce: str, device: str | torch.device) -> None:
-    """Raise ValueError if vectors on that device are not what a backend carries."""
+    """Raise ValueError if the backend does not support the device."""
     kind = torch.device(device).type
     if BACKENDS.get(all_reduce, kind) != kind:
         fitting = next((name for name, carried in BACKENDS.items() if carried == kind), "ring")
         raise ValueError(
-            f"all_reduce {all_reduce} carries what is on {BACKENDS[all_reduce]}, and the "
-            f"parameters are on {device}; choose {fitting}"
+            f"all_reduce {all_reduce} requires {BACKENDS[all_reduce]} tensors, but the parameters "
+            f"are on {device}; use {fitting}"
         )
 
 
 def cost(algorithm: str, nodes: int, size: float, latency: float, bandwidth: float) -> float:
-    """Seconds of one all-reduce of `size` bytes over `nodes` that all enter it at once.
+    """Return the time in seconds to all-reduce `size` bytes when all `nodes` start together.
 
-    `latency` is in seconds, `bandwidth` in bytes per second of each node's line in each
-    direction. Closed forms; `tree` is exact for powers of two and an upper bound otherwise.
+    `latency` is in seconds. `bandwidth` is in bytes per second, per link and direction. The result
+    is a closed form; for `tree` it is exact for powers of two and an upper bound otherwise.
 
     Raises:
-        ValueError: no such algorithm.
+        ValueError: If the algorithm is unknown.
     """
     if algorithm not in ALGORITHMS:
         raise ValueError(
-            f"no all-reduce is called {algorithm!r}; there are {', '.join(ALGORITHMS)}"
+            f"unknown all-reduce algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
         )
     return ALGORITHMS[algorithm].seconds(nodes, size, latency, bandwidth)

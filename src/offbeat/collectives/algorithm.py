@@ -1,4 +1,4 @@
-"""What an all-reduce algorithm is: its messages, its sum, and its price."""
+"""The interface of an all-reduce algorithm and its cost model."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Chunk:
 
 
 class Lines(Protocol):
-    """What a price asks of a network whose lines are all alike; times in nanoseconds."""
+    """A network of identical links, as seen by a cost model. Times are in nanoseconds."""
 
     def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]: ...
 
@@ -40,12 +40,12 @@ class Lines(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Price:
-    """What a collective costs, member by member.
+    """The modelled cost of a collective for each member.
 
     Args:
-        finished: when each has its result, in nanoseconds.
-        sent: bytes that each sends.
-        first_to: which member each sends to first, by its place in the group.
+        finished: Completion time of each member, in nanoseconds.
+        sent: Bytes sent by each member.
+        first_to: Group index of each member's first destination.
     """
 
     finished: Sequence[int]
@@ -55,17 +55,16 @@ class Price:
 
 @dataclass(frozen=True, kw_only=True)
 class Algorithm:
-    """One way to reduce over a group.
+    """An all-reduce algorithm.
 
     Args:
-        run: every member's part, as messages; its values are not changed until it has ended.
-        mean: what `run` gives every member, bit for bit, from the members' values in order.
-        price: of values (d,) like the given one, for members on these hosts who enter at these
-            nanoseconds: the times and bytes of the messages of `run`, if nothing else is on
-            these lines.
-        seconds: closed form for n members, a message of so many bytes if whole, latency and
-            bandwidth, when all enter at once: until the last has its result.
-        in_step: whether the price is that of the messages only if all enter at one instant.
+        run: Coroutine that each member runs. Its input must not change until it returns.
+        mean: Computes a result bitwise identical to `run` from the inputs in group order.
+        price: Models the times and bytes of `run` on otherwise idle links, given an example tensor
+            (d,) and the members' hosts and start times in nanoseconds.
+        seconds: Closed-form time until the last member finishes if all start together, given the
+            group size, the full message size in bytes, the latency and the bandwidth.
+        in_step: Whether `price` is exact only if all members start together.
     """
 
     run: Callable[[Node, Tensor, Group, Tag], Coroutine[Any, Any, Tensor]]
@@ -76,7 +75,7 @@ class Algorithm:
 
 
 def message_size(values: Tensor, count: int | None = None) -> int:
-    """Bytes of a message with `count` of these values; with all of them if not given."""
+    """Return the size in bytes of a message with `count` elements (default: all)."""
     count = values.numel() if count is None else count
     overhead = codec_of(Chunk).size(Chunk(values.reshape(-1)[:0], 0, 0))
     return overhead + count * values.element_size()

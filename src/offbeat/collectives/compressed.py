@@ -1,4 +1,4 @@
-"""A mean of vectors that travel compressed."""
+"""Averaging of compressed vectors."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ class CompressedVector:
 async def compressed_mean(
     node: Node, x: Tensor, compressor: Compressor, layout: Layout, group: Group, tag: Tag
 ) -> Tensor:
-    """The mean of Q(x) over a group; `x` (d,) lies as `layout` says. Added up in x's type.
+    """Return the group mean of Q(x), summed in the dtype of `x` (d,), which follows `layout`.
 
-    Every member sends its own to every other, and takes what it sends itself, not its x: all come
-    to the same mean.
+    Members all-gather their compressed vectors. Each uses its own Q(x) instead of x, so all members
+    compute the same mean.
     """
     own = compressor.compress(x, layout, node.rng)
     everyone = await exchange(node, CompressedVector(own.coded, own.side, *tag), group, tag)

@@ -1,4 +1,4 @@
-"""Direct all-reduce: everyone sends its whole vector to everyone."""
+"""Direct all-reduce: each member sends its full vector to every other member."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from .exchange import exchange
 
 
 async def direct_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
-    """The mean of `x` (any shape), in the rounds of `exchange`.
+    """Return the group mean of `x` (any shape) using `exchange`.
 
-    Every member sends (n-1) d and holds all n vectors, which it adds in the group's order.
+    Each member sends (n-1) d elements, stores all n vectors and sums them in group order.
     """
     chunks = await exchange(node, Chunk(x.detach().reshape(-1), *tag), group, tag)
     return mean_in_order([chunk.values for chunk in chunks]).view(x.shape)

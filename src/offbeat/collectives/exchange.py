@@ -1,4 +1,4 @@
-"""Everyone sends everyone a message."""
+"""All-gather and all-to-all message exchange."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ M = TypeVar("M")
 
 
 async def exchange(node: Node, own: M, group: Group, tag: Tag | None = None) -> list[M]:
-    """The messages of all members, in the group's order; this node's is `own`.
+    """All-gather `own` and return the messages of all members in group order.
 
-    Each reads only those whose tag is `tag`, if it is given.
+    If `tag` is given, only messages with that tag are received.
     """
     return await exchange_each(node, [own] * len(group), group, tag)
 
@@ -23,10 +23,10 @@ async def exchange(node: Node, own: M, group: Group, tag: Tag | None = None) -> 
 async def exchange_each(
     node: Node, outgoing: Sequence[M], group: Group, tag: Tag | None = None
 ) -> list[M]:
-    """The same with a message of its own for each member; this node keeps that for itself.
+    """Like `exchange`, but with a separate message for each member, including this node.
 
-    In round s each member sends to the s-th after it and awaits that of the s-th before it: all at
-    once would have several senders at one receiver while other receivers are idle.
+    In round s, member i sends to i + s and receives from i - s. This avoids congesting one receiver
+    while others are idle.
     """
     n, here = len(group), group.index(node.rank)
     everyone = list(outgoing)

@@ -14,7 +14,7 @@ from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
 
 
 def chunk_bounds(size: int, parts: int) -> list[int]:
-    """Where a vector of that size is cut into chunks; the first `size % parts` have one more."""
+    """Return the chunk boundaries. The first `size % parts` chunks have one extra element."""
     base, rest = divmod(size, parts)
     bounds = [0]
     for part in range(parts):
@@ -25,10 +25,9 @@ def chunk_bounds(size: int, parts: int) -> list[int]:
 async def ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
     """The mean of `x` (any shape) over a group: n-1 steps of reduce-scatter, n-1 of all-gather.
 
-    Each of the 2(n-1) steps passes one chunk of d/n to the next member, so every member sends
-    2(n-1)/n of d (Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms"). The
-    terms of each chunk are added in ring order, beginning with the chunk's own index: the
-    result has the same bits everywhere and in every runtime.
+    Each step passes d/n elements to the next member, so each member sends 2(n-1)/n times d
+    (Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms"). Chunk i is summed in ring
+    order starting at member i, so the result is bitwise identical across members and runtimes.
     """
     n = len(group)
     values = x.detach().reshape(-1)
@@ -53,7 +52,7 @@ async def ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)
 
 
 def ring_mean(values: Sequence[Tensor]) -> Tensor:
-    """What `ring_all_reduce` gives every member, bit for bit, from the members' values in order."""
+    """Compute a result bitwise identical to `ring_all_reduce` from the inputs in group order."""
     n = len(values)
     d = values[0].numel()
     # Each member twice, so that no chunk's way round the ring has to wrap.

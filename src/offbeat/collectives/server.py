@@ -1,4 +1,4 @@
-"""Server all-reduce: all send to the group's first member, which answers with the mean."""
+"""Server all-reduce: the first member gathers all vectors and broadcasts the mean."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, messa
 
 
 async def server_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
-    """The mean of `x` (any shape), added up by the first member in the group's order."""
+    """Return the group mean of `x` (any shape), summed in group order by the first member."""
     first, *others = group
     vector = x.detach().reshape(-1)
     if node.rank != first:

@@ -1,4 +1,4 @@
-"""Sharded step: members who keep one x together each add up and step a part of it, in place."""
+"""Sharded optimizer step: each member reduces and updates one shard of shared parameters."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from .shared import joined_to_send, parts_of
 
 
 async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -> None:
-    """x <- x - lr * mean_i g_i, where all members' parameters lie in the same memory.
+    """Apply x <- x - lr * mean_i g_i to parameters that all members share in memory.
 
-    Whoever has a part of everybody's gradient knows that nobody reads x any more, and steps that
-    part; x is whole again when all have said that they have. The bits are those of the ring, and
-    the messages as many, and in the same order, as those of `shared_all_reduce`.
+    Once a member has its shard of every gradient, no member is reading x, so it updates that shard.
+    x is consistent again when all members have confirmed their updates. The result is bitwise
+    identical to the ring. The number and order of messages match `shared_all_reduce`.
     """
     parts = node.layout.even_spans(len(group))
     here = group.index(node.rank)

@@ -1,4 +1,4 @@
-"""Shared all-reduce: for members on one machine, who read in place what they send each other."""
+"""Shared-memory all-reduce for members on one machine."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ WHOLE = 2 << 20
 async def shared_all_reduce(
     node: Node, x: Dense, group: Group, tag: Tag = (0, 0), *, read_only: bool = False
 ) -> Tensor:
-    """The mean of `x` (any shape) over a group, by exchanges of everyone with everyone.
+    """Return the group mean of `x` (any shape) using all-to-all exchanges.
 
-    Each member is sent its chunk of d/n by every other, adds the terms, and sends the mean to all:
-    as many bytes as in the ring, without passing any on. Small vectors are exchanged whole
-    instead, and everyone adds up everything. The terms are added in the order of the ring
-    (`ring_all_reduce`), whose bits this gives. If it is `read_only` the caller does not write it.
+    Each member receives its chunk of d/n elements from all others, sums it and broadcasts the mean.
+    This sends as many bytes as the ring, without forwarding. Small vectors are all-gathered and
+    summed by every member instead. The result is bitwise identical to `ring_all_reduce`. With
+    `read_only`, the caller must not modify it.
     """
     if len(group) == 1:
         return joined(x).detach().clone()
@@ -102,7 +102,7 @@ def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
 
 
 def is_whole(n: int, nbytes: float) -> bool:
-    """Whether n members exchange whole vectors of so many bytes."""
+    """Return whether n members exchange vectors of this size in bytes without chunking."""
     return (n - 1) * nbytes <= WHOLE
 
 

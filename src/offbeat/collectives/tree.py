@@ -1,4 +1,4 @@
-"""Tree all-reduce: sums go up a binomial tree, and the mean comes down it."""
+"""Tree all-reduce: reduce and broadcast over a binomial tree."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ def parent(here: int) -> int:
 async def tree_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
     """The mean of `x` (any shape) by a reduction to the first member and a broadcast from it.
 
-    A member adds its children's sums to its own vector, nearest child first, and sends the sum
-    up; the mean comes down to the farthest child, the one with most below it, first.
+    Each member adds its children's sums to its vector, nearest child first, and sends the result to
+    its parent. The broadcast serves the farthest child, which has the largest subtree, first.
     """
     n = len(group)
     here = group.index(node.rank)
@@ -52,7 +52,7 @@ async def tree_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)
 
 
 def tree_mean(values: Sequence[Tensor]) -> Tensor:
-    """What `tree_all_reduce` gives every member, bit for bit, from the members' values in order."""
+    """Compute a result bitwise identical to `tree_all_reduce` from the inputs in group order."""
     n = len(values)
     sums = [value.detach().clone() for value in values]
     # Children have higher numbers: from the last member on, everyone's are complete.

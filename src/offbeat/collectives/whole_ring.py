@@ -1,4 +1,4 @@
-"""Whole-ring all-reduce: every member's whole vector goes once round the ring."""
+"""Unchunked ring all-reduce: each member's full vector is passed around the ring."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, messa
 
 
 async def whole_ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
-    """The mean of `x` (any shape): in n-1 steps each member passes on the vector it got last.
+    """Return the group mean of `x` (any shape) by forwarding full vectors for n-1 steps.
 
-    Every member sends (n-1) d, n/2 times what the ring of chunks does, and holds all n vectors,
-    which it adds in the group's order.
+    Each member sends (n-1) d elements, n/2 times as many as in the chunked ring. It stores all n
+    vectors and sums them in group order.
     """
     n = len(group)
     here = group.index(node.rank)

@@ -1,7 +1,7 @@
-"""Compression: vectors in fewer bytes, for the methods that send them.
+"""Compressors for gradients and parameters.
 
-A compressor is pure data: it can be built, compared, printed and tested with nothing running. What
-it makes of a vector is a message, so that a line's time is that of the bytes that are left.
+Compressors are stateless and can be constructed, compared, printed and tested without a runtime. A
+compressed vector is a message, so its transfer time depends on the compressed size.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a compressor is, and what it makes of a vector."""
+"""The compressor interface and the compressed message type."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from ..tensors.parameters import Layout
 
 @message
 class Compressed:
-    """A vector (d,) in fewer bytes."""
+    """The compressed representation of a vector (d,)."""
 
     coded: Tensor  # what is sent of the coordinates
     side: Tensor  # what it takes to read that: indices, scales, norms or a seed; else (0,)
 
 
 class Compressor(ABC):
-    """A way to send a vector (d,) in fewer bytes, mostly not exactly.
+    """Base class for compressors of a vector (d,). Most are lossy.
 
     Subclasses are frozen, keyword-only dataclasses.
     """
 
     @abstractmethod
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
-        """`x` (d,), whose tensors lie as `layout` says; all chance is drawn from `rng`."""
+        """Compress `x` (d,), which follows `layout`. All randomness comes from `rng`."""
 
     @abstractmethod
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:
-        """Q(x), a new vector (d,); the same to the bit wherever it is read."""
+        """Return Q(x) as a new vector (d,), bitwise identical on every node."""
 
     @property
     def contracts(self) -> bool:
         """Whether E|Q(x) - x|^2 <= (1 - delta) |x|^2 for every x, with some delta > 0.
 
-        Error feedback and CHOCO stand on it: without it what is left over grows without bound.
+        Error feedback and CHOCO-SGD require this property to keep the compression error bounded.
         """
         return True
 

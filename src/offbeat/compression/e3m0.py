@@ -1,4 +1,4 @@
-"""Numbers of four bits: a sign, three of exponent, no mantissa."""
+"""4-bit floating-point compression: one sign bit, three exponent bits and no mantissa."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ LEVELS = (0.0, *(2.0**exponent for exponent in range(-6, 1)))
 
 @dataclass(frozen=True, kw_only=True)
 class E3M0(Compressor):
-    """Q(x)_k = the nearest to x_k of 0 and +-2^-6, ..., +-2^0 times the largest modulus in x.
+    """Round each element to the nearest of 0, +-2^-6, ..., +-2^0 times the largest magnitude in x.
 
-    It contracts: the largest is exact, and no other is off by more than its own modulus.
+    Contractive: the largest element is exact, and no element's error exceeds its own magnitude.
 
     Reference: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025.
-    Differences: the largest modulus is sent along, so that no vector is too large or too small.
+    Differences: the largest magnitude is sent as a scale factor, so vectors of any scale fit.
     """
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:

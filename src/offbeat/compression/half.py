@@ -1,4 +1,4 @@
-"""Numbers of 16 bits."""
+"""16-bit floating-point compression."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from .compressor import Compressed, Compressor
 
 @dataclass(frozen=True, kw_only=True)
 class Half(Compressor):
-    """Q(x) = x rounded to 16 bits; what is beyond their range becomes their largest number.
+    """Round x to 16-bit floats, clamping values that are out of range.
 
     Args:
         dtype: "float16" has 11 significant bits up to 65504, "bfloat16" 8 bits up to 3e38.

@@ -1,4 +1,4 @@
-"""Small whole numbers, several to a byte."""
+"""Bit packing of small integers."""
 
 from __future__ import annotations
 

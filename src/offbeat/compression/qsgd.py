@@ -30,21 +30,21 @@ def quantized(x: Tensor, norm: Tensor, levels: int, uniform: Tensor) -> Tensor:
 class QSGD(Compressor):
     """Q(x) = |x| sign(x) l / s in buckets of n coordinates, l drawn so that E Q(x) = x.
 
-    l is one of the two whole numbers beside s |x_k| / |x|, with |x| the bucket's 2-norm. Then
+    l is s |x_k| / |x| rounded randomly up or down, where |x| is the bucket's 2-norm. Then
     E|Q(x) - x|^2 <= w |x|^2, where w = min(n / s^2, sqrt(n) / s).
 
     Args:
-        bits: of a coordinate, 2, 4 or 8: s = 2^(bits - 1) - 1 levels of either sign.
-        bucket: n, consecutive coordinates that share a norm.
-        unbiased: if not, Q is divided by 1 + w, and contracts however few the bits are:
+        bits: Bits per coordinate: 2, 4 or 8. Gives s = 2^(bits - 1) - 1 levels per sign.
+        bucket: n, the number of consecutive coordinates that share a norm.
+        unbiased: If False, Q is divided by 1 + w, which makes it contractive at any bit width:
             E|Q(x) - x|^2 <= (1 - 1 / (1 + w)) |x|^2.
 
-    Raises ValueError for other numbers of bits, or a bucket below 1.
+    Raises ValueError if `bits` is unsupported or `bucket` is less than 1.
 
     Reference: Alistarh et al., "QSGD: Communication-Efficient SGD via Gradient Quantization and
     Encoding", NIPS 2017, section 3; divided by 1 + w: Koloskova et al., "Decentralized Stochastic
     Optimization and Gossip Algorithms with Compressed Communication", ICML 2019.
-    Differences: levels of equal width instead of Elias codes.
+    Differences: uses fixed-width codes instead of Elias codes.
     """
 
     bits: int = 8
@@ -53,18 +53,18 @@ class QSGD(Compressor):
 
     def __post_init__(self) -> None:
         if self.bits not in WIDTHS[1:]:
-            raise ValueError(f"bits is {self.bits}; a sign and its levels take 2, 4 or 8 bits")
+            raise ValueError(f"bits is {self.bits}; it must be 2, 4 or 8")
         if self.bucket < 1:
             raise ValueError(f"bucket is {self.bucket}; it must be at least 1")
 
     @property
     def levels(self) -> int:
-        """s."""
+        """s, the number of quantization levels per sign."""
         return 2 ** (self.bits - 1) - 1
 
     @property
     def variance(self) -> float:
-        """w: the bound of E|Q(x) - x|^2 / |x|^2 while unbiased."""
+        """w, the upper bound on E|Q(x) - x|^2 / |x|^2 for the unbiased quantizer."""
         return min(self.bucket / self.levels**2, math.sqrt(self.bucket) / self.levels)
 
     @property

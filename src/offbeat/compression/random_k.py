@@ -1,4 +1,4 @@
-"""Some coordinates at random."""
+"""Random-k sparsification."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from .compressor import Compressed, Compressor, generator_of, kept_of, require_f
 
 @dataclass(frozen=True, kw_only=True)
 class RandomK(Compressor):
-    """Q(x) = k coordinates drawn anew each time, all sets of k alike, the others zero.
+    """Keep k coordinates, sampled uniformly on each call, and zero the rest.
 
-    It contracts: E|Q(x) - x|^2 = (1 - k/d) |x|^2. Both sides draw the coordinates from one seed,
-    which is sent instead of their indices.
+    Contractive: E|Q(x) - x|^2 = (1 - k/d) |x|^2. The message contains a seed instead of indices,
+    and the receiver samples the same coordinates.
 
     Args:
-        fraction: k/d; k is rounded up.
-        unbiased: multiply by d/k, so that E Q(x) = x and E|Q(x) - x|^2 = (d/k - 1) |x|^2.
+        fraction: k/d, the fraction of coordinates to keep. k is rounded up.
+        unbiased: Scale by d/k, so that E Q(x) = x and E|Q(x) - x|^2 = (d/k - 1) |x|^2.
 
     Raises ValueError for a fraction outside (0, 1].
 

@@ -1,4 +1,4 @@
-"""Signs, and one scale for each tensor."""
+"""Scaled sign compression."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from .packing import pack, unpack
 
 @dataclass(frozen=True, kw_only=True)
 class Sign(Compressor):
-    """Q(x) = mean|x| sign(x), tensor by tensor: one bit a coordinate, one scale a tensor.
+    """Q(x) = mean|x| sign(x) for each tensor: one bit per coordinate and one scale per tensor.
 
-    It contracts: |Q(x) - x|^2 = |x|^2 - |x|_1^2 / m for each tensor of m numbers. The sign of 0 is
-    taken as +1, which changes nothing of that.
+    Contractive: |Q(x) - x|^2 = |x|^2 - |x|_1^2 / m for a tensor with m elements. The sign of 0 is
+    +1, which does not affect this identity.
 
     Reference: Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression
     Schemes", ICML 2019, algorithm 1.

@@ -1,4 +1,4 @@
-"""The largest coordinates."""
+"""Top-k sparsification."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ INT32 = torch.iinfo(torch.int32)
 
 @dataclass(frozen=True, kw_only=True)
 class TopK(Compressor):
-    """Q(x) = the k coordinates of largest modulus in the whole vector, the others zero.
+    """Keep the k coordinates of largest magnitude in the whole vector and zero the rest.
 
-    It contracts: |Q(x) - x|^2 <= (1 - k/d) |x|^2. An entry costs an index of 4 bytes (8 where d is
-    too large for that) beside its value.
+    Contractive: |Q(x) - x|^2 <= (1 - k/d) |x|^2. Each entry adds a 4-byte index, or an 8-byte index
+    if d requires it.
 
     Args:
-        fraction: k/d; k is rounded up.
+        fraction: k/d, the fraction of coordinates to keep. k is rounded up.
 
     Raises ValueError for a fraction outside (0, 1].
 

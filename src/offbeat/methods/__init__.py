@@ -1,4 +1,4 @@
-"""The registry of methods: one file here and one line below for each."""
+"""Distributed training methods and their registry, `METHODS`."""
 
 from __future__ import annotations
 

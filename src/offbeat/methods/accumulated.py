@@ -23,23 +23,24 @@ class Accrued:
 
 @dataclass(frozen=True, kw_only=True)
 class AccumulatedAsyncSGD(GatheringSGD):
-    """Asynchronous SGD whose server makes one step of N pushes, each of L gradients of one worker.
+    """Asynchronous SGD that accumulates L gradients per push and N pushes per server step.
 
-    A worker takes L gradients at the parameters it pulled last, and pushes them together. Nobody
-    waits for others: each push is answered at once with the present parameters. Staleness is
-    counted in the server's steps, and falls as N grows. N = L = 1 is asynchronous SGD.
+    A worker computes L gradients at the parameters it last pulled and pushes them together. Workers
+    do not wait for each other: the server replies to each push immediately with the current
+    parameters. Staleness is measured in server steps and decreases as N grows. N = L = 1 recovers
+    asynchronous SGD.
 
     Args:
-        global_accumulation: N, pushes to a step.
-        local_accumulation: L, gradients to a push.
-        reduction: the step is along the "mean" of its N L gradients or along their "sum".
-        rule: what the learning rate is multiplied by, by staleness.
+        global_accumulation: N, the number of pushes per server step.
+        local_accumulation: L, the number of gradients per push.
+        reduction: Whether a step uses the "mean" or the "sum" of its N L gradients.
+        rule: Learning rate multiplier as a function of staleness.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Aji and Heafield, "Making Asynchronous Stochastic Gradient Descent Work for
     Transformers", 2019.
-    Differences: the paper adds gradients up, as "sum" does; the default is the mean, so that one
-    learning rate does for every N and L. The rule is an addition.
+    Differences: the paper sums gradients. The default here is the mean, so that one learning rate
+    works for every N and L. The staleness rule is not in the paper.
     """
 
     global_accumulation: int = 4

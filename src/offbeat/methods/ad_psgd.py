@@ -38,23 +38,23 @@ class Exchange:
 class ADPSGD(Method):
     """AD-PSGD: x_i, x_j <- (x_i + x_j) / 2 with a random neighbour j, then x_i <- x_i - lr * g_i.
 
-    The averaging goes on while the gradient is computed, at a snapshot taken before. It exchanges
-    differences: j subtracts delta = (x_j - x_i) / 2 and sends it to i, who adds it. Whatever
-    either has applied in between is kept, and the sum of all x never changes.
+    Averaging overlaps with the gradient computation, which uses an earlier snapshot. Workers
+    exchange differences: j subtracts delta = (x_j - x_i) / 2 and sends it to i, which adds it. This
+    preserves concurrent updates on both workers and the sum of all x.
 
-    Two offers that cross would swap x_i and x_j instead of averaging them. So a worker whose own
-    offer is out puts off those of higher rank until it is answered; waits then go from higher to
-    lower ranks only, and no graph deadlocks.
+    Two simultaneous offers would swap x_i and x_j instead of averaging them. A worker with an
+    outstanding offer therefore defers offers from higher ranks until it receives its reply. Only
+    higher ranks wait for lower ranks, so no graph can deadlock.
 
     Args:
-        topology: who may average with whom.
+        topology: Graph of the workers that can average with each other.
 
-    Roles: worker, answer (beside it). Messages: Offer, Difference.
+    Roles: worker, answer (background). Messages: Offer, Difference.
     Reference: Lian et al., "Asynchronous Decentralized Parallel Stochastic Gradient Descent",
     ICML 2018, algorithm 1.
-    Differences: differences instead of values, so that the graph need not be bipartite. An offer
-    counts as it was sent, so two that cross halve the distance between their senders and do not end
-    it. Momentum stays with its worker.
+    Differences: workers exchange differences instead of values, so the graph need not be bipartite.
+    An offer uses the parameters at send time, so two simultaneous offers halve the distance between
+    their senders instead of eliminating it. Momentum is local to each worker.
     """
 
     topology: Topology = field(default_factory=Ring)

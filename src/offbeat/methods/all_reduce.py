@@ -14,7 +14,7 @@ from ..core.node import Node
 class AllReduceSGD(Method):
     """Synchronous data-parallel SGD: x <- x - lr * mean_i g_i(x), on every worker.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Goyal et al., "Accurate, Large Minibatch SGD", 2017, eq. (2).
     """
 
@@ -32,12 +32,11 @@ class AllReduceSGD(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class RingAllReduceSGD(AllReduceSGD):
-    """All-reduce SGD that passes the ring's chunks as messages of its own.
+    """All-reduce SGD with the ring all-reduce implemented as explicit messages.
 
-    Equal to `AllReduceSGD` to the bit: the same ring, message by message, instead of the
-    runtime's collective.
+    The result is bitwise identical to `AllReduceSGD`, which uses the runtime's collective.
 
-    Roles: worker. Messages: Chunk, 2(n-1) of d/n a step.
+    Roles: worker. Messages: Chunk, 2(n-1) of size d/n per step.
     Reference: Patarasuk and Yuan, "Bandwidth optimal all-reduce algorithms", 2009.
     """
 

@@ -93,36 +93,38 @@ class LocalRun:
 
 @dataclass(frozen=True, kw_only=True)
 class AsyncLocalSGD(ServerMethod):
-    """Asynchronous Local SGD: the server steps along each worker's change as it comes.
+    """Asynchronous Local SGD: the server applies each worker's pseudo-gradient on arrival.
 
     H_w local steps;  g = theta_start - x_w;  theta <- OuterOpt(theta, g);  x_w <- theta
 
-    Momentum that decays at every arrival grows too large, as k changes of the same place are one
-    change. Delayed Nesterov (DN) takes in the mean of N of them at once. Dynamic local updates
-    (DyLU) let slow workers make fewer steps, H_w = floor(v_w / max v * H), so that nobody's change
-    is late.
+    Updating the momentum on every arrival makes it too large, because k pseudo-gradients from the
+    same starting point amount to one update. Delayed Nesterov (DN) updates it once with the mean of
+    N pseudo-gradients. With dynamic local updates (DyLU), slow workers take fewer steps, H_w =
+    floor(v_w / max v * H), so that all workers finish at about the same time.
 
-    OuterOpt is DN; Nesterov's momentum is `momentum_period=1` and SGD that with
-    `outer_momentum=0`, along whole changes: then divide `outer_lr` by the workers.
+    OuterOpt is DN. Set `momentum_period=1` for Nesterov momentum, and also `outer_momentum=0` for
+    SGD. Both apply each pseudo-gradient in full, so divide `outer_lr` by the number of workers.
 
     Args:
-        local_steps: H, of the fastest worker; before speeds are known, of all.
-        outer_lr: of the outer optimizer, for a mean of N changes.
-        outer_momentum: beta.
-        momentum_period: N, arrivals from one change of the momentum to the next; None is the
-            number of workers.
-        momentum_activation: c, from 0 to 1/N, the momentum's share in a step between.
-        dynamic: whether slow workers make fewer local steps.
+        local_steps: H, the number of local steps of the fastest worker. All workers use H until
+            their speeds are known.
+        outer_lr: Outer learning rate, applied to the mean of N pseudo-gradients.
+        outer_momentum: beta, the outer momentum factor.
+        momentum_period: N, the number of arrivals per momentum update. Defaults to the number of
+            workers.
+        momentum_activation: c in [0, 1/N], the fraction of the momentum applied in steps between
+            momentum updates.
+        dynamic: Whether slow workers take fewer local steps.
 
-    The trace has local steps, of staleness 0, and the servers' own: theirs is how many changes of
-    others came since the worker was sent its model.
+    The trace records local steps with staleness 0. The staleness of a server step is the number of
+    pseudo-gradients received from other workers since the worker was sent its model.
 
     Roles: worker, server. Messages: PseudoGradient, Model.
     Reference: Liu et al., "Asynchronous Local-SGD Training for Language Modeling", 2024,
     algorithms 2 and 3.
-    Differences: a worker's speed is that of its last local steps; no grace period in which arrivals
-    are gathered; each worker keeps its own share of the data, its inner optimizer's buffers, and
-    the experiment's learning-rate schedule.
+    Differences: a worker's speed is measured over its most recent local steps. There is no grace
+    period for grouping arrivals. Each worker keeps its data shard and inner optimizer state, and
+    follows the experiment's learning rate schedule.
     """
 
     local_steps: int = 8

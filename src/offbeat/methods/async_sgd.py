@@ -27,15 +27,15 @@ class Pull:  # server -> worker
 
 @dataclass(frozen=True, kw_only=True)
 class AsyncSGD(ServerMethod):
-    """Asynchronous SGD: the server applies each gradient as it comes, x <- x - lr * g(x_{k-tau}).
+    """Asynchronous SGD: the server applies each gradient on arrival, x <- x - lr * g(x_{k-tau}).
 
-    Each worker gets the parameters back that its gradient was applied to, and goes on from them.
-    Several servers share the parameters, each with a clock of its own.
+    The server replies with the updated parameters, and the worker continues from them. With
+    multiple servers, the parameters are sharded and each shard has its own version counter.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Dean et al., "Large Scale Distributed Deep Networks", 2012, section 4.1 (Downpour
     with n_fetch = n_push = 1).
-    Differences: a worker makes no step of its own between push and fetch.
+    Differences: workers take no local step between push and fetch.
     """
 
     messages: ClassVar[tuple[type, ...]] = (Push, Pull)
@@ -51,7 +51,7 @@ class AsyncSGD(ServerMethod):
         await self.exchange(node, gradient.vector, gradient.versions)
 
     async def exchange(self, node: Node, gradient: Tensor, versions: Sequence[int]) -> None:
-        """Push a gradient (d,), taken at those versions of the shards, and pull parameters."""
+        """Push a gradient (d,) computed at the given shard versions, then pull the parameters."""
         for shard in node.shards:
             node.send(shard.server, Push(gradient[shard.span], versions[shard.index]))
         for shard in node.shards:

@@ -22,22 +22,23 @@ class Average:
 
 @dataclass(frozen=True, kw_only=True)
 class AveragedAsyncSGD(AsyncSGD):
-    """Asynchronous averaged SGD: the model is the mean of what the server has held since step t_0.
+    """Asynchronous averaged SGD: the model is the mean of the server's iterates since step t_0.
 
     x <- x - lr * g(x_{k-tau});  mean <- mean + (x - mean) / max(1, k - t_0)
 
-    Workers are sent x, and so compute what they do in asynchronous SGD; the mean goes nowhere. It
-    needs one pass over the data where x needs several, if the rate falls more slowly than 1/t, as
-    `XuSchedule` does, and if t_0 is an early part of the pass.
+    Workers receive x, never the mean, so they compute the same gradients as in asynchronous SGD.
+    The mean needs one pass over the data where x needs several, provided that the learning rate
+    decays more slowly than 1/t (see `XuSchedule`) and t_0 is early in the pass.
 
     Args:
-        start: t_0, in steps of the server; up to it the mean is x.
+        start: t_0, the server step at which averaging starts. Until then, the mean equals x.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: You and Xu, "Improving training time of deep neural network with asynchronous
     averaged stochastic gradient descent", ISCSLP 2014; Xu, "Towards optimal one pass large scale
     learning with averaged stochastic gradient descent", 2011.
-    Differences: the mean is Xu's, which begins at any step; several servers have one for each part.
+    Differences: uses Xu's average, which can start at any step. With multiple servers, each shard
+    is averaged separately.
     """
 
     start: int = 50

@@ -23,16 +23,17 @@ class Arrived:
 class BackupSyncSGD(AsyncSGD):
     """Synchronous SGD with b backups: x <- x - lr * mean of the first N of n = N + b gradients.
 
-    The server waits for the first N gradients of its present parameters and answers their workers
-    when the step is made. A gradient that comes later is dropped, and its worker goes on from the
-    present parameters. b = 0 is synchronous SGD. Of fewer than N live workers all are needed.
+    The server waits for the first N gradients computed at its current parameters, takes a step and
+    replies to those workers. Later gradients are dropped, and their workers continue from the
+    current parameters. b = 0 recovers synchronous SGD. If fewer than N workers are alive, the
+    server waits for all of them.
 
     Args:
-        backups: b, how many of the workers a step goes without; below the number of workers.
+        backups: b, the number of backup workers. Must be less than the number of workers.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Chen et al., "Revisiting Distributed Synchronous SGD", 2016.
-    Differences: one server, which says for all parameters who came first.
+    Differences: a single server selects the first N gradients for all parameters.
     """
 
     backups: int = 1
@@ -44,13 +45,13 @@ class BackupSyncSGD(AsyncSGD):
         super().validate(workers)
         if not 0 <= self.backups < workers:
             raise ValueError(
-                f"backups is {self.backups}; it must be from 0 to below the number of workers, "
-                f"{workers}"
+                f"backups is {self.backups}; it must be at least 0 and less than the number of "
+                f"workers, {workers}"
             )
         if self.servers != 1:
             raise ValueError(
-                f"servers is {self.servers}; BackupSyncSGD needs one, because several would make "
-                "their steps of different workers' gradients"
+                f"servers is {self.servers}; BackupSyncSGD requires 1, because multiple servers "
+                "would select gradients from different workers"
             )
 
     def staleness_bound(self, workers: int) -> int | None:

@@ -25,30 +25,29 @@ class Copies:
 
 @dataclass(frozen=True, kw_only=True)
 class ChocoSGD(Method):
-    """CHOCO-SGD: a local step, then gossip on public copies x^, kept up by compressed differences.
+    """CHOCO-SGD: a local step, then gossip on public copies x^ updated by compressed differences.
 
     x_i <- x_i - lr * g_i(x_i);  x^_j <- x^_j + Q(x_j - x^_j) for i and its neighbours j;
     x_i <- x_i + gamma sum_j W_ij (x^_j - x^_i)
 
-    Each worker sends its Q(x_i - x^_i) to its neighbours, so all of them hold the same x^_i. As x_i
-    settles the differences vanish, and with them the error of compression. The sum of all x_i is
-    that of the local steps, whatever Q does. Who comes late would know nobody's copies, so every
-    worker has to be there from the start to the end.
+    Each worker sends Q(x_i - x^_i) to its neighbours, so they all store the same x^_i. As x_i
+    converges, the differences and the compression error vanish. Gossip preserves the sum of all x_i
+    for any Q. A worker that joined late would lack the public copies, so all workers must be
+    present for the whole run.
 
-    `Identity` with gamma = 1 is x <- W (x - lr * g(x)), the gossip after the step, where D-PSGD has
-    x <- W x - lr * g(x): SGP on that topology.
+    `Identity` with gamma = 1 gives x <- W (x - lr * g(x)), which is SGP on the same topology. It
+    gossips after the step, whereas D-PSGD computes x <- W x - lr * g(x).
 
     Args:
-        topology: static, of symmetric weights W whose rows and columns sum to 1.
-        compressor: Q; it has to contract.
-        gamma: consensus step size in (0, 1], the smaller the less Q lets through.
+        topology: Static topology with a symmetric, doubly stochastic mixing matrix W.
+        compressor: Q, a contractive compressor.
+        gamma: Consensus step size in (0, 1]. Use smaller values with stronger compression.
 
     Roles: worker. Messages: Compressed.
     Reference: Koloskova et al., "Decentralized Stochastic Optimization and Gossip Algorithms with
     Compressed Communication", ICML 2019, algorithm 2.
-    Differences: the x^ are 0 at first; the authors' code begins them at x, and in it x_i is drawn
-    to the x^ of the round before. Momentum and other buffers of the inner optimizer stay with their
-    worker.
+    Differences: x^ is initialized to 0. The authors' code initializes it to x and mixes with the x^
+    of the previous round. The inner optimizer state, such as momentum, is local to each worker.
     """
 
     topology: Topology = field(default_factory=Ring)
@@ -66,24 +65,26 @@ class ChocoSGD(Method):
             raise ValueError(f"gamma is {self.gamma:g}; it must be above 0 and at most 1")
         if not self.compressor.contracts:
             raise ValueError(
-                f"CHOCO-SGD needs a compressor that contracts, and {self.compressor} does not: the "
-                "copies would never come near what they stand for"
+                f"CHOCO-SGD requires a contractive compressor, but got {self.compressor}; the "
+                "public copies would not converge"
             )
         name = type(self.topology).__name__
         if self.topology.period(workers) != 1:
             raise ValueError(
-                f"CHOCO-SGD needs a static topology, and {name} changes from round to round: a "
-                "neighbour would miss what was sent to others meanwhile"
+                f"CHOCO-SGD requires a static topology, but {name} is time-varying; neighbours "
+                "would miss updates to the public copies"
             )
         W = mixing_matrix(self.topology, workers)
         try:
             require_doubly_stochastic(W)
         except ValueError as error:
-            raise ValueError(f"CHOCO-SGD cannot use {name} of {workers}: {error}") from error
+            raise ValueError(
+                f"CHOCO-SGD cannot use {name} with {workers} workers: {error}"
+            ) from error
         if not np.allclose(W, W.T, rtol=0, atol=1e-9):
             raise ValueError(
-                f"CHOCO-SGD needs symmetric weights, and {name} of {workers} workers has others: "
-                "use MetropolisHastings(topology=...) of an undirected one"
+                f"CHOCO-SGD requires symmetric weights, but {name} with {workers} workers is "
+                "asymmetric; use MetropolisHastings(topology=...) with an undirected topology"
             )
 
     async def step(self, node: Node) -> None:

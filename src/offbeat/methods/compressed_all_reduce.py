@@ -23,21 +23,21 @@ class ErrorMemory:
 class CompressedAllReduceSGD(Method):
     """Synchronous SGD on compressed gradients, x <- x - lr * mean_i Q(g_i + e_i), on every worker.
 
-    Error feedback keeps what compression leaves out, e_i <- g_i + e_i - Q(g_i + e_i), so that it is
-    sent later: the sum of all that was sent and of e_i is the sum of all gradients. Every worker
-    sends its Q(g_i + e_i) to every other, as sums of compressed vectors are seldom so compressed.
+    Error feedback stores the compression error, e_i <- g_i + e_i - Q(g_i + e_i), and sends it
+    later, so the transmitted values plus e_i sum to the sum of all gradients. Workers all-gather
+    Q(g_i + e_i), because a sum of compressed vectors generally has no equally compact form.
 
     Args:
-        compressor: Q. With error feedback it has to contract.
-        error_feedback: without it e_i stays zero, for a Q that is unbiased, such as `QSGD`.
+        compressor: Q. Must be contractive when error feedback is enabled.
+        error_feedback: If False, e_i stays zero. Disable it for an unbiased Q, such as `QSGD`.
 
-    Roles: worker. Messages: Compressed, n-1 of them a step.
+    Roles: worker. Messages: Compressed, n-1 per step.
     Reference: Karimireddy et al., "Error Feedback Fixes SignSGD and other Gradient Compression
     Schemes", ICML 2019, algorithm 2; Stich et al., "Sparsified SGD with Memory", NeurIPS 2018,
     algorithm 1.
-    Differences: e_i holds gradients instead of steps lr * g_i, the same while lr is constant;
-    momentum acts on the mean. The mean is added up in the order of `AllReduceSGD`, whose bits
-    `Identity` gives.
+    Differences: e_i accumulates gradients instead of updates lr * g_i, which is equivalent at a
+    constant learning rate. Momentum is applied to the mean. The summation order matches
+    `AllReduceSGD`, so `Identity` gives bitwise identical results.
     """
 
     compressor: Compressor = field(default_factory=TopK)
@@ -52,8 +52,8 @@ class CompressedAllReduceSGD(Method):
         super().validate(workers)
         if self.error_feedback and not self.compressor.contracts:
             raise ValueError(
-                f"error feedback needs a compressor that contracts, and {self.compressor} does "
-                "not: what is left out would grow without bound; turn error_feedback off"
+                f"error feedback requires a contractive compressor, but got {self.compressor}; "
+                "the error would grow without bound, so set error_feedback=False"
             )
 
     async def step(self, node: Node) -> None:

@@ -23,15 +23,15 @@ class Weighted:
 class DPSGD(Method):
     """D-PSGD: x_i <- sum_j W_ij x_j - lr * g_i(x_i).
 
-    The gradient is taken at x_i before the averaging, so that both go on at once.
+    The gradient is computed at x_i before averaging, so computation overlaps with communication.
 
     Args:
-        topology: of doubly stochastic weights W, possibly time-varying.
+        topology: Topology with a doubly stochastic mixing matrix W. May be time-varying.
 
     Roles: worker. Messages: Weighted.
     Reference: Lian et al., "Can Decentralized Algorithms Outperform Centralized Algorithms? A Case
     Study for Decentralized Parallel Stochastic Gradient Descent", NIPS 2017, algorithm 1.
-    Differences: W need not be symmetric; momentum stays with its worker.
+    Differences: W need not be symmetric. Momentum is local to each worker.
     """
 
     topology: Topology = field(default_factory=Ring)
@@ -49,8 +49,8 @@ class DPSGD(Method):
             except ValueError as error:
                 method, name = type(self).__name__, type(self.topology).__name__
                 raise ValueError(
-                    f"{method} needs a doubly stochastic mixing matrix, and {name} of {workers} "
-                    f"workers has none: {error}"
+                    f"{method} needs a doubly stochastic mixing matrix, but got {name} with "
+                    f"{workers} workers: {error}"
                 ) from error
 
     async def step(self, node: Node) -> None:

@@ -37,20 +37,21 @@ class Momenta:
 
 @dataclass(frozen=True, kw_only=True)
 class DANA(AsyncSGD):
-    """DANA: the server keeps a momentum for each worker, and sends what it expects x to be soon.
+    """DANA: the server keeps one momentum buffer per worker and sends a look-ahead estimate of x.
 
-    v_i <- beta v_i + g_i;  x <- x - lr v_i;  worker i goes on from x - lr beta sum_j v_j
+    v_i <- beta v_i + g_i;  x <- x - lr v_i;  worker i continues from x - lr beta sum_j v_j
 
-    By when i's next gradient comes, the others' momenta have moved x by about that much. One
-    worker takes the points of SGD with Nesterov momentum. beta = 0 is asynchronous SGD.
+    The look-ahead approximates how far momentum moves x before the worker's next gradient arrives.
+    With one worker, gradients are computed at the same points as in SGD with Nesterov momentum.
+    beta = 0 recovers asynchronous SGD.
 
     Args:
-        momentum: beta, from 0 to below 1.
+        momentum: beta in [0, 1), the momentum factor.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Hakimi et al., "Taming Momentum in a Distributed Asynchronous Environment", 2019.
-    Differences: the momentum is the method's own, so the inner optimizer is meant to be SGD
-    without any, and its weight decay has none; those who have departed are not looked ahead for.
+    Differences: the method applies momentum itself, so use SGD without momentum as the inner
+    optimizer. Weight decay bypasses the momentum. The look-ahead excludes departed workers.
     """
 
     momentum: float = 0.5
@@ -60,7 +61,9 @@ class DANA(AsyncSGD):
     def validate(self, workers: int) -> None:
         super().validate(workers)
         if not 0 <= self.momentum < 1:
-            raise ValueError(f"momentum is {self.momentum:g}; it must be from 0 to below 1")
+            raise ValueError(
+                f"momentum is {self.momentum:g}; it must be at least 0 and less than 1"
+            )
 
     async def serve(self, node: Node) -> None:
         worker, push = await node.recv(Push)

@@ -14,10 +14,10 @@ from .async_sgd import AsyncSGD, Pull, Push
 def delay_compensated(
     gradient: Tensor, now: Tensor, backup: Tensor, strength: float | Tensor
 ) -> Tensor:
-    """g + lambda * g * g * (x_t - x_bak), elementwise: a first-order guess of g at x_t.
+    """Return g + lambda * g * g * (x_t - x_bak), a first-order estimate of the gradient at x_t.
 
-    All of shape (d,), lambda too if it is no number. Zheng et al. 2017, eq. (5) with the diagonal
-    approximation of section 3.2.
+    Products are elementwise. All tensors have shape (d,); lambda may be a scalar. See Zheng et al.
+    2017, eq. (5), with the diagonal approximation of section 3.2.
     """
     return gradient + strength * gradient * gradient * (now - backup)
 
@@ -40,10 +40,10 @@ class Backups:
 class DelayCompensatedSGD(AsyncSGD):
     """DC-ASGD with a constant strength: x <- x - lr * (g + lambda g*g*(x - x_bak(m))).
 
-    x_bak(m) is what worker m pulled last, the point its gradient was taken at.
+    x_bak(m) denotes the parameters that worker m last pulled and computed its gradient at.
 
     Args:
-        strength: lambda; 0 is asynchronous SGD.
+        strength: lambda, the compensation strength. 0 recovers asynchronous SGD.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation",
@@ -71,7 +71,7 @@ class DelayCompensatedSGD(AsyncSGD):
         node.send(worker, Pull(node.parameters, node.version))
 
     def strength_for(self, node: Node, worker: int, gradient: Tensor) -> float | Tensor:
-        """lambda_t, a number or (d,), for that worker's gradient (d,)."""
+        """Return lambda_t, a scalar or a tensor (d,), for a worker's gradient (d,)."""
         return self.strength
 
 
@@ -89,15 +89,15 @@ class AdaptiveDelayCompensatedSGD(DelayCompensatedSGD):
     MeanSquare <- m MeanSquare + (1 - m) g*g;  x <- x - lr * (g + lambda_t g*g*(x - x_bak(m)))
 
     Args:
-        strength: lambda; 0 is asynchronous SGD.
-        decay: m, from 0 to below 1.
-        epsilon: eps, positive.
+        strength: lambda, the compensation strength. 0 recovers asynchronous SGD.
+        decay: m in [0, 1), the decay factor of the moving average.
+        epsilon: eps, a positive term added for numerical stability.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Zheng et al., "Asynchronous Stochastic Gradient Descent with Delay Compensation",
     ICML 2017, algorithm 2 (DC-ASGD-a).
-    Differences: the paper's text has one MeanSquare; this is one for each worker, brought up to
-    date before it is used, as in the authors' code.
+    Differences: the paper describes a single MeanSquare. Like the authors' code, this
+    implementation keeps one per worker and updates it before use.
     """
 
     strength: float = 2.0
@@ -107,7 +107,7 @@ class AdaptiveDelayCompensatedSGD(DelayCompensatedSGD):
     def validate(self, workers: int) -> None:
         super().validate(workers)
         if not 0 <= self.decay < 1:
-            raise ValueError(f"decay is {self.decay:g}; it must be from 0 to below 1")
+            raise ValueError(f"decay is {self.decay:g}; it must be at least 0 and less than 1")
         if not self.epsilon > 0:
             raise ValueError(f"epsilon is {self.epsilon:g}; it must be positive")
 

@@ -11,23 +11,23 @@ from .staleness import DelayAdaptive, DropBeyond, StalenessRule
 
 @dataclass(frozen=True, kw_only=True)
 class DelayAdaptiveSGD(GatheringSGD):
-    """Delay-adaptive SGD: x <- x - lr * min(1, T / tau) g(x_{k-tau}): a late gradient steps less.
+    """Delay-adaptive SGD scales down stale gradients: x <- x - lr * min(1, T / tau) g(x_{k-tau}).
 
-    With T the number of workers n and lr = 1/(2 n L) this is the rate min{1/(2 n L), 1/(2 L tau)}
-    of the convergence theorem without noise. The rate depends on the delay only, not on the
-    gradient.
+    With T = n workers and lr = 1/(2 n L), this gives the learning rate min{1/(2 n L), 1/(2 L tau)}
+    of the noise-free convergence theorem. The learning rate depends on the delay, not the gradient.
 
     Args:
-        threshold: T, the delay in steps up to which the whole rate applies; the number of workers
-            if not given.
-        late: beyond T a gradient's rate is "scale"d by T / tau, or it is "drop"ped.
+        threshold: T, the largest delay in steps that uses the full learning rate. Defaults to the
+            number of workers.
+        late: For delays above T, "scale" multiplies the learning rate by T / tau and "drop"
+            discards the gradient.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Mishchenko et al., "Asynchronous SGD Beats Minibatch SGD Under Arbitrary Delays",
     NeurIPS 2022; Koloskova, Stich and Jaggi, "Sharper Convergence Guarantees for Asynchronous SGD
     for Distributed and Federated Learning", NeurIPS 2022.
-    Differences: a dropped gradient makes no step, so it does not count in the delay of others. The
-    theory is of plain SGD; momentum and other buffers are the inner optimizer's.
+    Differences: a dropped gradient causes no step, so it does not add to the delay of other
+    gradients. The theory covers plain SGD; momentum and other state come from the inner optimizer.
     """
 
     threshold: int | None = None
@@ -36,7 +36,7 @@ class DelayAdaptiveSGD(GatheringSGD):
     def validate(self, workers: int) -> None:
         super().validate(workers)
         if self.late == "drop" and self.threshold is None:
-            raise ValueError('late is "drop"; give the threshold beyond which to drop')
+            raise ValueError('late is "drop"; set threshold to the maximum delay to accept')
 
     def gathers(self, workers: int) -> int:
         return 1

@@ -23,29 +23,30 @@ def check_outer(lr: float, momentum: float) -> None:
     if not lr > 0:
         raise ValueError(f"outer_lr is {lr:g}; it must be positive")
     if not 0 <= momentum < 1:
-        raise ValueError(f"outer_momentum is {momentum:g}; it must be from 0 to below 1")
+        raise ValueError(f"outer_momentum is {momentum:g}; it must be at least 0 and less than 1")
 
 
 @dataclass(frozen=True, kw_only=True)
 class DiLoCo(LocalSGD):
-    """DiLoCo: local steps; every H of them an outer Nesterov step on the mean change.
+    """DiLoCo: H local steps, then an outer Nesterov step on the mean pseudo-gradient.
 
     Delta = mean_i (theta - x_i);  m <- mu m + Delta;  theta <- theta - lr (Delta + mu m)
 
-    theta is where all workers begin their local steps. lr = 1 and mu = 0 is Local SGD, and with
-    H = 1 data-parallel SGD.
+    All workers start their local steps from theta. lr = 1 and mu = 0 recovers Local SGD, or
+    data-parallel SGD if also H = 1.
 
     Args:
-        local_steps: H.
-        outer_lr: of the outer Nesterov SGD.
-        outer_momentum: mu of the outer Nesterov SGD.
+        local_steps: H, the number of local steps per outer step.
+        outer_lr: Learning rate of the outer Nesterov SGD.
+        outer_momentum: mu, the momentum factor of the outer Nesterov SGD.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Douillard et al., "DiLoCo: Distributed Low-Communication Training of Language
     Models", 2023, algorithm 1.
-    Differences: the paper's inner optimizer is AdamW and its H 500; here both are settings. The
-    inner optimizer's buffers stay with their worker, as in the paper, and are not reset. The model
-    that is evaluated is the workers' mean, the paper's is theta: between outer steps they differ.
+    Differences: the paper uses AdamW as the inner optimizer and H = 500; both are configurable
+    here. As in the paper, inner optimizer state is local to each worker and is not reset.
+    Evaluation uses the mean over workers, whereas the paper uses theta; the two differ between
+    outer steps.
     """
 
     local_steps: int = 16

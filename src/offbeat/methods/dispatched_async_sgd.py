@@ -1,4 +1,4 @@
-"""Asynchronous SGD whose server hands the minibatches out."""
+"""Asynchronous SGD with minibatches assigned by the server."""
 
 from __future__ import annotations
 
@@ -59,16 +59,16 @@ class Assignment:
 
 @dataclass(frozen=True, kw_only=True)
 class DispatchedAsyncSGD(ServerMethod):
-    """Asynchronous SGD, x <- x - lr * g(x_{k-tau}), over one common order of the samples.
+    """Asynchronous SGD, x <- x - lr * g(x_{k-tau}), over one global sample order.
 
-    With the parameters the first server sends the sample numbers of the next minibatch, so within
-    an epoch no sample is used twice, whoever is fast. What a departed worker owed is handed out
-    again. One worker sees the minibatches that serial SGD sees.
+    The first server sends the sample indices of the next minibatch with the parameters, so no
+    sample is used twice in an epoch, regardless of worker speeds. The unfinished minibatch of a
+    departed worker is reassigned. A single worker sees the same minibatches as serial SGD.
 
     Roles: worker, server. Messages: Result, Work.
     Reference: Li et al., "Scaling Distributed Machine Learning with the Parameter Server",
     OSDI 2014.
-    Differences: the workers hold all samples and are sent their numbers only.
+    Differences: every worker stores the full dataset and receives only sample indices.
     """
 
     messages: ClassVar[tuple[type, ...]] = (Result, Work)

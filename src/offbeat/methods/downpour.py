@@ -35,28 +35,28 @@ class Accrued:
 
 @dataclass(frozen=True, kw_only=True)
 class Downpour(ServerMethod):
-    """Downpour SGD: workers go on alone between fetching parameters and pushing summed gradients.
+    """Downpour SGD: workers train locally between fetching parameters and pushing summed gradients.
 
     Each step:  accrued += g(x_i);  x_i <- x_i - alpha g(x_i)
-    Every n_push steps the server steps along accrued, which begins anew; every n_fetch steps x_i is
-    what the server holds, which may have come while the gradient was computed.
+    Every n_push steps, the server applies accrued and the worker resets it. Every n_fetch steps,
+    x_i is replaced by the server's parameters. The fetch can overlap with the gradient computation.
 
-    The server's step is the inner optimizer's: `torch.optim.Adagrad` makes it the paper's, its
-    eps = 1e-10 added outside the root. A push of k gradients is their sum, not their mean.
+    The server uses the inner optimizer. Use `torch.optim.Adagrad` to match the paper; it adds eps =
+    1e-10 outside the square root. A push contains the sum of its gradients, not their mean.
 
     Args:
-        fetch_every: n_fetch, steps of a worker from one fetch to the next.
-        push_every: n_push, steps of a worker from one push to the next.
-        local_lr: alpha, of the plain steps that a worker makes on its own copy.
-        fetch: whether a worker fetches while it computes the next gradient, or waits before it. The
-            first fetch is always waited for.
-        warm_start: pushes of one worker alone, before the servers answer the others.
+        fetch_every: n_fetch, the number of worker steps between fetches.
+        push_every: n_push, the number of worker steps between pushes.
+        local_lr: alpha, the learning rate of the plain SGD steps on the worker's local copy.
+        fetch: Whether a fetch overlaps with the next gradient computation or blocks before it. The
+            first fetch always blocks.
+        warm_start: Number of pushes from a single worker before the servers reply to the others.
 
     Roles: worker, server. Messages: AccruedPush, Pull.
     Reference: Dean et al., "Large Scale Distributed Deep Networks", 2012, section 4.1 and
     the client's pseudocode in the appendix.
-    Differences: a fetch under way is waited for at the end of the gradient that it goes beside. The
-    first push is of n_push gradients, where the algorithm's is of one.
+    Differences: a worker waits for an overlapped fetch as soon as the concurrent gradient is
+    computed. The first push contains n_push gradients; in the paper it contains one.
     """
 
     fetch_every: int = 1

@@ -28,23 +28,23 @@ def _carried(message: Any) -> Tensor | None:
 
 @dataclass(frozen=True, kw_only=True)
 class ElasticAveragingSGD(ServerMethod):
-    """EASGD: each worker's x_i and the server's center c pull each other, every tau steps.
+    """EASGD: every tau steps, a worker's x_i and the server's center c move toward each other.
 
     x = x_i;  x_i <- x_i - alpha (x - c);  c <- c + alpha (x - c);  x_i <- x_i - lr * g_i(x)
 
-    Between exchanges workers make local steps and wait for nobody. What goes to the center is what
-    leaves the worker, so an exchange keeps x_i + c. The model is the center. With a Nesterov inner
-    optimizer this is EAMSGD.
+    Between exchanges, workers take local steps without waiting. The update is symmetric, so an
+    exchange preserves x_i + c. The evaluated model is the center. With a Nesterov inner optimizer,
+    this is EAMSGD.
 
     Args:
-        local_steps: tau, steps of a worker from one exchange to the next.
-        elasticity: beta = p alpha for p workers, so that an exchange moves by alpha = beta / p.
+        local_steps: tau, the number of local steps between exchanges.
+        elasticity: beta. With p workers, the moving rate is alpha = beta / p.
 
     Roles: worker, server. Messages: Offer, Difference.
     Reference: Zhang, Choromanska, LeCun, "Deep learning with Elastic Averaging SGD", NIPS 2015,
     algorithm 1.
-    Differences: EAMSGD's momentum is the inner optimizer's; PyTorch's Nesterov keeps the parameters
-    at the point that the gradient is taken at, and the exchange is made there too.
+    Differences: EAMSGD uses the inner optimizer's momentum. PyTorch's Nesterov momentum stores the
+    parameters at the look-ahead point, so the exchange also uses that point.
     """
 
     local_steps: int = 8

@@ -1,4 +1,4 @@
-"""Servers that weigh each gradient by its staleness, and make one step of several."""
+"""Base class for servers that aggregate gradients weighted by staleness."""
 
 from __future__ import annotations
 
@@ -50,25 +50,25 @@ class Gathered:
 class GatheringSGD(AsyncSGD):
     """Asynchronous SGD whose steps are x <- x - lr * (1/c) sum_i w(tau_i) g_i over c gradients.
 
-    What w is and how large c is makes the method. Nobody waits: a worker is answered at once
-    with the present parameters, whether its gradient made a step, waits for others or was
-    dropped, which is when w = 0. A dropped gradient spends its samples and is not counted in c.
-    Of optimizers that do not heed a gradient's length (Adam) the mean of w scales the rate.
+    Subclasses define w and c. The server replies to each push immediately with the current
+    parameters, whether the gradient was applied, buffered or dropped (w = 0). A dropped gradient
+    counts toward the sample budget but not toward c. For scale-invariant optimizers such as Adam,
+    the mean of w scales the learning rate.
     """
 
     serial: ClassVar[dict[str, Any] | None] = {"servers": 1}
 
     @abstractmethod
     def gathers(self, workers: int) -> int:
-        """c, pushes to a step."""
+        """Return c, the number of pushes per step."""
 
     @abstractmethod
     def rule_of(self) -> StalenessRule:
-        """w."""
+        """Return the staleness rule w."""
 
     @property
     def gradients_of_push(self) -> int:
-        """How many of a worker's gradients a push is the mean of."""
+        """The number of gradients averaged in one push."""
         return 1
 
     def staleness_bound(self, workers: int) -> int | None:
@@ -95,5 +95,5 @@ class GatheringSGD(AsyncSGD):
         node.send(worker, Pull(node.parameters, node.version))
 
     def reduced(self, mean: Tensor, count: int) -> Tensor:
-        """What the step is along, (d,), given the mean of `count` gradients."""
+        """Return the step direction (d,), given the mean of `count` gradients."""
         return mean

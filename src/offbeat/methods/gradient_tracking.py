@@ -46,22 +46,22 @@ def _carried(message: Any) -> Tensor | None:
 
 @dataclass(frozen=True, kw_only=True)
 class GradientTracking(DPSGD):
-    """D-PSGD along y_i, which tracks the mean gradient of all workers, instead of along g_i.
+    """D-PSGD with g_i replaced by y_i, which tracks the mean gradient over all workers.
 
     y_i <- sum_j W_ij y_j + g_i(x_i) - g_i,old;  x_i <- sum_j W_ij x_j - lr * y_i
 
-    At the start y_i = g_i. The y always sum to what the g sum to, so that with exact gradients all
-    workers converge to the minimum of the mean loss at a constant rate, however much their own
-    losses differ. D-PSGD then stops short of it.
+    Initially y_i = g_i, and the sum of all y always equals the sum of all g. With exact gradients
+    and a constant learning rate, all workers converge to the minimum of the mean loss, however
+    heterogeneous their local losses are. D-PSGD remains biased in that setting.
 
     Args:
-        topology: of doubly stochastic weights W, possibly time-varying.
+        topology: Topology with a doubly stochastic mixing matrix W. May be time-varying.
 
     Roles: worker. Messages: WeightedPair.
     Reference: Nedić, Olshevsky, Shi, "Achieving Geometric Convergence for Distributed Optimization
     over Time-Varying Graphs", SIAM Journal on Optimization 2017 (DIGing).
-    Differences: stochastic gradients, as Pu and Nedić 2021 have them (DSGT), who average x after
-    the step, not before it. W need not be symmetric. Momentum, of y, stays with its worker.
+    Differences: uses stochastic gradients like DSGT (Pu and Nedić 2021), which averages x after the
+    step instead of before. W need not be symmetric. Momentum is applied to y on each worker.
     """
 
     messages: ClassVar[tuple[type, ...]] = (WeightedPair,)

@@ -11,25 +11,25 @@ from .local_sgd import LocalSGD
 
 @dataclass(frozen=True, kw_only=True)
 class HierarchicalLocalSGD(LocalSGD):
-    """Hierarchical Local SGD: averaging within groups often, and over all workers seldom.
+    """Hierarchical Local SGD: frequent averaging within groups, infrequent global averaging.
 
     x_i <- x_i - lr * g_i(x_i);  every H steps x_i <- the mean of i's group, and every H * H_b steps
     the mean of all workers instead.
 
-    Groups are consecutive ranks, such as the workers of one machine; the last may be smaller.
-    H_b = 1, or one group of all, is Local SGD.
+    A group consists of consecutive ranks, such as the workers on one machine. The last group may be
+    smaller. H_b = 1, or a single group, recovers Local SGD.
 
     Args:
-        local_steps: H.
-        block_steps: H_b, averagings of a group to one of all workers, which is the last of them.
-        group_size: workers of a group.
+        local_steps: H, the number of local steps between averaging rounds.
+        block_steps: H_b. Every H_b-th averaging round is global.
+        group_size: Number of workers per group.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Lin et al., "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020, appendix.
-    Differences: momentum and other buffers of the inner optimizer stay with their worker, as in
-    PyTorch's PostLocalSGDOptimizer. Its HierarchicalModelAverager counts from 0 and so averages
-    over all after step 1, and one step later than this from then on; with `step` set to 1 first it
-    is this.
+    Differences: inner optimizer state, such as momentum, is local to each worker, as in PyTorch's
+    PostLocalSGDOptimizer. PyTorch's HierarchicalModelAverager counts from 0, so it averages
+    globally after step 1 and then runs one step later than this method. Initialize its `step` to 1
+    to match.
     """
 
     local_steps: int = 4

@@ -1,4 +1,4 @@
-"""Hogwild!: workers of one machine update one vector without locks."""
+"""Hogwild!: lock-free updates to shared parameters on one machine."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ from ..core.node import Node
 
 @dataclass(frozen=True, kw_only=True)
 class Hogwild(Method):
-    """Hogwild!: x <- x - lr * g(x), by all workers on one x, which no lock protects.
+    """Hogwild!: all workers apply x <- x - lr * g(x) to one shared x without locks.
 
-    A worker copies x while others write to it, computes its gradient at the copy, and makes its
-    step in place, reading and writing one coordinate after the other. Where the steps of two
-    workers meet in a coordinate, one of them may be lost.
+    A worker copies x while others write to it, computes a gradient at the copy, and updates x in
+    place, one coordinate at a time. If two workers update a coordinate concurrently, one update may
+    be lost.
 
     Roles: worker. Messages: none.
     Reference: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient
     Descent", NIPS 2011, algorithm 1.
-    Differences: gradients of a minibatch, dense, where the paper's touch few coordinates; the
-    coordinates are written without compare-and-swap; the inner optimizer's buffers, such as
-    momentum, stay with their worker.
+    Differences: uses dense minibatch gradients, whereas the paper's are sparse. Writes do not use
+    compare-and-swap. The inner optimizer state, such as momentum, is local to each worker.
     """
 
     family: ClassVar[str] = "shared memory"
@@ -37,7 +36,7 @@ class Hogwild(Method):
         node.apply(gradient)
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
-        """The one vector (d,)."""
+        """Return the shared parameter vector (d,)."""
         if not nodes:
             raise ModelLost("no worker is left")
         return nodes[0].parameters

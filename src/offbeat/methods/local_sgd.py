@@ -14,13 +14,13 @@ class LocalSGD(Method):
     """Local SGD: x_i <- x_i - lr * g_i(x_i); every H steps all x_i <- mean_j x_j.
 
     Args:
-        local_steps: H.
+        local_steps: H, the number of local steps between averaging rounds.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Stich, "Local SGD Converges Fast and Communicates Little", ICLR 2019, algorithm 1.
-    Differences: momentum and other buffers of the inner optimizer stay with their worker, as in
-    PyTorch's PostLocalSGDOptimizer. Its PeriodicModelAverager counts from 0 and so averages after
-    steps 1, H + 1, 2 H + 1 instead; with `step` set to 1 first it is this.
+    Differences: inner optimizer state, such as momentum, is local to each worker, as in PyTorch's
+    PostLocalSGDOptimizer. PyTorch's PeriodicModelAverager counts from 0, so it averages after steps
+    1, H + 1, 2 H + 1. Initialize its `step` to 1 to match.
     """
 
     local_steps: int = 8
@@ -40,7 +40,7 @@ class LocalSGD(Method):
             await self.synchronize(node)
 
     async def synchronize(self, node: Node) -> None:
-        """What follows a worker's H-th step: the averaging."""
+        """Average the parameters across workers. Called after every H-th step."""
         node.load(await node.all_reduce(node.parameters))
 
     def agreed(self, round: int) -> bool:

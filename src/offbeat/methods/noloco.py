@@ -48,26 +48,26 @@ class SlowWeights:
 
 @dataclass(frozen=True, kw_only=True)
 class NoLoCo(Method):
-    """Local steps; every H of them an outer step with momentum, together with one random partner.
+    """NoLoCo: H local steps, then an outer momentum step with one random partner.
 
-    Delta_i = x_i - phi_i after H local steps; with the means of the two partners:
+    Delta_i = x_i - phi_i after H local steps. With means taken over the two partners:
     delta_i <- mu delta_i + eta mean(Delta) + eta (mean(phi) - phi_i);
     phi_i <- phi_i + delta_i;  x_i <- phi_i
 
-    It is DiLoCo without a collective. The phi differ from worker to worker, and the last term draws
-    each to its partners'. A worker without a partner takes its own values for the means.
+    This is DiLoCo without a collective. Each worker has its own phi, which the last term pulls
+    toward its partner's. A worker without a partner uses its own values as the means.
 
     Args:
-        topology: who are partners at which outer step; everyone has one at most.
-        local_steps: H, steps between two outer ones.
-        outer_lr: eta.
-        outer_momentum: mu, from 0 to below 1.
+        topology: Matching that assigns each worker at most one partner per outer step.
+        local_steps: H, the number of local steps per outer step.
+        outer_lr: eta, the outer learning rate.
+        outer_momentum: mu in [0, 1), the outer momentum factor.
 
     Roles: worker. Messages: Progress.
     Reference: Kolehmainen et al., "NoLoCo: No-all-reduce Low Communication Training Method for
     Large Models", 2025.
-    Differences: the rule is that of the authors' code, whose two terms share eta, with other
-    settings; pairs only, and no pipeline whose stages are routed at random.
+    Differences: follows the update rule in the authors' code, where both terms share eta, with
+    different hyperparameters. Supports only pairs and does not implement random pipeline routing.
     """
 
     topology: Topology = field(default_factory=RandomMatching)
@@ -90,9 +90,9 @@ class NoLoCo(Method):
                 back = [self.topology.out_neighbors(p, workers, outer) for p in partners]
                 if len(partners) > 1 or any(other != (rank,) for other in back):
                     raise ValueError(
-                        f"NoLoCo needs a matching, and {type(self.topology).__name__} gives worker "
-                        f"{rank} of {workers} the partners {partners} at round {outer}; take "
-                        "RandomMatching or BipartiteMatching"
+                        f"NoLoCo needs a matching, but {type(self.topology).__name__} gives "
+                        f"worker {rank} of {workers} the partners {partners} at round {outer}; "
+                        "use RandomMatching or BipartiteMatching"
                     )
         if self.local_steps < 1:
             raise ValueError(f"local_steps is {self.local_steps}; it must be at least 1")

@@ -9,20 +9,20 @@ from .local_sgd import LocalSGD
 
 @dataclass(frozen=True, kw_only=True)
 class PostLocalSGD(LocalSGD):
-    """Local SGD from a switch on; before it all x_i <- mean_j x_j after every step.
+    """Post-local SGD: x_i <- mean_j x_j after every step until `switch`, then Local SGD.
 
-    Before the switch that is all-reduce SGD, its momentum apart; the paper's switch is where the
-    learning rate decays first.
+    Apart from momentum, the first phase equals all-reduce SGD. The paper switches at the first
+    learning rate decay.
 
     Args:
-        local_steps: H after the switch.
-        switch: steps of each worker before it. A milestone of a schedule, in samples, is this
-            times batch size times workers.
+        local_steps: H, the number of local steps between averaging rounds after the switch.
+        switch: Number of steps per worker before the switch. The corresponding schedule milestone
+            is switch * batch size * workers samples.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Lin et al., "Don't Use Large Mini-Batches, Use Local SGD", ICLR 2020.
-    Differences: parameters are averaged before the switch too, not gradients, so that momentum and
-    other buffers of the inner optimizer stay with their worker throughout.
+    Differences: the first phase averages parameters instead of gradients, so inner optimizer state,
+    such as momentum, is local to each worker throughout.
     """
 
     local_steps: int = 16

@@ -1,4 +1,4 @@
-"""PowerSGD: low-rank compression that all-reduces."""
+"""PowerSGD: low-rank gradient compression compatible with all-reduce."""
 
 from __future__ import annotations
 
@@ -48,23 +48,23 @@ class PowerSGD(Method):
     M_i = G_i + E_i;  P = orthonormal(mean_i M_i Q);  Q_i = M_i^T P;  Q <- mean_i Q_i;
     E_i <- M_i - P Q_i^T;  X <- X - lr * P Q^T
 
-    One power iteration a step, which begins with the last step's Q. P and Q are linear in M, so two
-    all-reduces carry them; the second needs the first one's result, which is why this is a method
-    of its own and no `Compressor`. A tensor (n, ...) is a matrix of n rows. Vectors, and matrices
-    that would shrink too little, are averaged as they are.
+    Each step runs one power iteration, warm-started from the previous Q. P and Q are linear in M,
+    so each is computed with an all-reduce. The second depends on the result of the first, so
+    PowerSGD is a method rather than a `Compressor`. A tensor of shape (n, ...) is treated as a
+    matrix with n rows. Vectors, and matrices that would compress poorly, are averaged uncompressed.
 
     Args:
-        rank: r.
-        min_compression_rate: a matrix is compressed if its numbers are more than so many times
-            the (n + m) r of its factors.
+        rank: r, the rank of the approximation.
+        min_compression_rate: A matrix is compressed only if n m exceeds (n + m) r, the size of its
+            factors, by more than this factor.
 
-    Roles: worker. Messages: the collective's own.
+    Roles: worker. Messages: all-reduce.
     Reference: Vogels et al., "PowerSGD: Practical Low-Rank Gradient Compression for Distributed
     Optimization", NeurIPS 2019, algorithms 1 and 2.
-    Differences: min_compression_rate, which PyTorch's hook has too; momentum is the inner
-    optimizer's. The hook subtracts P Q^T for E_i, so that ours has over its the sum of all steps'
-    P (Q - Q_i)^T. The steps see only the mean of the E_i, which is the same, and P Q_i^T leaves
-    nothing behind of how workers differ within the span of P.
+    Differences: adds min_compression_rate, like PyTorch's hook. Momentum comes from the inner
+    optimizer. The hook subtracts P Q^T to compute E_i, so E_i here exceeds the hook's by the sum of
+    P (Q - Q_i)^T over all steps. Updates depend only on the mean of E_i, which is the same.
+    Subtracting P Q_i^T also removes the differences between workers within the span of P.
     """
 
     rank: int = 2

@@ -28,23 +28,23 @@ class Relays:
 
 @dataclass(frozen=True, kw_only=True)
 class RelaySGD(Method):
-    """SGD whose models are relayed along a tree, so that each weighs the same at every worker.
+    """RelaySGD: models are relayed along a tree, so every worker averages them uniformly.
 
     x_i <- x_i - lr * g_i(x_i);  m_ij = x_i + sum_{k != j} m_ki,old to every neighbour j;
     x_i <- (x_i + sum_j m_ji) / n
 
-    A model d edges away comes d - 1 rounds late. While those of far workers have not come, n is
-    the number of those that have.
+    A model d hops away arrives d - 1 rounds late. Until all models have arrived, n is the number
+    that have.
 
     Args:
-        topology: a tree, the same at every round; its weights are not used.
+        topology: A static tree. Its weights are ignored.
 
     Roles: worker. Messages: Relay.
     Reference: Vogels et al., "RelaySum for Decentralized Deep Learning on Heterogeneous Data",
     NeurIPS 2021 (RelaySGD).
-    Differences: the authors' code by default fills up what has not come with the initial model; as
-    many rounds after the start as the tree's diameter both divide by n. Momentum stays with its
-    worker.
+    Differences: by default, the authors' code substitutes the initial model for models that have
+    not arrived. Both divide by n once the round count reaches the tree's diameter. Momentum is
+    local to each worker.
     """
 
     topology: Topology = field(default_factory=Tree)
@@ -60,8 +60,9 @@ class RelaySGD(Method):
         both_ways = all((j, i) in edges for i, j in edges)
         if self.topology.period(workers) != 1 or not both_ways or len(edges) != 2 * (workers - 1):
             raise ValueError(
-                f"RelaySGD needs a tree, and {type(self.topology).__name__} of {workers} workers "
-                "is none; take Tree, Line or Star, or a Graph of n - 1 undirected edges"
+                f"RelaySGD needs a tree, but {type(self.topology).__name__} with {workers} "
+                "workers is not a tree; use Tree, Line, Star or a Graph with n - 1 undirected "
+                "edges"
             )
 
     async def step(self, node: Node) -> None:

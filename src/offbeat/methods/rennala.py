@@ -11,24 +11,26 @@ from .staleness import DropBeyond, StalenessRule
 
 @dataclass(frozen=True, kw_only=True)
 class RennalaSGD(GatheringSGD):
-    """Rennala SGD: x_{k+1} = x_k - lr * (1/S) sum of the first S gradients that were taken at x_k.
+    """Rennala SGD: x_{k+1} = x_k - lr * (1/S) sum of the first S gradients computed at x_k.
 
-    Whoever is fast gives several of them. A gradient of an earlier x is dropped, and its worker
-    goes on from the present one. So every step is along an unbiased minibatch gradient without
-    staleness, and no worker, however slow, is waited for. With S = n equal workers a step is a
-    synchronous minibatch, after the first of other minibatches than SyncSGD's: who is not the last
-    of a step has begun another gradient, which is dropped, so that a step may take the time of two
-    and have two gradients of one worker.
+    Fast workers can contribute several gradients to a step. A stale gradient is dropped, and its
+    worker continues from the current x. Every step therefore uses an unbiased minibatch gradient
+    with zero staleness and never waits for a straggler.
+
+    With S = n equally fast workers, each step is a synchronous minibatch step, but only the first
+    uses the same minibatches as SyncSGD. All workers except the last to finish have already started
+    another gradient, which is dropped. A step can therefore take twice as long and include two
+    gradients from one worker.
 
     Args:
-        gradients: S, gradients to a step; the number of workers if not given. The theory's is
-            max(1, ceil(sigma^2 / eps)) for noise of variance sigma^2 and an aim of
-            |grad f|^2 = eps.
+        gradients: S, the number of gradients per step. Defaults to the number of workers. The
+            theory uses max(1, ceil(sigma^2 / eps)) for noise variance sigma^2 and a target of |grad
+            f|^2 = eps.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Tyurin and Richtárik, "Optimal Time Complexities of Parallel Stochastic Optimization
     Methods Under a Fixed Computation Model", NeurIPS 2023.
-    Differences: several servers drop and count each for its own part of the parameters.
+    Differences: with multiple servers, each drops and counts gradients for its shard independently.
     """
 
     gradients: int | None = None

@@ -12,13 +12,13 @@ from .staleness import ConstantWeight, DropBeyond, StalenessRule
 class RingmasterSGD(GatheringSGD):
     """Ringmaster ASGD: x <- x - lr * g(x_{k-tau}) if tau < R; else the gradient is dropped.
 
-    A worker finishes a gradient whose delay has come to R, and is answered with the present x. A
-    dropped gradient makes no step, so it does not count in the delay of others.
+    A worker finishes its gradient even if the delay reaches R, and then receives the current x. A
+    dropped gradient causes no step, so it does not add to the delay of other gradients.
 
     Args:
-        delay_threshold: R, in steps; 1 takes fresh gradients only, None is asynchronous SGD. The
-            theory's is max(1, ceil(sigma^2 / eps)) for noise of variance sigma^2 and an aim of
-            |grad f|^2 = eps.
+        delay_threshold: R, in steps. 1 accepts only fresh gradients; None recovers asynchronous
+            SGD. The theory uses max(1, ceil(sigma^2 / eps)) for noise variance sigma^2 and a target
+            of |grad f|^2 = eps.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Maranjyan, Tyurin and Richtárik, "Ringmaster ASGD: The First Asynchronous SGD with

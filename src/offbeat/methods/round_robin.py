@@ -1,4 +1,4 @@
-"""Asynchronous SGD whose server takes the workers in turn."""
+"""Asynchronous SGD with a round-robin server."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ class Turn:
 class RoundRobinSGD(AsyncSGD):
     """Delayed SGD: the server applies the workers' gradients in turn, x <- x - lr * g(x_{k-tau}).
 
-    From the second turn on the staleness of n workers is exactly n - 1. A worker is answered when
-    its turn has been; those that depart are left out.
+    With n workers, staleness is exactly n - 1 from the second cycle onward. The server replies to a
+    worker after applying its gradient and skips departed workers.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Langford, Smola and Zinkevich, "Slow Learners are Fast", NIPS 2009, algorithm 1.
-    Differences: the learning rate is that of the schedule.
+    Differences: the learning rate follows the experiment's schedule.
     """
 
     keeps_pace: ClassVar[bool] = True

@@ -13,7 +13,8 @@ from ..core.node import Node
 class SGD(Method):
     """Minibatch SGD without communication: x <- x - lr * g(x).
 
-    One worker is the serial baseline. Several train alone; the model is then their mean.
+    With one worker, this is the serial baseline. Multiple workers train independently, and the
+    evaluated model is their mean.
 
     Roles: worker. Messages: none.
     Reference: Robbins and Monro, "A Stochastic Approximation Method", 1951.

@@ -57,23 +57,26 @@ class StochasticGradientPush(Method):
 
     x_i <- x_i - lr * g_i(z_i);  x_i <- sum_j p_ij x_j;  w_i <- sum_j p_ij w_j;  z_i = x_i / w_i
 
-    With overlap (tau-OSGP) a worker sends its shares and goes on. At the end of each round it adds
-    those that are here, and waits only for shares that were sent tau rounds before. A share's x and
-    w are added together, so z is no less unbiased; what is under way is missing from both.
+    With overlap (tau-OSGP), a worker sends its shares without blocking. At the end of each round,
+    it adds the shares that have arrived and waits only for those sent tau rounds earlier. A share
+    updates x and w together, so shares in flight do not bias z. The final model includes the shares
+    still in flight; intermediate evaluations do not.
 
     Args:
-        topology: directed, possibly time-varying; column j of P is j's equal shares.
-        overlap: tau, rounds that a share may be under way without anybody waiting for it; 0 is SGP.
+        topology: Directed, possibly time-varying topology. Column j of P holds the equal shares of
+            worker j.
+        overlap: tau, the number of rounds a share can be in flight before its receiver blocks. 0
+            recovers SGP.
 
     Roles: worker. Messages: Share.
     Reference: Assran et al., "Stochastic Gradient Push for Distributed Deep Learning", ICML 2019,
     algorithm 1 and Overlap SGP.
-    Differences: with overlap, too, shares are sent at every round. Weight decay and other terms in
-    x of the inner optimizer act on x, not z; the two are equal on regular graphs without overlap.
-    Where workers are gone or yet to come, others may send without being sent anything, so that
-    their w falls towards 0 and the step lr / w of z grows without bound. Unless all have been there
-    from the start, a worker with w < 1 therefore steps by lr w, and one with w below 1/1024 sends
-    shares of nothing.
+    Differences: shares are sent every round, even with overlap. Weight decay and other
+    parameter-dependent terms of the inner optimizer use x instead of z; the two are equal on
+    regular graphs without overlap. While some workers are absent, others may send without
+    receiving, so their w approaches 0 and the effective learning rate lr / w grows without bound.
+    Unless all workers have been present from the start, a worker with w < 1 therefore uses the
+    learning rate lr w, and a worker with w < 1/1024 sends zero shares.
     """
 
     topology: Topology = field(default_factory=OnePeerExponential)

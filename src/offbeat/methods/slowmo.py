@@ -41,22 +41,22 @@ class SlowMo(Method):
 
     x_tau = mean_i x_{i,tau};  u <- beta u + (x_0 - x_tau) / lr;  x_0 <- x_0 - alpha lr u
 
-    alpha = 1 and beta = 0 is the inner method with exact averaging; over Local SGD, beta > 0 is
-    BMUF and one worker with beta = 0 is Lookahead.
+    alpha = 1 and beta = 0 recovers the inner method with exact averaging. With Local SGD as the
+    inner method, beta > 0 gives BMUF, and a single worker with beta = 0 gives Lookahead.
 
     Args:
-        inner: the method that makes the steps between; not one with servers, nor one that makes
-            outer steps itself.
-        period: tau, steps of the inner method to one of slow momentum.
-        alpha: slow learning rate.
-        beta: slow momentum.
-        buffers: whether the inner optimizer's buffers are zeroed or kept at each outer step (the
-            paper zeroes SGD's and keeps Adam's).
+        inner: Method for the inner steps. Must not use servers or take outer steps itself.
+        period: tau, the number of inner steps per outer step.
+        alpha: Slow learning rate.
+        beta: Slow momentum factor.
+        buffers: Whether to reset or keep the inner optimizer state at each outer step. The paper
+            resets it for SGD and keeps it for Adam.
 
-    Roles: the inner method's. Messages: the inner method's and the collective's own.
+    Roles: same as the inner method. Messages: same as the inner method, plus all-reduce.
     Reference: Wang et al., "SlowMo: Improving Communication-Efficient Distributed SGD with Slow
     Momentum", ICLR 2020, algorithm 1.
-    Differences: lr is that of the last inner step, and where it is zero there is no slow step.
+    Differences: lr is the learning rate of the last inner step. If it is zero, the slow momentum
+    step is skipped.
     """
 
     inner: Method = field(default_factory=lambda: LocalSGD(local_steps=8))
@@ -79,16 +79,16 @@ class SlowMo(Method):
         if not self.alpha > 0:
             raise ValueError(f"alpha is {self.alpha:g}; it must be positive")
         if not 0 <= self.beta < 1:
-            raise ValueError(f"beta is {self.beta:g}; it must be from 0 to below 1")
+            raise ValueError(f"beta is {self.beta:g}; it must be at least 0 and less than 1")
         if self.inner.server_count or not self.inner.synchronous:
             raise ValueError(
-                f"SlowMo cannot wrap {type(self.inner).__name__}: it averages at the same step "
-                "of every worker, so the inner method must be synchronous and without servers"
+                f"SlowMo cannot wrap {type(self.inner).__name__}: it averages all workers at the "
+                "same step, so the inner method must be synchronous and must not use servers"
             )
         if self.inner.outer_steps:
             raise ValueError(
-                f"SlowMo cannot wrap {type(self.inner).__name__}: it makes outer steps itself, "
-                "from a model that slow momentum does not move"
+                f"SlowMo cannot wrap {type(self.inner).__name__}: that method takes its own outer "
+                "steps from a model that slow momentum does not update"
             )
         self.inner.validate(workers)
 

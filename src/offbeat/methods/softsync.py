@@ -12,18 +12,18 @@ from .staleness import InverseStaleness, StalenessRule
 class SoftsyncSGD(GatheringSGD):
     """n-softsync: x <- x - (1/c) sum_i (lr / tau_i) g_i over the next c = floor(lambda / n) pushes.
 
-    lambda is the number of workers; whoever sends the c gradients, nobody waits. Staleness is
-    about n in the mean. The rate of a fresh gradient, tau = 0, is lr itself.
+    lambda is the number of workers. The c gradients can come from any workers, and no worker waits.
+    Mean staleness is about n. A fresh gradient (tau = 0) uses the full learning rate.
 
     Args:
-        splitting: n, from 1 (a step of as many gradients as there are workers) to the number of
-            workers (a step of each gradient).
-        rule: what the learning rate is multiplied by, by staleness.
+        splitting: n, between 1 (lambda gradients per step) and the number of workers (one gradient
+            per step).
+        rule: Learning rate multiplier as a function of staleness.
 
     Roles: worker, server. Messages: Push, Pull.
     Reference: Zhang et al., "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016.
-    Differences: where the inner optimizer is not SGD, the mean weight scales its learning rate and
-    the gradients are averaged with the weights.
+    Differences: for inner optimizers other than SGD, the step uses the weighted average of the
+    gradients, and the mean weight scales the learning rate.
     """
 
     splitting: int = 1

@@ -40,16 +40,16 @@ def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
 
 @dataclass(frozen=True, kw_only=True)
 class SparseAsyncSGD(AsyncSGD):
-    """Asynchronous SGD, x <- x - lr * g(x_{k-tau}), whose gradients travel as indices and values.
+    """Asynchronous SGD, x <- x - lr * g(x_{k-tau}), with gradients sent as indices and values.
 
-    Worth it where most coordinates of a gradient are zero, as of an embedding or a linear model of
-    sparse samples; an entry costs an index of four bytes beside its value. The inner optimizer
-    steps on the same dense vector as in `AsyncSGD`.
+    This reduces traffic when most gradient entries are zero, as with embeddings or linear models on
+    sparse data. Each entry adds a 4-byte index. The inner optimizer receives the same dense
+    gradient as in `AsyncSGD`.
 
     Roles: worker, server. Messages: SparsePush, Pull.
     Reference: Li et al., "Scaling Distributed Machine Learning with the Parameter Server",
     OSDI 2014.
-    Differences: parameters come back whole.
+    Differences: the server returns dense parameters.
     """
 
     messages: ClassVar[tuple[type, ...]] = (SparsePush, Pull)

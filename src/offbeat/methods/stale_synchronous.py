@@ -34,20 +34,20 @@ class Clocks:
 class StaleSynchronousSGD(AsyncSGD):
     """SSP: asynchronous SGD whose fastest worker is never more than s clocks ahead of the slowest.
 
-    A worker's clock is the number of its gradients. Each is applied as it comes, as a step of its
-    own; a worker of clock c is answered once every live worker's clock is at least c - s, and so
-    goes on from all updates of the clocks before that, its own, and maybe newer ones. With s = 0
-    all workers take their gradients at the same parameters; without a bound it is asynchronous SGD.
+    A worker's clock counts its gradients. The server applies each gradient on arrival as a separate
+    step. It replies to a worker at clock c once every live worker has reached c - s. The reply
+    includes all updates from earlier clocks, the worker's own updates and possibly newer ones. With
+    s = 0, all workers compute gradients at the same parameters.
 
     Args:
-        bound: s; None for none.
+        bound: s, the staleness bound in clocks. None recovers asynchronous SGD.
 
     Roles: worker, server. Messages: Update, Pull.
     Reference: Ho et al., "More Effective Distributed ML via a Stale Synchronous Parallel Parameter
     Server", NIPS 2013.
-    Differences: a worker goes on from the newest parameters, not from a cache that is just fresh
-    enough. A late worker begins at a clock that nobody has begun, and may take its first gradient
-    one clock further ahead.
+    Differences: workers continue from the latest parameters instead of a sufficiently fresh cache.
+    A worker that joins late starts at a clock that no worker has started, so its first gradient may
+    be one clock further ahead.
     """
 
     bound: int | None = 3
@@ -61,7 +61,7 @@ class StaleSynchronousSGD(AsyncSGD):
             raise ValueError(f"bound is {self.bound}; it must not be negative")
 
     def staleness_bound(self, workers: int) -> int | None:
-        """Between a worker's pull and its push, each other goes from clock c - s to c + s + 1."""
+        """Between a worker's pull and push, others can advance from clock c - s to c + s + 1."""
         return None if self.bound is None else (2 * self.bound + 1) * (workers - 1)
 
     async def serve(self, node: Node) -> None:

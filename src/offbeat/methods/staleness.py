@@ -1,4 +1,4 @@
-"""Staleness rules: how much of the learning rate a stale gradient is worth to a server."""
+"""Rules that scale the learning rate by gradient staleness."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from dataclasses import dataclass
 # A dataclass without fields: then the command line resolves the fields' types of every subclass.
 @dataclass(frozen=True)
 class StalenessRule(ABC):
-    """What the learning rate is multiplied by for a gradient of staleness tau.
+    """Base class for learning rate multipliers that depend on the staleness tau.
 
-    tau is counted in optimizer steps: those that the parameters have had since the gradient's.
+    tau is the number of optimizer steps since the parameter version used to compute the gradient.
     """
 
     @abstractmethod
     def weight(self, staleness: int, workers: int) -> float:
-        """From 0, which drops the gradient, to 1."""
+        """Return a multiplier in [0, 1]. A value of 0 drops the gradient."""
 
     @property
     def bound(self) -> int | None:
-        """The greatest staleness that is applied; None if any is."""
+        """The maximum staleness of an applied gradient, or None if unbounded."""
         return None
 
     def validate(self) -> None:
-        """Raise ValueError, in one line, if its settings make no sense."""
+        """Raise ValueError if the settings are invalid."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ConstantWeight(StalenessRule):
-    """1: every gradient is applied with the whole rate."""
+    """Apply every gradient with the full learning rate."""
 
     def weight(self, staleness: int, workers: int) -> float:
         return 1.0
@@ -37,7 +37,7 @@ class ConstantWeight(StalenessRule):
 
 @dataclass(frozen=True, kw_only=True)
 class InverseStaleness(StalenessRule):
-    """1 / tau; of a fresh gradient, tau = 0, it is 1.
+    """Scale the learning rate by 1 / tau, or by 1 if tau = 0.
 
     Reference: Zhang et al., "Staleness-aware Async-SGD for Distributed Deep Learning", IJCAI 2016.
     """
@@ -48,10 +48,10 @@ class InverseStaleness(StalenessRule):
 
 @dataclass(frozen=True, kw_only=True)
 class DropBeyond(StalenessRule):
-    """1 up to tau = limit, 0 beyond it.
+    """Drop gradients with tau > limit and apply the rest with the full learning rate.
 
     Args:
-        limit: the greatest staleness that is applied; 0 takes fresh gradients only.
+        limit: Maximum staleness to accept. 0 accepts only fresh gradients.
     """
 
     limit: int = 0
@@ -70,10 +70,10 @@ class DropBeyond(StalenessRule):
 
 @dataclass(frozen=True, kw_only=True)
 class DelayAdaptive(StalenessRule):
-    """threshold / max(threshold, tau): 1 up to a threshold, beyond it falling as 1 / tau.
+    """Scale the learning rate by threshold / max(threshold, tau).
 
     Args:
-        threshold: in optimizer steps; the number of workers if not given.
+        threshold: Staleness threshold in optimizer steps. Defaults to the number of workers.
 
     Reference: Mishchenko et al., "Asynchronous SGD Beats Minibatch SGD Under Arbitrary Delays",
     NeurIPS 2022.

@@ -37,8 +37,8 @@ def fragment_spans(layout: Layout, fragments: int, pattern: str) -> tuple[Spans,
     ]
     if fragments > len(layers):
         raise ValueError(
-            f"cannot deal out {len(layers)} layers to {fragments} fragments; ask for 1 to "
-            f"{len(layers)}"
+            f"cannot partition {len(layers)} layers into {fragments} fragments; use 1 to "
+            f"{len(layers)} fragments"
         )
     return tuple(
         tuple(span for layer in layers[p::fragments] for span in layer) for p in range(fragments)
@@ -73,34 +73,35 @@ class Reductions:
 
 @dataclass(frozen=True, kw_only=True)
 class StreamingDiLoCo(Method):
-    """Local steps; fragment by fragment, an outer Nesterov step on the mean change of all workers.
+    """Streaming DiLoCo: local steps, with outer Nesterov steps on one model fragment at a time.
 
     Fragment p, at steps t with (t - t_p) mod H = 0:  Delta_p = theta_p - x_p is sent;
     tau steps later:  theta_p <- Nesterov(theta_p, mean Delta_p);  x_p <- a x_p + (1 - a) theta_p
 
-    theta_p is the fragment as all workers last agreed on it. The mean travels while the workers go
-    on, one collective per fragment, several at once. One fragment with tau = 0 and a = 0 is
-    `DiLoCo`.
+    theta_p is the last synchronized value of fragment p. Each fragment has its own collective,
+    which overlaps with training and with other collectives. One fragment with tau = 0 and a = 0
+    recovers `DiLoCo`. An outer step that is due after the last local step is not applied.
 
     Args:
-        local_steps: H, steps between two synchronizations of the same fragment.
-        fragments: P, groups of parameter tensors; their times are spread over H.
-        pattern: what a fragment is: consecutive tensors, or every P-th layer.
-        overlap: tau, steps from sending a fragment's change to applying the mean; below H.
-        mixing: a, how much of its own progress a worker keeps.
-        outer_lr: of the outer Nesterov SGD.
-        outer_momentum: of the outer Nesterov SGD.
-        compressor: of the changes; they are added up as they were before. `E3M0` is the paper's,
-            of four bits; `Identity` is an all-reduce of the changes themselves.
+        local_steps: H, the number of steps between synchronizations of the same fragment.
+        fragments: P, the number of parameter groups. Their synchronizations are staggered over H.
+        pattern: Whether a fragment consists of consecutive tensors or of every P-th layer.
+        overlap: tau, the number of steps between sending a pseudo-gradient and applying the mean.
+            Must be less than H.
+        mixing: a, the weight of the local parameters when merging.
+        outer_lr: Learning rate of the outer Nesterov SGD.
+        outer_momentum: Momentum factor of the outer Nesterov SGD.
+        compressor: Compressor for pseudo-gradients, which are summed in their original dtype. The
+            paper uses the 4-bit `E3M0`. `Identity` uses an uncompressed all-reduce.
 
-    Roles: worker. Messages: the collective's own, or CompressedVector.
+    Roles: worker. Messages: all-reduce, or CompressedVector.
     Reference: Douillard et al., "Streaming DiLoCo with overlapping communication", 2025,
     algorithm 2.
-    Differences: a layer is one module's own parameters, not a transformer block, and a fragment any
-    number of them. E3M0 numbers are here shares of the largest change in their fragment. If
-    compressed, every worker sends its own change to every other, and what that loses is not sent
-    later. The paper's outer_lr is 0.4. The model that is evaluated is the workers' mean, the
-    paper's is theta, from which workers with steps of their own differ.
+    Differences: a layer is the direct parameters of one module rather than a transformer block, and
+    a fragment can have any number of layers. E3M0 values are scaled by the largest magnitude in the
+    fragment. Compressed pseudo-gradients are all-gathered without error feedback. The paper uses
+    outer_lr = 0.4. Evaluation uses the mean over workers, which includes local steps, whereas the
+    paper uses theta.
     """
 
     local_steps: int = 16

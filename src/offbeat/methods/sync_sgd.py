@@ -26,19 +26,19 @@ class Mean:  # server -> worker
 class SyncSGD(ServerMethod):
     """Synchronous SGD: servers wait for every worker's gradient, x <- x - lr * mean_i g_i(x).
 
-    Either the servers make that step and return the parameters, or they return the mean gradient
-    and every worker makes the same step with an optimizer of its own, momentum and all.
+    Either the servers take the step and return the parameters, or they return the mean gradient and
+    every worker takes the same step with its own optimizer, including momentum.
 
-    Servers wait for the workers that are live. Where they return gradients, nobody could tell a
-    late worker the parameters and the optimizer's buffers, so there every worker is needed.
+    Servers wait only for live workers. Servers that return gradients cannot provide parameters and
+    optimizer state to a worker that joins late, so that mode requires all workers.
 
     Args:
-        returns: what a worker gets back, "parameters" or "gradient".
+        returns: Whether servers return the "parameters" or the mean "gradient".
 
     Roles: worker, server. Messages: Push, then Pull or Mean.
     Reference: Chen et al., "Revisiting Distributed Synchronous SGD", 2016.
-    Differences: backup workers are `BackupSyncSGD`'s. The mean is added up in the order of
-    `AllReduceSGD`, whose bits one server gives.
+    Differences: see `BackupSyncSGD` for backup workers. The summation order matches `AllReduceSGD`,
+    so a single server gives bitwise identical results.
     """
 
     returns: Literal["parameters", "gradient"] = "parameters"
@@ -105,7 +105,7 @@ class SyncSGD(ServerMethod):
             node.apply(mean, taken_at=gradient.version)
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
-        """What the servers hold; where they return gradients, the workers' mean."""
+        """Return the servers' parameters, or the mean over workers if servers return gradients."""
         if self.returns == "gradient":
             return Method.model(self, [node for node in nodes if not node.is_server])
         return super().model(nodes)

@@ -1,10 +1,10 @@
-"""Optimizers of torch's kind, for any loop: layer-wise learning rates, and late gradients.
+"""PyTorch optimizers with layer-wise learning rates or delayed gradients.
 
-They need nothing else of offbeat. offbeat itself takes them as it takes those of torch.optim:
-`--optimizer LAMB --optimizer.lr 0.01`.
+They work in any training loop and do not depend on the rest of offbeat. On the command line, select
+them like those in torch.optim: `--optimizer LAMB --optimizer.lr 0.01`.
 
-Schedules in a loop of one's own are torch's: `LinearLR` for a warm-up, then `PolynomialLR`, joined
-by `SequentialLR`. Any schedule of `offbeat.schedule` serves too, counted in samples:
+In your own loop, use PyTorch's schedulers, such as a `LinearLR` warm-up and `PolynomialLR` chained
+with `SequentialLR`. The schedules in `offbeat.schedule`, which count samples, also work:
 
     LambdaLR(optimizer, lambda step: XuSchedule(decay=1e-4).factor(step * batch_size))
 """

@@ -1,4 +1,4 @@
-"""Polyak-Ruppert averaging that begins late, for PyTorch's `AveragedModel`."""
+"""Polyak-Ruppert averaging with a delayed start, for PyTorch's `AveragedModel`."""
 
 # pyright: reportPrivateImportUsage=false
 # torch exports its _foreach functions, which its own optimizers are made of, without naming them.
@@ -14,27 +14,27 @@ Averaging = Callable[[Sequence[Tensor], Sequence[Tensor], Tensor | int], None]
 
 
 def polyak(start: int = 0) -> Averaging:
-    """The mean of all iterates after the first `start`: a `multi_avg_fn` of `AveragedModel`.
+    """Return a `multi_avg_fn` for `AveragedModel` that averages the iterates after step `start`.
 
-    At step t, from 1:
+    At step t = 1, 2, ...:
 
         mean <- mean + (x - mean) / max(1, t - start)
 
-    So up to step start + 1 the mean is the last iterate.
+    Through step start + 1, the mean equals the latest iterate.
 
         averaged = torch.optim.swa_utils.AveragedModel(model, multi_avg_fn=polyak(start=1000))
         ...
         optimizer.step()
         averaged.update_parameters(model)
 
-    The statistics of batch norm are those of no average: estimate them anew at the end, by
-    `torch.optim.swa_utils.update_bn` or `offbeat.reestimate_statistics`. Averaging from step 0
-    keeps the first, bad iterates in the mean for long; `start` should be an early part of the first
-    pass. torch.optim.ASGD keeps the same mean, a step later and with its own steps and decay; its
-    `t0` is 1,000,000 by default, which in a shorter run is no averaging.
+    Batch norm statistics do not match the averaged parameters. Recompute them after training with
+    `torch.optim.swa_utils.update_bn` or `offbeat.reestimate_statistics`. Averaging from step 0 lets
+    poor initial iterates bias the mean, so set `start` to a point early in the first epoch.
+    torch.optim.ASGD computes the same mean one step later, with its own step sizes and decay. Its
+    default `t0` of 1,000,000 disables averaging in shorter runs.
 
     Args:
-        start: t0, in steps; of those up to it nothing is kept.
+        start: t0, the number of initial steps to exclude from the average.
 
     Reference: Xu, "Towards optimal one pass large scale learning with averaged stochastic gradient
     descent", 2011; Polyak and Juditsky, "Acceleration of stochastic approximation by averaging",

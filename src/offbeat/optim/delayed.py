@@ -1,4 +1,4 @@
-"""Delayed: any optimizer, with gradients that come late."""
+"""An optimizer wrapper that delays gradients."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 Delay = Callable[[int, random.Random], int]
-"""By how many steps the gradient of step number k, from 0, is late: called as `delay(k, rng)`."""
+"""A function `delay(k, rng)` that returns the delay in steps of gradient k, counted from 0."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class NormalDelay:
-    """Normally distributed, rounded, and not negative.
+    """A normally distributed delay, rounded and clamped at zero.
 
-    With N workers whose steps take normally distributed times the delay is about normal, and its
-    mean N - 1.
+    For N workers with normally distributed step times, the delay is approximately normal with mean
+    N - 1.
 
     Args:
-        mean: in steps.
-        std: standard deviation, in steps.
+        mean: Mean delay in steps.
+        std: Standard deviation in steps.
     """
 
     mean: float
@@ -51,28 +51,27 @@ class _Waiting:
 
 
 class Delayed(Optimizer):
-    """Applies each gradient some steps after it was computed: staleness, without other workers.
+    """Simulate staleness in one process by applying each gradient after a delay.
 
-    At step k, from 0, the gradient g_k of the present parameters joins the end of a queue, to wait
-    there for d_k steps. Then the wrapped optimizer steps along each gradient at the queue's head
-    whose time has come, one by one, oldest first. No gradient overtakes another: one that is due
-    waits for those before it. With a constant delay d nothing moves in the first d steps, and step
-    k applies g_{k-d}; delay 0 is the wrapped optimizer, to the bit.
+    At step k = 0, 1, ..., the current gradient g_k is queued with a delay of d_k steps. The wrapped
+    optimizer then takes one step for each due gradient at the front of the queue. The queue is
+    first in, first out, so a due gradient waits for earlier ones. With a constant delay d, the
+    first d steps do not change the parameters, and step k applies g_{k-d}. A delay of 0 is bitwise
+    identical to the wrapped optimizer.
 
-    Momentum, decay and the learning rate are those of the step that applies the gradient. The last
-    gradients stay in the queue; `flush()` applies them. `state_dict` has the queue with it.
+    Momentum, weight decay and the learning rate take their values when the gradient is applied.
+    Call `flush()` to apply the gradients left after training. `state_dict` includes the queue.
 
-    A closure is called once, at the present parameters; the gradient that it leaves is queued, and
-    the wrapped optimizer never sees it. So optimizers that need one, such as LBFGS, cannot be
-    wrapped.
+    A closure is called once at the current parameters, and its gradient is queued. It is not passed
+    to the wrapped optimizer, so optimizers that require a closure, such as LBFGS, are unsupported.
 
         optimizer = Delayed(torch.optim.SGD(model.parameters(), lr=0.01), delay=8)
 
     Args:
-        optimizer: the wrapped one; do not step it yourself.
-        delay: in steps; or a function of the step's number and of a `random.Random`, such as
+        optimizer: The optimizer to wrap. Do not call its `step` directly.
+        delay: Delay in steps, or a function of the step index and a `random.Random`, such as
             `NormalDelay(mean=31, std=5)`.
-        seed: of the random delays.
+        seed: Seed for random delays.
 
     Reference: Jain, Srinivasan and Barekatain, "Analysis of the delayed gradients problem in
     asynchronous SGD", ICLR workshop 2018.
@@ -99,17 +98,17 @@ class Delayed(Optimizer):
 
     @property
     def pending(self) -> int:
-        """How many gradients wait."""
+        """The number of queued gradients."""
         return len(self._queue)
 
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Queue `.grad`, and apply what is due.
+        """Queue the current gradients and apply those that are due.
 
         Returns:
-            What the closure did.
+            The return value of the closure, if given.
 
         Raises:
-            ValueError: the delay is no number of steps.
+            ValueError: If the delay is not a valid number of steps.
         """
         loss = None
         if closure is not None:
@@ -129,7 +128,7 @@ class Delayed(Optimizer):
         return loss
 
     def flush(self) -> int:
-        """Apply all gradients that wait, oldest first; returns how many."""
+        """Apply all queued gradients, oldest first, and return their count."""
         count = len(self._queue)
         while self._queue:
             self._apply(self._queue.popleft())
@@ -142,7 +141,7 @@ class Delayed(Optimizer):
         self.optimizer.add_param_group(param_group)
 
     def state_dict(self) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """The wrapped optimizer's, and the gradients that wait, with the steps they are due at."""
+        """Return the wrapped optimizer's state and the queued gradients with their due steps."""
         return {
             **self.optimizer.state_dict(),
             "delayed": {
@@ -154,12 +153,15 @@ class Delayed(Optimizer):
         }
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """
+        """Load the wrapped optimizer's state and the gradient queue.
+
         Raises:
-            ValueError: it is not of a Delayed.
+            ValueError: If the state dict was not saved by `Delayed`.
         """
         if "delayed" not in state_dict:
-            raise ValueError("this is no state of a Delayed, but maybe of the optimizer inside")
+            raise ValueError(
+                "state_dict was not saved by Delayed; it may belong to the wrapped optimizer"
+            )
         saved = state_dict["delayed"]
         self.optimizer.load_state_dict({k: v for k, v in state_dict.items() if k != "delayed"})
         self._share()

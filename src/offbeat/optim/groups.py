@@ -9,7 +9,7 @@ from torch import Tensor
 
 
 def is_vector(name: str, parameter: Tensor) -> bool:
-    """Whether it has at most one dimension: a bias, or a gain of batch or layer norm."""
+    """Return whether a parameter has at most one dimension, like a bias or normalization weight."""
     return parameter.ndim <= 1
 
 
@@ -17,17 +17,17 @@ def without_decay(
     named_parameters: Iterable[tuple[str, Tensor]],
     leave_out: Callable[[str, Tensor], bool] = is_vector,
 ) -> list[dict[str, Any]]:
-    """Parameter groups, for any optimizer: what decays, and what neither decays nor adapts.
+    """Split parameters into a default group and one without weight decay or layer-wise adaptation.
 
-    `LARS`, `LAMB` and `NormalizedMomentumLARS` leave vectors out anyway; this is for other
-    optimizers, and for other choices:
+    `LARS`, `LAMB` and `NormalizedMomentumLARS` exclude vectors by default. Use this function with
+    other optimizers or to exclude different parameters:
 
         AdamW(without_decay(model.named_parameters()), lr=1e-3)
         LAMB(without_decay(model.named_parameters(), lambda name, p: "embedding" in name))
 
     Args:
-        named_parameters: `module.named_parameters()`.
-        leave_out: whether to leave out the tensor of that name.
+        named_parameters: The result of `module.named_parameters()`.
+        leave_out: Called with a name and a parameter. Returns True to exclude the parameter.
     """
     decayed: list[Tensor] = []
     left_out: list[Tensor] = []

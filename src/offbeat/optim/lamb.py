@@ -1,4 +1,4 @@
-"""LAMB: Adam's step, each layer's as long as the layer's own norm."""
+"""The LAMB optimizer."""
 
 # pyright: reportPrivateImportUsage=false
 # torch exports its _foreach functions, which its own optimizers are made of, without naming them.
@@ -17,9 +17,9 @@ from .layerwise import Adapt, Layerwise, bounded, norms, trust_ratios
 
 
 class LAMB(Layerwise):
-    """Adam's direction with decay, scaled to the norm of each layer.
+    """LAMB: the Adam update with weight decay, rescaled to the norm of each layer.
 
-    For each tensor x with gradient g, at its step number t:
+    For each tensor x with gradient g at step t:
 
         m <- beta1 m + (1 - beta1) g
         v <- beta2 v + (1 - beta2) g^2
@@ -28,29 +28,30 @@ class LAMB(Layerwise):
 
     m' = m / (1 - beta1^t) and v' = v / (1 - beta2^t), or m and v without `bias_correction`.
     lambda is `weight_decay`; phi(z) = z, or min(max(z, lower), upper) with `norm_bounds`. The ratio
-    is 1 where phi(||x||) or the other norm is 0. Tensors that `adapt` leaves out have ratio 1 and
-    lambda 0: Adam's step.
+    is 1 if either of its terms is 0. Tensors excluded by `adapt` use ratio 1 and lambda = 0, which
+    gives the Adam update.
 
-    It needs a warm-up: the schedule of the paper is `offbeat.schedule.Polynomial`, its rule for
-    larger batches `square_root_scaling`.
+    LAMB needs a learning rate warm-up. The paper uses `offbeat.schedule.Polynomial`, with
+    `square_root_scaling` for larger batches.
 
     Args:
-        params: as every optimizer of torch takes them.
-        lr: the learning rate: how far a layer moves, as a part of its own norm.
-        betas: of m and v, in [0, 1).
-        eps: added to the root.
-        weight_decay: inside the ratio.
-        bias_correction: the published paper has it; its preprint of mid-2019 has not.
-        norm_bounds: lower and upper bound of phi; the identity if not given.
-        adapt: which tensors have a ratio and decay. "matrices", those of two dimensions or more,
-            leaves out biases and the gains of norms.
+        params: Iterable of parameters to optimize, or dicts defining parameter groups.
+        lr: Learning rate: the norm of a layer's update relative to the norm of the layer.
+        betas: Decay factors for m and v, in [0, 1).
+        eps: Term added to the square root for numerical stability.
+        weight_decay: Weight decay, included in the trust ratio.
+        bias_correction: Whether to correct the bias of m and v. The published paper does; the
+            mid-2019 preprint does not.
+        norm_bounds: Lower and upper bounds of phi. If None, phi is the identity.
+        adapt: Which tensors use the trust ratio and weight decay. "matrices" selects tensors with
+            at least two dimensions, which excludes biases and normalization weights.
 
     Reference: You et al., "Large batch optimization for deep learning: training BERT in 76
     minutes", ICLR 2020, algorithm 2.
 
-    Differences: the exclusion of biases and gains, and the ratio 1 for zero norms, are common
-    practice and not in the algorithm. timm's Lamb first clips the gradient of all tensors together
-    to norm 1, has no phi, and has no ratio where nothing decays.
+    Differences: excluding biases and normalization weights, and using ratio 1 for zero norms, are
+    common practice but not part of the published algorithm. timm's Lamb first clips the global
+    gradient norm to 1, has no phi, and skips the trust ratio when weight decay is 0.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""LARS as its own paper has it: the gradient is scaled, the learning rate is in the momentum."""
+"""The LARS optimizer as defined in the original paper."""
 
 # pyright: reportPrivateImportUsage=false
 # torch exports its _foreach functions, which its own optimizers are made of, without naming them.
@@ -16,7 +16,7 @@ from .layerwise import Adapt, Layerwise, norms, trust_ratios
 
 
 class LARS(Layerwise):
-    """SGD with momentum, and a learning rate of every layer's own.
+    """LARS: SGD with momentum and layer-wise adaptive learning rates.
 
     For each tensor w with gradient g:
 
@@ -24,26 +24,26 @@ class LARS(Layerwise):
         v <- m v + lr ratio (g + beta w)
         w <- w - v
 
-    eta is `trust_coefficient`, beta `weight_decay`, m `momentum`. The ratio is 1 where that has
-    no value or is 0. Tensors that `adapt` leaves out have ratio 1 and beta 0.
+    eta is `trust_coefficient`, beta is `weight_decay` and m is `momentum`. A ratio that is 0 or
+    undefined is replaced by 1. Tensors excluded by `adapt` use ratio 1 and beta = 0.
 
     Args:
-        params: as every optimizer of torch takes them.
-        lr: the global learning rate; the paper decays it to 0 by a polynomial of power 2.
-        momentum: of v, in [0, 1).
-        weight_decay: inside the ratio.
-        trust_coefficient: how far a layer may move at most, as a part of its own norm.
-        adapt: which tensors have a ratio and decay. "matrices", those of two dimensions or more,
-            leaves out biases and the gains of norms.
+        params: Iterable of parameters to optimize, or dicts defining parameter groups.
+        lr: Global learning rate. The paper decays it to 0 with a polynomial of power 2.
+        momentum: Momentum factor in [0, 1).
+        weight_decay: Weight decay, included in the trust ratio.
+        trust_coefficient: Bound on a layer's update relative to the norm of the layer.
+        adapt: Which tensors use the trust ratio and weight decay. "matrices" selects tensors with
+            at least two dimensions, which excludes biases and normalization weights.
 
     Reference: You, Gitman and Ginsburg, "Large batch training of convolutional networks", 2017,
     algorithm 1.
 
-    Differences: the exclusion of biases and gains, and the ratio 1 for a tensor of zeros, which
-    could never leave it otherwise, are common practice and not in the algorithm. timm's Lars
-    multiplies v by lr outside, so that a new learning rate at once holds for old gradients too; it
-    adds eps, 1e-8, to the ratio's denominator; it has the ratio 1 where the gradient is zero,
-    though decay gives one; and it has none where nothing decays.
+    Differences: excluding biases and normalization weights, and using ratio 1 for zero norms, are
+    common practice but not part of the published algorithm. Without the latter, a zero tensor would
+    never change. timm's Lars applies lr outside the momentum buffer, so a new learning rate also
+    affects past gradients. It also adds eps = 1e-8 to the denominator, uses ratio 1 for a zero
+    gradient even with weight decay, and skips the trust ratio when weight decay is 0.
     """
 
     def __init__(

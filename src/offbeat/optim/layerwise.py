@@ -1,4 +1,4 @@
-"""What layer-wise optimizers share: which tensors have a trust ratio, and how a step goes."""
+"""Base class and helpers for layer-wise adaptive optimizers."""
 
 # pyright: reportPrivateImportUsage=false
 # torch exports its _foreach functions, which its own optimizers are made of, without naming them.
@@ -21,9 +21,9 @@ CHUNK = 1 << 20
 
 
 class Layerwise(Optimizer, ABC):
-    """An optimizer whose step depends on the norms of whole tensors.
+    """Base class for optimizers whose update depends on per-tensor norms.
 
-    Gradients are only read. Every hyper-parameter can differ from group to group.
+    Gradients are not modified. Every hyperparameter can be set per parameter group.
     """
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
@@ -32,13 +32,13 @@ class Layerwise(Optimizer, ABC):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """One step along `.grad` of every parameter that has one.
+        """Perform a single optimization step.
 
         Args:
-            closure: computes the loss and the gradients, once, before the step.
+            closure: Computes the loss and gradients. Called once before the step.
 
         Returns:
-            What the closure did.
+            The return value of the closure, if given.
         """
         loss = None
         if closure is not None:
@@ -90,15 +90,15 @@ class Layerwise(Optimizer, ABC):
             if not 0 <= rate < 1:
                 word = "betas are" if "betas" in group else "momentum is"
                 value = group.get("betas", rate)
-                raise ValueError(f"{name}: {word} {value}; give at least 0 and less than 1")
+                raise ValueError(f"{name}: {word} {value}; expected at least 0 and less than 1")
         if group["adapt"] not in get_args(Adapt):
             allowed = ", ".join(get_args(Adapt))
-            raise ValueError(f"{name}: adapt is {group['adapt']!r}; it is one of {allowed}")
+            raise ValueError(f"{name}: adapt is {group['adapt']!r}; expected one of {allowed}")
         bounds = group.get("norm_bounds")
         if bounds is not None and not 0 <= bounds[0] <= bounds[1]:
-            raise ValueError(f"{name}: norm_bounds are {bounds}; give 0 <= lower <= upper")
+            raise ValueError(f"{name}: norm_bounds are {bounds}; expected 0 <= lower <= upper")
         if group.get("differentiable"):
-            raise ValueError(f"{name}: a step cannot be differentiated; leave differentiable out")
+            raise ValueError(f"{name}: differentiable=True is not supported")
 
 
 def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:

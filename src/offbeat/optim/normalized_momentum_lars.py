@@ -1,4 +1,4 @@
-"""LARS as the paper on LAMB has it: the momentum is normalized, and there is no eta."""
+"""The LARS variant from the LAMB paper, with normalized momentum and no trust coefficient."""
 
 # pyright: reportPrivateImportUsage=false
 # torch exports its _foreach functions, which its own optimizers are made of, without naming them.
@@ -16,7 +16,7 @@ from .layerwise import Adapt, Layerwise, bounded, norms, trust_ratios
 
 
 class NormalizedMomentumLARS(Layerwise):
-    """Steps along the momentum, each layer's as long as the layer's own norm.
+    """LARS with the momentum rescaled to the norm of each layer.
 
     For each tensor x with gradient g:
 
@@ -24,23 +24,24 @@ class NormalizedMomentumLARS(Layerwise):
         x <- x - lr phi(||x||) / ||m|| m
 
     beta is `momentum`, lambda `weight_decay`; phi(z) = z, or min(max(z, lower), upper) with
-    `norm_bounds`. The ratio is 1 where phi(||x||) or ||m|| is 0. Tensors that `adapt` leaves out
-    have ratio 1 and lambda 0. It is another algorithm than `LARS`: a step's length does not depend
-    on the gradient's, and there is no factor 0.001, so its learning rates are smaller.
+    `norm_bounds`. The ratio is 1 if phi(||x||) or ||m|| is 0. Tensors excluded by `adapt` use ratio
+    1 and lambda = 0. Unlike in `LARS`, the update norm is independent of the gradient norm and
+    there is no factor of 0.001, so use smaller learning rates.
 
     Args:
-        params: as every optimizer of torch takes them.
-        lr: the learning rate: how far a layer moves, as a part of its own norm.
-        momentum: of m, in [0, 1).
-        weight_decay: inside the momentum.
-        norm_bounds: lower and upper bound of phi; the identity if not given.
-        adapt: which tensors have a ratio and decay; see `LARS`.
+        params: Iterable of parameters to optimize, or dicts defining parameter groups.
+        lr: Learning rate: the norm of a layer's update relative to the norm of the layer.
+        momentum: Momentum factor in [0, 1).
+        weight_decay: Weight decay, included in the momentum.
+        norm_bounds: Lower and upper bounds of phi. If None, phi is the identity.
+        adapt: Which tensors use the trust ratio and weight decay. "matrices" selects tensors with
+            at least two dimensions, which excludes biases and normalization weights.
 
     Reference: You et al., "Large batch optimization for deep learning: training BERT in 76
     minutes", ICLR 2020, algorithm 1.
 
-    Differences: the exclusion of biases and gains, and the ratio 1 for zero norms, are common
-    practice and not in the algorithm.
+    Differences: excluding biases and normalization weights, and using ratio 1 for zero norms, are
+    common practice but not part of the published algorithm.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Learning rates for larger batches, from one that was tuned on a smaller."""
+"""Rules for scaling the learning rate with the batch size."""
 
 from __future__ import annotations
 

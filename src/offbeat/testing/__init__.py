@@ -1,10 +1,10 @@
-"""Conformance: what holds of every method, as checks that anyone can run on a method of their own.
+"""Conformance checks for built-in and custom methods.
 
     from offbeat.testing import check_method
     check_method(MyMethod(topology=Ring()))
 
-Each check simulates small experiments and raises AssertionError with a text that says what does
-not hold. `check_ledger` follows a conserved quantity through runs, event by event.
+Each check simulates small experiments and raises an AssertionError that describes the violation.
+`check_ledger` verifies a conservation invariant after every event.
 """
 
 from ..core.invariants import Ledger as Ledger

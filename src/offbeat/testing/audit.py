@@ -1,4 +1,4 @@
-"""Conserved quantities, followed event by event."""
+"""Checks of conservation invariants."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from .experiments import Quadratic, small_experiment
 
 
 class AuditedSimulation(Simulation):
-    """A simulation that balances a ledger after every event.
+    """A simulation that checks a conservation invariant after every event.
 
-    Its terms, each (k,), are `live()`, `in_flight_total()`, `lost()`, and `entered` (what nodes
-    began or joined with) and `applied` (what their optimizer steps changed).
+    The terms, each of shape (k,), are `live()`, `in_flight_total()`, `lost()`, `entered` (the
+    values that nodes started or joined with) and `applied` (the changes from optimizer steps).
 
     Args:
-        tolerance: for rounding, relative to the terms.
+        tolerance: Relative tolerance for rounding error.
 
     Raises:
-        AssertionError: the ledger does not balance; the text has all terms.
+        AssertionError: If the invariant is violated. The message lists all terms.
     """
 
     def __init__(
@@ -59,9 +59,9 @@ class AuditedSimulation(Simulation):
         rounding = self.tolerance * (1 + sum(abs(term) for term in terms))
         self.checks += 1
         assert (difference.abs() < rounding).all(), (
-            f"the ledger of {type(self.method).__name__} is out by {difference.tolist()} after "
-            f"{self.clock.now} ns: live {live}, in flight {carried}, lost {lost}, entered "
-            f"{self.entered}, applied {self.applied}"
+            f"the conservation invariant of {type(self.method).__name__} is violated by "
+            f"{difference.tolist()} after {self.clock.now} ns: live {live}, in flight {carried}, "
+            f"lost {lost}, entered {self.entered}, applied {self.applied}"
         )
 
     def live(self) -> Tensor | float:
@@ -101,7 +101,7 @@ class AuditedSimulation(Simulation):
 def check_ledger(
     method: Method, ledger: Ledger, *, workers: int = 4, schedules: int = 10, first: int = 0
 ) -> None:
-    """The ledger balances after every event of random schedules, with faults if survived."""
+    """Check an invariant under random schedules, with faults if the method tolerates them."""
     for seed in range(first, first + schedules):
         cluster = random_cluster(seed, workers, faults=method.survives_loss)
         simulation = audited(method, ledger, cluster, seed=seed)
@@ -112,7 +112,7 @@ def check_ledger(
 def audited(
     method: Method, ledger: Ledger, cluster: Cluster, *, seed: int = 0, steps: int = 12
 ) -> AuditedSimulation:
-    """A simulation of `Quadratic` in which every node starts elsewhere."""
+    """Return an audited simulation of `Quadratic` with different initial parameters per node."""
     experiment = small_experiment(
         method, workers=cluster.workers, steps=steps, lr=0.1, seed=seed, cluster=cluster
     )
@@ -123,7 +123,7 @@ def audited(
 
 
 def random_cluster(seed: int, workers: int, *, faults: bool = True) -> Cluster:
-    """Random speeds, links and, on all workers but the first, faults in the first 0.1 s."""
+    """Return a cluster with random speeds, links and faults (in the first 0.1 s, never rank 0)."""
     rng = random.Random(seed)
     compute: ComputeTime = rng.choice([Constant(), Lognormal(sigma=0.5), Exponential()])
     plan: list[Fault] = []

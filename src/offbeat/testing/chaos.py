@@ -36,10 +36,10 @@ class _Counting(Simulation):
 
 
 def count_awaits(experiment: Experiment) -> dict[int, Counter[Await]]:
-    """How often each node awaits what in a run of that experiment, by simulating it.
+    """Simulate an experiment and count each node's awaits by kind.
 
     Raises:
-        RunError: the simulated run fails.
+        RunError: If the simulation fails.
     """
     simulation = _Counting(experiment)
     run = simulation.run()

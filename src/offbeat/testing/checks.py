@@ -1,4 +1,4 @@
-"""What holds of every method."""
+"""Conformance checks that every method must pass."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ STEPS = 25
 
 
 def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
-    """Every check below, for that many workers.
+    """Run all conformance checks with the given number of workers.
 
     Raises:
-        AssertionError: the first of them that fails.
+        AssertionError: For the first check that fails.
     """
     if isinstance(method, type):
-        raise AssertionError(f"check_method wants an instance: check_method({method.__name__}())")
+        raise AssertionError(f"check_method expects an instance: check_method({method.__name__}())")
     check_declarations(method)
     check_start(method, workers=workers)
     check_serial_equivalence(method)
@@ -44,10 +44,11 @@ def check_method(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
 
 
 def check_declarations(method: Method) -> None:
-    """The method is a frozen dataclass, and what it declares is there and fits together."""
+    """Check that the method is a frozen dataclass with valid, consistent declarations."""
     name = type(method).__name__
     assert "__dataclass_params__" in vars(type(method)), (
-        f"{name} is no dataclass of its own; declare it with @dataclass(frozen=True, kw_only=True)"
+        f"{name} is not declared as a dataclass; decorate it with @dataclass(frozen=True, "
+        "kw_only=True)"
     )
     assert dataclasses.replace(method) == method, f"a copy of {method!r} is not equal to it"
     for message_type in method.messages:
@@ -56,17 +57,17 @@ def check_declarations(method: Method) -> None:
         assert hasattr(method, role), f"{name}.background names {role!r}, which is not defined"
     if method.shares_parameters:
         assert method.ledger is None, (
-            f"{name} declares a ledger, but parameters that are shared without locks conserve "
-            "nothing; drop one of the two"
+            f"{name} declares a ledger and shares_parameters, but lock-free updates have no "
+            "conservation invariant; remove one of them"
         )
         assert not method.server_count, (
-            f"{name} declares servers, but parameters that all workers share need none; drop one "
-            "of the two"
+            f"{name} declares servers and shares_parameters, but shared parameters do not use "
+            "servers; remove one of them"
         )
 
 
 def check_start(method: Method, *, workers: int = 4) -> None:
-    """Before the first step, the model that the nodes stand for is the common start."""
+    """Check that `Method.model` returns the initial parameters before the first step."""
     start = torch.linspace(-1, 1, Quadratic().dimension, dtype=torch.float64)
     simulation = Simulation(small_experiment(method, workers=workers))
     for rank in range(workers + method.server_count):
@@ -83,9 +84,9 @@ def check_start(method: Method, *, workers: int = 4) -> None:
 
 
 def check_serial_equivalence(method: Method) -> None:
-    """Under its `serial` settings, if there are any, one worker without latency is serial SGD.
+    """Check that one worker without latency matches serial SGD under the `serial` settings, if any.
 
-    To the bit; momentum and a learning-rate schedule are on, so that both must be in step as well.
+    The results must be bitwise identical, with momentum and a learning rate schedule enabled.
     """
     serial = type(method).serial
     if serial is None:
@@ -107,7 +108,7 @@ def check_serial_equivalence(method: Method) -> None:
 
 
 def check_repeats(method: Method, *, workers: int = 4) -> None:
-    """The same experiment gives the same run, to the bit, and another seed another one."""
+    """Check that runs are bitwise identical with the same seed and differ with another seed."""
     first, second, other = (
         simulated(small_experiment(method, workers=workers, steps=20, seed=seed))
         for seed in (0, 0, 1)
@@ -116,12 +117,12 @@ def check_repeats(method: Method, *, workers: int = 4) -> None:
     assert first.trace.gradients[["node", "end_ns"]].tolist() == (
         second.trace.gradients[["node", "end_ns"]].tolist()
     ), (
-        f"two simulations of {name} with the same seed differ in what happened when; use "
-        "node.rng for random choices, and neither sets nor clocks to decide an order"
+        f"two simulations of {name} with the same seed have different traces; use node.rng for "
+        "random choices, and do not depend on set order or wall-clock time"
     )
     assert fingerprint(first) == fingerprint(second), (
-        f"two simulations of {name} with the same seed computed different numbers; keep what "
-        "changes in node.state(...), and use node.rng for random choices"
+        f"two simulations of {name} with the same seed computed different numbers; keep mutable "
+        "state in node.state(...), and use node.rng for random choices"
     )
     assert fingerprint(other) != fingerprint(first), (
         f"two simulations of {name} with different seeds are equal"
@@ -129,7 +130,7 @@ def check_repeats(method: Method, *, workers: int = 4) -> None:
 
 
 def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1) -> None:
-    """The loss of a quadratic without noise falls to a thousandth of what it was."""
+    """Check that the method reduces a noise-free quadratic loss by a factor of 1000."""
     before = after = 0.0
     problem = Quadratic(condition=2.0)
     for steps in (50, 100, 200):  # Few methods need all three runs.
@@ -139,13 +140,13 @@ def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1)
         if after < before / 1000:
             return
     raise AssertionError(
-        f"{type(method).__name__} took the loss of a quadratic from {before:.3g} only to "
-        f"{after:.3g} in 200 steps of each worker at learning rate {lr:g}"
+        f"{type(method).__name__} did not converge on a quadratic: the loss went from "
+        f"{before:.3g} to {after:.3g} in 200 steps per worker at learning rate {lr:g}"
     )
 
 
 def check_staleness(method: Method, *, workers: int = 4) -> None:
-    """Every gradient was taken at a version that there had been, within the declared bound."""
+    """Check that every gradient has a valid version and respects the declared staleness bound."""
     slow = Cluster(workers=workers, compute=Exponential(), slow={workers - 1: 8.0})
     steps = simulated(
         small_experiment(method, workers=workers, steps=STEPS, cluster=slow)
@@ -156,20 +157,21 @@ def check_staleness(method: Method, *, workers: int = 4) -> None:
     for row in steps:
         staleness, version = int(row["staleness"]), int(row["version"])
         assert 0 <= staleness <= version, (
-            f"{name} on node {row['node']} applied a gradient to version {version} as taken at "
-            f"version {version - staleness}; pass the version that came with the gradient"
+            f"{name} on node {row['node']} applied a gradient with invalid version "
+            f"{version - staleness} to version {version}; pass the version that came with the "
+            "gradient"
         )
         assert bound is None or staleness <= bound, (
-            f"{name} on node {row['node']} applied a gradient that had missed {staleness} steps; "
-            f"its staleness_bound({workers}) is {bound}"
+            f"{name} on node {row['node']} applied a gradient with staleness {staleness}; its "
+            f"staleness_bound({workers}) is {bound}"
         )
 
 
 def check_messages(method: Method, *, workers: int = 4) -> None:
-    """All messages are of declared types, and all are read: none pile up in a mailbox.
+    """Check that all message types are declared and that unread messages do not accumulate.
 
-    A role that the end of the run has stopped may leave one message of each kind and sender. Where
-    more are left, as by overlaps, a run eight times as long must not leave many times as many.
+    At the end of a run, a role may leave one unread message per type and sender. If it leaves more,
+    as with overlap, the count must not grow severalfold in a run eight times as long.
     """
     simulation = Simulation(small_experiment(method, workers=workers, steps=STEPS))
     name = type(method).__name__
@@ -193,8 +195,8 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
     for (source, to, kind), count in unread.items():
         kept, grown = (sum(n for k, n in left.items() if k[2] == kind) for left in (unread, later))
         assert count <= 1 or grown <= 4 * kept, (
-            f"{name} left {count} messages {kind} from node {source} unread on node {to}; in a run "
-            f"8 times as long {grown:,} pile up on all nodes, not {kept:,}"
+            f"{name} left {count} {kind} messages from node {source} unread on node {to}; the "
+            f"total grows from {kept:,} to {grown:,} in a run 8 times as long"
         )
 
 
@@ -204,7 +206,7 @@ def _unread(simulation: Simulation) -> Counter[tuple[int, int, str]]:
 
 
 def check_agreement(method: Method, *, workers: int = 4) -> None:
-    """After a round for which `agreed` says so, all workers hold the same parameters."""
+    """Check that all workers have equal parameters after a round for which `agreed` is True."""
     if not method.synchronous:
         return
     last = next((round for round in range(10, 40) if method.agreed(round)), None)
@@ -222,9 +224,9 @@ def check_agreement(method: Method, *, workers: int = 4) -> None:
 
 
 def check_loss_of_workers(method: Method, *, workers: int = 4) -> None:
-    """When workers crash and leave, the others go on, or the run ends with an error.
+    """Check that the run either continues or reports an error when workers crash or leave.
 
-    Where `survives_loss` they have to go on, and a late worker is let in.
+    If `survives_loss` is True, the run must continue and admit a worker that joins late.
     """
     name = type(method).__name__
     if workers < 4:
@@ -248,17 +250,17 @@ def check_loss_of_workers(method: Method, *, workers: int = 4) -> None:
     gradients = run.trace.gradients
     for rank in range(workers):
         ended = gradients["end_ns"][gradients["node"] == rank] / 1e9
-        assert len(ended), f"{name}: worker {rank} computed nothing"
+        assert len(ended), f"{name}: worker {rank} computed no gradients"
         if rank in {fault.rank for fault in faults if fault.kind in ("crash", "leave")}:
-            assert ended.max() < 0.4, f"{name}: worker {rank} goes on after it has departed"
+            assert ended.max() < 0.4, f"{name}: worker {rank} kept running after it departed"
         else:
             assert ended.max() > 0.4, (
-                f"{name}: worker {rank} stood still from {ended.max():.3g} s on, after worker 1 "
-                "had crashed at 0.1 s; let PeerLost end the run, or go on without the worker"
+                f"{name}: worker {rank} stalled at {ended.max():.3g} s after worker 1 crashed at "
+                "0.1 s; let PeerLost end the run, or continue without the worker"
             )
 
 
 def check_conservation(method: Method, *, workers: int = 4) -> None:
-    """What the method declares to be conserved is, through a few random schedules."""
+    """Check the method's declared conservation invariant under several random schedules."""
     if method.ledger is not None:
         check_ledger(method, method.ledger, workers=workers, schedules=5)

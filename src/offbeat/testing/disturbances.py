@@ -1,4 +1,4 @@
-"""Disturbances: what is done, at random moments, to the processes of a real run from outside."""
+"""Base class for injecting faults into a real run's processes at random times."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from .remains import descendants
 
 
 class Disturbance(threading.Thread, ABC):
-    """While it is entered, something happens to processes that this one has started since.
+    """A context manager that injects faults into child processes started while it is active.
 
-    What, to which and when is drawn by `seed`; what a process is doing then is up to the machine.
+    `seed` determines the faults, targets and times. The state of a target depends on real timing.
     """
 
     def __init__(self, seed: str) -> None:
         super().__init__(name=type(self).__name__, daemon=True)
         self.count = 0
-        """How often it has happened."""
+        """The number of faults injected."""
         self._rng = random.Random(seed)
         self._spared = frozenset(descendants())
         self._over = threading.Event()
@@ -34,7 +34,7 @@ class Disturbance(threading.Thread, ABC):
         return self._rng.choice(victims) if victims else None
 
     def end(self) -> None:
-        """Let it come to its end."""
+        """Stop injecting faults."""
         self._over.set()
 
     def __enter__(self) -> Self:

@@ -1,4 +1,4 @@
-"""Small experiments to check methods on."""
+"""Small experiments for testing methods."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from ..runtime.simulator.simulation import Simulation
 
 @dataclass(frozen=True, kw_only=True)
 class Quadratic(LeastSquares):
-    """Least squares without noise, its parameters in several tensors.
+    """Noise-free least squares with the parameters split across several tensors.
 
     Args:
-        tensors: how many; between them they have `dimension` numbers.
+        tensors: Number of tensors, with `dimension` elements in total.
     """
 
     dimension: int = 8
@@ -59,7 +59,7 @@ def small_experiment(
     momentum: float = 0.0,
     **settings: Any,
 ) -> Experiment:
-    """`steps` gradients a worker on `Quadratic`; `settings` are the experiment's own."""
+    """Return a `Quadratic` experiment with `steps` gradients per worker and `settings` applied."""
     problem = settings.setdefault("problem", Quadratic())
     defaults: dict[str, Any] = {
         "cluster": Cluster(workers=workers),
@@ -71,14 +71,14 @@ def small_experiment(
 
 
 def simulated(experiment: Experiment) -> Run:
-    """The run of an experiment that has to end well."""
+    """Simulate an experiment, assert that it succeeds and return the run."""
     run = Simulation(experiment).run()
     assert run.error is None, run.error
     return run
 
 
 def fingerprint(run: Run) -> str:
-    """SHA-256 of all that happened in a run and of the model that came out of it."""
+    """Return the SHA-256 digest of a run's trace and final model."""
     digest = hashlib.sha256(run.trace.hash().encode())
     digest.update(run.vector.contiguous().view(torch.uint8).numpy().tobytes())
     return digest.hexdigest()

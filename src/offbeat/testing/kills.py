@@ -1,4 +1,4 @@
-"""Kills: real runs in which a process dies at a chosen await, and what has to hold of them then."""
+"""Fault-injection runs that kill a process at a chosen await."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ NOTICED = 10.0
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class KilledRun(ObservedRun):
-    """A real run in which a process was to kill itself.
+    """A real run in which a process was scheduled to kill itself.
 
     Args:
-        where: which await it was.
+        where: The await that triggers the kill.
     """
 
     where: Saboteur
 
     @property
     def struck(self) -> bool:
-        """Whether the run came to that await at all: real timing may let others be faster."""
+        """Whether the run reached the chosen await, which depends on timing."""
         return any(f"node {self.where.rank} " in note and "SIGKILL" in note
                    for note in self.run.notes)  # fmt: skip
 
@@ -52,7 +52,7 @@ class KilledRun(ObservedRun):
         run, rank = self.run, self.where.rank
         found: list[str] = []
         if run.error is None:
-            found.append("no error, although it could not go on")
+            found.append("the run could not continue but reported no error")
         elif f"node {rank} " not in run.error and f"server {rank} is gone" not in run.error:
             found.append(f"the error does not name node {rank}: {run.error}")
         elif "\n" in run.error:
@@ -60,15 +60,15 @@ class KilledRun(ObservedRun):
         if self.seconds > NOTICED:
             found.append(f"took {self.seconds:.1f} s to end")
         if not run.metrics:
-            found.append("what was recorded is lost")
+            found.append("the recorded results were lost")
         return found
 
 
 def draw_kills(experiment: Experiment, ranks: range, count: int, seed: int) -> list[Saboteur]:
-    """Awaits of those nodes, at random: of each kind that the method has in turn.
+    """Sample kill points on the given nodes, cycling through the method's kinds of await.
 
-    The number of each is drawn from as many as there are in the simulated run. The same
-    arguments give the same kills, and the first are those of a smaller `count`.
+    Indices are sampled from the await counts of a simulation. The result is deterministic, and a
+    smaller `count` returns a prefix of it.
     """
     planned = dataclasses.replace(
         experiment,
@@ -95,13 +95,13 @@ def run_killed(
     deadline: float = DEADLINE,
     checkpoint_every: float | None = None,
 ) -> KilledRun:
-    """Run the experiment as processes, one of which kills itself there. In the main thread only.
+    """Run an experiment and kill a process at the chosen await. Call from the main thread.
 
     Args:
-        checkpoint_every: seconds between checkpoints; none are written if not given.
+        checkpoint_every: Seconds between checkpoints. None disables checkpointing.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     with _environment(str(where)):
         run, seconds = carried_out(

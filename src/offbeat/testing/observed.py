@@ -1,4 +1,4 @@
-"""Observed runs: real runs to which something was done, and what has to hold of them."""
+"""Checks shared by all fault-injection runs."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ UNHEARD = 128
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ObservedRun(ABC):
-    """A real run to which something was done.
+    """A real run with injected faults.
 
     Args:
-        seconds: from the roles' start to the end of all processes.
-        journals: of the run.
+        seconds: Time from the start of training until all processes exited.
+        journals: The run's journal directory.
     """
 
     run: Run
@@ -45,29 +45,29 @@ class ObservedRun(ABC):
     @property
     @abstractmethod
     def struck(self) -> bool:
-        """Whether what was to be done to it came about before its end."""
+        """Whether the fault was injected before the run ended."""
 
     @abstractmethod
     def wrong(self) -> list[str]:
-        """What does not hold of it and should, a line each."""
+        """Return one message per failed check."""
 
     @property
     def lost(self) -> int | None:
-        """The node that did not come to the run's end; None if all did."""
+        """The node that did not finish the run, or None if all finished."""
         return None
 
     def wrong_with_result(self, whole: Tensor | None = None) -> list[str]:
-        """What does not hold, if it had to go on to the end.
+        """Return the failed checks of a run that was expected to finish.
 
         Args:
-            whole: the model (d,) that it has to have; any will do if None.
+            whole: The expected model (d,), or None to skip the comparison.
         """
         run = self.run
         if run.error is not None:
             return [f"error: {run.error}"]
         found: list[str] = []
         if run.stop != ("samples" if run.experiment.budget.seconds is None else "seconds"):
-            found.append(f"stopped for {run.stop}, not because the budget was spent")
+            found.append(f"stopped with reason {run.stop} before the budget was spent")
         if not bool(run.vector.isfinite().all()):
             found.append("the model is not finite")
         first, last = run.metrics[0].loss, run.metrics[-1].loss
@@ -80,15 +80,15 @@ class ObservedRun(ABC):
         try:
             replayed = replay_run(run.experiment, self.journals)
         except RunError as error:
-            return [*found, f"it cannot be replayed: {error}"]
+            return [*found, f"the replay failed: {error}"]
         if not torch.equal(replayed.vector, run.vector):
-            found.append("its replay gives another model")
+            found.append("the replay produced a different model")
         if not found and whole is not None and not torch.equal(run.vector, whole):
-            found.append("its model is not that of the undisturbed run")
+            found.append("the model differs from the fault-free run")
         return found
 
     def wrong_with_budget(self) -> list[str]:
-        """Every gradient that the budget allows was computed, but for a lost node's last."""
+        """Check the gradient count against the budget, allowing for a failed node's last ones."""
         experiment = self.run.experiment
         if experiment.method.shares_parameters:
             return wrong_with_samples(self.run, lost=self.lost is not None)
@@ -100,29 +100,29 @@ class ObservedRun(ABC):
         ]
         if (quota := experiment.quota) is not None:
             return [
-                f"node {rank} computed {count} gradients of {quota}"
+                f"node {rank} computed {count} of {quota} gradients"
                 for rank, count in enumerate(computed)
                 if count != quota and rank != self.lost
             ]
         total, budget = sum(computed), experiment.gradients
         if budget - (self.lost is not None) <= total <= budget:
             return []
-        return [f"{total} gradients were computed of {budget:g}"]
+        return [f"{total} of {budget:g} gradients were computed"]
 
 
 def wrong_with_samples(run: Run, *, lost: int) -> list[str]:
-    """Whether the samples are those that the budget allows, but for what `lost` workers owe."""
+    """Check the sample count against the budget, allowing for `lost` failed workers."""
     experiment = run.experiment
     batch, counted = experiment.problem.batch_size, [row.samples for row in run.metrics]
     found: list[str] = []
     if counted != sorted(counted):
-        found.append("the number of samples went backwards")
+        found.append("the sample count decreased")
     if experiment.budget.samples is None:
         return found
     # What each computed since its last report, or all of the share that is its own.
     owed = lost * (experiment.quota or UNHEARD)
     if not (experiment.gradients - owed) * batch <= counted[-1] <= experiment.gradients * batch:
-        found.append(f"{counted[-1]} samples were computed of {experiment.gradients * batch:g}")
+        found.append(f"{counted[-1]} of {experiment.gradients * batch:g} samples were computed")
     return found
 
 
@@ -134,17 +134,17 @@ def carried_out(
     checkpoint_every: float | None = None,
     on_begin: Callable[[], object] = lambda: None,
 ) -> tuple[Run, float]:
-    """Run an experiment as processes. In the main thread only.
+    """Run an experiment as processes. Call from the main thread.
 
     Args:
-        what: is being done to it.
-        on_begin: called when the roles have started.
+        what: Description of the injected fault, for error messages.
+        on_begin: Called when training starts.
 
     Returns:
-        The run, and the seconds from the roles' start to the end of all processes.
+        The run, and the seconds from the start of training until all processes exited.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     began: list[float] = [time.monotonic()]
 
@@ -153,7 +153,7 @@ def carried_out(
             began.append(time.monotonic())
             on_begin()
 
-    with _alarm(deadline, f"{what}: no end after {deadline:g} s"):
+    with _alarm(deadline, f"{what}: timed out after {deadline:g} s"):
         run = run_processes(experiment, directory, at_row, checkpoint_every=checkpoint_every)
     return run, time.monotonic() - began[-1]
 

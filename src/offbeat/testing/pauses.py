@@ -1,4 +1,4 @@
-"""Pauses: real runs whose processes are stopped for moments, as a busy machine does it to them."""
+"""Fault-injection runs that briefly suspend processes to imitate an overloaded machine."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ EXPECTED = (" joined at ", " took longer than injected")
 
 
 class Pauser(Disturbance):
-    """Stops processes (SIGSTOP) for moments, one at a time."""
+    """Briefly suspends one process at a time with SIGSTOP."""
 
     def run(self) -> None:
         while not self._over.wait(self._rng.choice(GAPS)):
@@ -42,11 +42,11 @@ class Pauser(Disturbance):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PausedRun(ObservedRun):
-    """A run whose processes were paused: nothing of its result may show it.
+    """A run whose processes were paused, which must not affect its result.
 
     Args:
-        pauses: how many there were.
-        whole: the model (d,) of the run that nobody disturbed, where timing has no part in it.
+        pauses: Number of pauses.
+        whole: The model (d,) of the fault-free run, if it does not depend on timing.
     """
 
     pauses: int
@@ -77,21 +77,21 @@ def run_paused(
     join: float | None = None,
     deadline: float = DEADLINE,
 ) -> PausedRun:
-    """Run an experiment as processes, which are paused. In the main thread only.
+    """Run an experiment and pause its processes at random. Call from the main thread.
 
     Args:
-        seed: of the pauses.
-        join: seconds after which the last worker joins; it is there from the start if None.
+        seed: Seed for the pauses.
+        join: Seconds until the last worker joins. If None, it is present from the start.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     if join is not None:
         late = Fault(kind="join", rank=experiment.cluster.workers - 1, at=join)
         cluster = dataclasses.replace(experiment.cluster, faults=(late,))
         experiment = dataclasses.replace(experiment, cluster=cluster)
     with Pauser(seed) as pauser:
-        run, seconds = carried_out(experiment, directory, deadline, f"pauses by {seed}")
+        run, seconds = carried_out(experiment, directory, deadline, f"pauses with seed {seed}")
     return PausedRun(
         run=run,
         seconds=seconds,

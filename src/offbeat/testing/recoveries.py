@@ -1,4 +1,4 @@
-"""Recoveries: real runs in which whoever was killed comes back, and what has to hold of them."""
+"""Fault-injection runs in which a killed process is replaced or rejoins."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ CHECKPOINTS = 0.1
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RecoveredRun(KilledRun):
-    """A run with checkpoints: it has to go on to the end whichever process was killed.
+    """A checkpointed run that must finish regardless of which process was killed.
 
     Args:
-        whole: the model (d,) of the run that nobody disturbed, where timing has no part in it.
+        whole: The model (d,) of the fault-free run, if it does not depend on timing.
     """
 
     whole: Tensor | None = None
 
     @property
     def needed(self) -> bool:
-        """Whether the run cannot do without the node that was to be killed."""
+        """Whether the run requires the targeted node to continue."""
         server = self.where.rank >= self.run.experiment.cluster.workers
         return server or not self.run.experiment.method.survives_loss
 
@@ -47,7 +47,7 @@ class RecoveredRun(KilledRun):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RejoinedRun(KilledRun):
-    """A run in which the worker that was killed joins again, by the cluster's faults."""
+    """A run in which the killed worker rejoins through the cluster's fault schedule."""
 
     @property
     def joined(self) -> bool:
@@ -59,7 +59,7 @@ class RejoinedRun(KilledRun):
             return [*found, "nobody joined"]
         computed = self.run.trace.gradients["node"]
         if not (computed == self.where.rank).any():
-            found.append("who joined again computed nothing")
+            found.append("the rejoined worker computed no gradients")
         return found
 
     def wrong_with_budget(self) -> list[str]:
@@ -73,10 +73,10 @@ def run_recovering(
     whole: Tensor | None,
     deadline: float = DEADLINE,
 ) -> RecoveredRun:
-    """Run the experiment with checkpoints as processes, one of which kills itself there.
+    """Run an experiment with checkpoints and kill a process at the chosen await.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     killed = run_killed(experiment, where, directory, deadline, checkpoint_every=CHECKPOINTS)
     return RecoveredRun(**_fields(killed), whole=whole)
@@ -89,12 +89,12 @@ def run_rejoining(
     at: float,
     deadline: float = DEADLINE,
 ) -> RejoinedRun:
-    """Run the experiment; the worker that kills itself there joins again at `at` seconds.
+    """Run an experiment, kill a worker at the chosen await and let it rejoin at `at` seconds.
 
-    If it has not come to that await shortly before, it is killed all the same.
+    A worker that has not reached the await shortly before that time is killed anyway.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     crash = Fault(kind="crash", rank=where.rank, at=at - 0.2)
     join = Fault(kind="join", rank=where.rank, at=at)

@@ -1,4 +1,4 @@
-"""Remains: what a real run may leave behind, and must not.
+"""Detection of resources leaked by real runs.
 
 before = Belongings.now()
 ...
@@ -23,21 +23,21 @@ _POLL = 0.02
 
 
 def folders_of(pid: int | str) -> list[Path]:
-    """The temporary folders of a process's runs, for as long as there are any."""
+    """Return the existing temporary directories of a process's runs."""
     return list(Path(tempfile.gettempdir()).glob(f"offbeat-{pid}-*"))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Belongings:
-    """What this process and all below it hold of the machine.
+    """The operating system resources held by this process and its descendants.
 
     Args:
-        processes: below this one, as "4711 python".
-        descriptors: how many files, sockets and pipes this process has open.
-        memory: memory files that this process or one below it holds, as "/memfd:name of 4711".
-        named: shared memory in /dev/shm; not semaphores, which are not told apart from those of
-            others, nor what is named after a process elsewhere.
-        folders: of this process's runs, among the temporary ones.
+        processes: Descendant processes, formatted as "4711 python".
+        descriptors: Number of files, sockets and pipes open in this process.
+        memory: Open memory files, formatted as "/memfd:name of 4711".
+        named: Shared memory in /dev/shm. Excludes semaphores, whose owner is unknown, and entries
+            named after unrelated processes.
+        folders: Temporary directories of this process's runs.
     """
 
     processes: frozenset[str]
@@ -70,10 +70,10 @@ class Belongings:
         )
 
     def remains(self, patience: float = 2.0) -> list[str]:
-        """What there is now and was not before, in words, once it does not go away any more.
+        """Describe the resources acquired since this snapshot and not released.
 
         Args:
-            patience: seconds for what is ending to end.
+            patience: Seconds to wait for resources to be released.
         """
         deadline = time.monotonic() + patience
         while (found := self._more(Belongings.now())) and time.monotonic() < deadline:
@@ -89,17 +89,17 @@ class Belongings:
         }
         found = [f"{what} {name}" for what, names in named.items() for name in sorted(names)]
         if after.descriptors > self.descriptors:
-            found.append(f"{after.descriptors - self.descriptors} open files of its own")
+            found.append(f"{after.descriptors - self.descriptors} open file descriptors")
         return found
 
 
 def adopt_orphans(*, adopt: bool = True) -> None:
-    """Whether, from now on, a process below this one whose parent ends becomes its child."""
+    """Set whether this process becomes the parent of its orphaned descendants."""
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, int(adopt), 0, 0, 0)
 
 
 def descendants() -> dict[int, str]:
-    """Names of the living processes below this one, by number."""
+    """Return the names of live descendant processes, keyed by PID."""
     children: dict[int, list[tuple[int, str]]] = {}
     for pid, parent, name in _processes():
         children.setdefault(parent, []).append((pid, name))

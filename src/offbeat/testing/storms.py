@@ -1,4 +1,4 @@
-"""Storms: real runs in which several processes are killed, also while others come back or join."""
+"""Fault-injection runs that kill several processes, including during recovery and joins."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ ENDING = (-0.05, 0.1)
 
 
 class Killer(Disturbance):
-    """Kills so many processes, whichever, `after` seconds since `begin` was called at the soonest.
+    """Kills a given number of random processes after `begin` is called.
 
     Args:
-        after: is drawn from between these.
+        after: Range from which the delay before the first kill is sampled, in seconds.
     """
 
     def __init__(self, seed: str, kills: int, after: tuple[float, float] = (0.0, 0.0)) -> None:
@@ -60,11 +60,11 @@ class Killer(Disturbance):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class StormyRun(ObservedRun):
-    """A run with checkpoints, some of whose processes were killed: it has to go on to the end.
+    """A checkpointed run that must finish although several processes were killed.
 
     Args:
-        kills: how many there were.
-        whole: the model (d,) of the run that nobody disturbed, where timing has no part in it.
+        kills: Number of processes killed.
+        whole: The model (d,) of the fault-free run, if it does not depend on timing.
     """
 
     kills: int
@@ -90,16 +90,16 @@ def run_stormy(
     whole: Tensor | None = None,
     deadline: float = DEADLINE,
 ) -> StormyRun:
-    """Run an experiment as processes, of which some are killed. In the main thread only.
+    """Run an experiment and kill random processes. Call from the main thread.
 
-    Where the method lets workers join, the last one comes late, so that it may happen meanwhile.
-    If the budget is of time, the kills are about its end.
+    If the method supports joining, the last worker joins late so that kills can overlap with the
+    join. With a time budget, the kills occur near its end.
 
     Args:
-        seed: of the kills.
+        seed: Seed for the kills.
 
     Raises:
-        TimeoutError: it hung for `deadline` seconds; it has been ended.
+        TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
     if experiment.method.survives_loss:
         late = Fault(kind="join", rank=experiment.cluster.workers - 1, at=JOIN)
@@ -112,7 +112,7 @@ def run_stormy(
             experiment,
             directory,
             deadline,
-            f"kills by {seed}",
+            f"kills with seed {seed}",
             checkpoint_every=CHECKPOINTS,
             on_begin=killer.begin,
         )

@@ -1,4 +1,4 @@
-"""Traffic: how much a method sends."""
+"""Measurement of a method's communication volume."""
 
 from __future__ import annotations
 
@@ -48,10 +48,10 @@ class _Linear(nn.Module):
 
 
 def models_sent(method: Method, workers: int, *, side: int = 32) -> float:
-    """Bytes that all nodes together send for each gradient, in sizes of the model.
+    """Return the total bytes sent per gradient, as a multiple of the model size.
 
-    They are what a simulation with equal workers sends in its rounds 65 to 96. The model is
-    `LAYERS` matrices of `side` rows and columns.
+    Measured over rounds 65 to 96 of a simulation with identical workers. The model consists of
+    `LAYERS` matrices of shape (side, side).
     """
     dimension = LAYERS * side**2
     problem = _Matrices(side=side, dimension=dimension, samples=16 * workers)

@@ -184,7 +184,7 @@ def test_one_worker_of_one_step_with_plain_outer_sgd_is_serial_sgd(servers):
     ("settings", "text"),
     [
         ({"local_steps": 0}, "local_steps is 0; it must be at least 1"),
-        ({"outer_momentum": 1.0}, "outer_momentum is 1; it must be from 0 to below 1"),
+        ({"outer_momentum": 1.0}, "outer_momentum is 1; it must be at least 0 and less than 1"),
         ({"momentum_period": 0}, "momentum_period is 0; it must be at least 1"),
         ({"momentum_activation": 0.3}, "momentum_activation is 0.3; .* 1 / momentum_period = 0.25"),
         ({"servers": 0}, "servers is 0; a parameter server needs at least 1"),

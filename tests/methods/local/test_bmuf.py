@@ -70,7 +70,7 @@ def test_its_momentum_is_by_default_one_minus_one_over_the_workers(workers):
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"block_momentum": 1.0}, "block_momentum is 1; it must be from 0 to below 1"),
+        ({"block_momentum": 1.0}, "block_momentum is 1; it must be at least 0 and less than 1"),
         ({"block_lr": 0.0}, "block_lr is 0; it must be positive"),
         ({"local_steps": 0}, "local_steps is 0; it must be at least 1"),
     ],

@@ -88,5 +88,5 @@ def test_who_has_departed_is_not_looked_ahead_for():
 
 
 def test_a_momentum_of_one_is_refused():
-    with pytest.raises(ValueError, match="momentum is 1; it must be from 0 to below 1"):
+    with pytest.raises(ValueError, match="momentum is 1; it must be at least 0 and less than 1"):
         small_experiment(DANA(momentum=1.0))

@@ -87,7 +87,10 @@ def test_delay_adaptive_is_the_rate_of_its_theorem(workers, staleness, smoothnes
         (RennalaSGD(gradients=0), "gradients is 0; it must be at least 1"),
         (RingmasterSGD(delay_threshold=0), "delay_threshold is 0; it must be at least 1"),
         (DelayAdaptiveSGD(threshold=0), "threshold is 0; it must be at least 1"),
-        (DelayAdaptiveSGD(late="drop"), 'late is "drop"; give the threshold beyond which to drop'),
+        (
+            DelayAdaptiveSGD(late="drop"),
+            'late is "drop"; set threshold to the maximum delay to accept',
+        ),
         (RennalaSGD(servers=0), "servers is 0; a parameter server needs at least 1"),
     ],
     ids=repr,
