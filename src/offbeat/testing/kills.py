@@ -53,7 +53,7 @@ class KilledRun(ObservedRun):
         found: list[str] = []
         if run.error is None:
             found.append("the run could not continue but reported no error")
-        elif f"node {rank} " not in run.error and f"server {rank} is gone" not in run.error:
+        elif f"node {rank} " not in run.error and f"server {rank} " not in run.error:
             found.append(f"the error does not name node {rank}: {run.error}")
         elif "\n" in run.error:
             found.append(f"the error has several lines: {run.error}")

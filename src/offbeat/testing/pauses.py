@@ -20,7 +20,7 @@ LENGTHS = (0.001, 0.01, 0.05, 0.2)
 """Seconds of a pause; far fewer than after which anybody counts as gone."""
 GAPS = (0.001, 0.01, 0.05)
 """Seconds between two."""
-EXPECTED = (" joined at ", " took longer than injected")
+EXPECTED = (" joined at ", " took longer than the injected")
 """In what a run may remark when it is paused."""
 
 
