@@ -1,4 +1,4 @@
-"""What the pages of docs/ say: their links, commands and Python."""
+"""Check the links, commands and Python examples of the documentation."""
 
 from __future__ import annotations
 
@@ -10,49 +10,55 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.experiments.config import build, experiment_parser, parse
+from tests.docs.pages import ROOT, anchors, commands, prose, python_blocks
 from tests.support.workplace import enter_workplace
 
-ROOT = Path(__file__).parents[2]
-PAGES = {page.stem: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
+DOCS = ROOT / "docs"
+PAGES = {page.relative_to(DOCS).as_posix(): page.read_text() for page in sorted(DOCS.rglob("*.md"))}
 EXAMPLES = sorted((ROOT / "examples").glob("*.yaml"))
-# What needs a data set, a file of the reader's, an account, or a quarter of a minute; the tests of
-# its area cover it.
-NOT_RUN = ("--workers 2 10 100", "CIFAR10", "MNIST", "a9a", "CharacterText", "my.txt", "wandb")
-# Blocks that are parts of something: of a method, of a job under torchrun.
-FRAGMENTS = ("class AsyncSGD", "replay_loop(")
+GOSGD = (ROOT / "examples/gosgd.py").read_text()
+# Commands that are slow or need a download. The tests of each feature cover them.
+NOT_RUN = ("--workers 2 10 100", "CIFAR10")
+# Blocks that need a recorded job, or that the page imports from examples/.
+FRAGMENTS = ("replay_loop(", "class GoSGD")
 
 
-def commands(text: str) -> list[list[str]]:
-    """Those that stand in indented lines, which are the ones that take seconds."""
-    joined = re.sub(r"\\\n\s+", "", text)
-    lines = [line for line in joined.splitlines() if line.startswith("    offbeat ")]
-    return [shlex.split(line) for line in lines if not any(name in line for name in NOT_RUN)]
+def runnable(text: str) -> list[list[str]]:
+    return [c for c in commands(text) if not any(part in " ".join(c) for part in NOT_RUN)]
 
 
 def blocks(text: str) -> list[str]:
-    found = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    return [block for block in found if not any(part in block for part in FRAGMENTS)]
+    return [b for b in python_blocks(text) if not any(part in b for part in FRAGMENTS)]
 
 
 @pytest.fixture
 def workplace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     enter_workplace(tmp_path, monkeypatch)
-    (tmp_path / "docs" / "images").mkdir(parents=True)
     for name in ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"):
         monkeypatch.delenv(name, raising=False)
     return tmp_path
 
 
-@pytest.mark.parametrize("page", PAGES)
-def test_links_lead_somewhere(page: str):
-    for target in re.findall(r"\]\(([^)#]+)\)", PAGES[page]):
-        if not target.startswith("https://"):
-            assert (ROOT / "docs" / target).exists(), target
+@pytest.mark.parametrize(
+    "page", [*PAGES, "../README.md", "../CHANGELOG.md", "../benchmarks/README.md"]
+)
+def test_links_and_anchors_resolve(page: str):
+    source = DOCS / page
+    for link in re.findall(r"\]\((?!https://)([^)]+)\)", prose(source.read_text())):
+        path, _, anchor = link.partition("#")
+        target = source.parent / path if path else source
+        assert target.exists(), link
+        assert not anchor or anchor in anchors(target.read_text()), link
 
 
 def test_the_index_lists_every_page():
     for page in PAGES:
-        assert page == "README" or f"({page}.md)" in PAGES["README"]
+        assert page == "README.md" or f"({page})" in PAGES["README.md"]
+
+
+def test_the_tutorial_shows_the_complete_example_method():
+    assert GOSGD in python_blocks(PAGES["tutorials/adding-a-method.md"])
+    assert len(GOSGD.splitlines()) <= 40
 
 
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)
@@ -62,9 +68,9 @@ def test_an_example_describes_an_experiment(example: Path):
     assert build(parser, parse(parser, options)).cluster.workers >= 1
 
 
-@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if commands(text)])
-def test_every_command_works_word_for_word(page: str, workplace: Path):
-    for command in commands(PAGES[page]):
+@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if runnable(text)])
+def test_every_command_runs(page: str, workplace: Path):
+    for command in runnable(PAGES[page]):
         assert main(command[1:]) in (0, None), shlex.join(command)
 
 
@@ -73,4 +79,4 @@ def test_every_python_block_runs(page: str, workplace: Path, monkeypatch: pytest
     monkeypatch.setattr("sys.path", ["examples", *__import__("sys").path])
     names = {"__name__": "docs"}
     for block in blocks(PAGES[page]):
-        exec(compile(block, f"docs/{page}.md", "exec"), names)
+        exec(compile(block, f"docs/{page}", "exec"), names)

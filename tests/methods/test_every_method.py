@@ -1,4 +1,4 @@
-"""docs/every-method.md: each method solves the demo's problem on the demo's cluster."""
+"""Check the results in docs/reference/methods.md against the simulator."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from offbeat.methods import METHODS
 from offbeat.testing import simulated
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/every-method.md").read_text()
-# Name, learning rate, two accuracies, then seconds and samples to the target.
+PAGE = (ROOT / "docs/reference/methods.md").read_text()
+# Name, learning rate, accuracy, then seconds and samples to the target.
 ROW = re.compile(
-    r"^(\w+) +([\d.]+)\*? +[\d.]+% +[\d.]+% +(?:[\d.]+ +([\d,]+)|not reached) +", re.MULTILINE
+    r"^\| (\w+) \| ([\d.]+)\*? \| [\d.]+% \| (?:[\d.]+|not reached) \| ([\d,]*)", re.MULTILINE
 )
 ROWS = {
     name: (float(rate), int(samples.replace(",", "")) if samples else None)
@@ -65,6 +65,7 @@ def assert_about(samples: int, printed: int) -> None:
 
 def test_the_page_has_every_method_in_the_registry_s_order():
     assert list(ROWS) == list(METHODS)
+    assert [name for name in METHODS if f"`{name}`" not in PAGE] == []
     missed = [name for name, (_, samples) in ROWS.items() if samples is None]
     assert missed == ["SGD", "DispatchedAsyncSGD"]
     assert len(VARIANTS) == 11
