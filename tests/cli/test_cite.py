@@ -85,7 +85,7 @@ def test_a_class_of_the_users_own_file_is_cited(tmp_path, monkeypatch, capsys):
     ("options", "said"),
     [
         (["nofile.py:Mine"], "there is no file nofile.py to take Mine from"),
-        (["ADPSDG"], "there is nothing named ADPSDG to cite; did you mean ADPSGD"),
+        (["ADPSDG"], "cannot cite unknown name ADPSDG; did you mean ADPSGD"),
         (["--latex"], "unknown option --latex"),
     ],
 )

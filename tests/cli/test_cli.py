@@ -339,7 +339,7 @@ def test_a_users_file_gives_method_and_problem_here_and_in_a_fresh_process(mine,
     )
     assert again.returncode == 0, again.stderr
     moved = tmp_path / "elsewhere" / "my_file.py"
-    assert again.stderr == f"offbeat: there is no file {mine}; {moved} is taken in its place\n"
+    assert again.stderr == f"offbeat: {mine} does not exist; using {moved} instead\n"
     there, here = (
         settings(yaml.safe_load(Path(run, "experiment.yaml").read_text()))
         for run in ("first", "elsewhere/second")
@@ -654,8 +654,8 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         (["simulate", "--method", "1.py:Mine"], "Python has no such names; call it my_1.py"),
         (
             ["simulate", "--method", "SGD", "--problem", "my_file.py:untyped"],
-            "problem: my_file.untyped is not a subclass of Problem; specify a subclass, or a function whose "
-            "result is annotated `-> Problem`",
+            "problem: my_file.untyped is not a subclass of Problem; specify a subclass, or a "
+            "function with the return annotation `-> Problem`",
         ),
         ([*SIMULATE, "--config", "none.yaml"], "config file none.yaml does not exist"),
         ([*SIMULATE, "--config", "broken.yaml"], "config file broken.yaml, line 2 is not valid YAML"),

@@ -106,7 +106,7 @@ def test_the_report_of_saved_results(tmp_path, capsys):
     assert "share one vector" in page.read_text()
     (tmp_path / "other").mkdir()
     assert main(["report", str(out), str(tmp_path / "other"), "--out", str(page)]) == 2
-    assert "they need reports of their own" in capsys.readouterr().err
+    assert "create separate reports" in capsys.readouterr().err
     (out / "collisions.npz").write_bytes(b"")
     assert main(["report", str(out), "--out", str(page)]) == 2
     assert "is no result of `offbeat hogwild`" in capsys.readouterr().err

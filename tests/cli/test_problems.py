@@ -113,7 +113,7 @@ def test_problems_fit_the_terminal_with_every_column_whole(home):
     assert len(tables) == 2
     titles = [str(column.header) for table in tables for column in table.columns]
     assert set(titles) == {
-        *("problem", "samples", "inputs", "classes", "here"),
+        *("problem", "samples", "inputs", "classes", "local"),
         *("source", "network", "parameters"),
     }
     console = Console(width=80, file=io.StringIO(), record=True)

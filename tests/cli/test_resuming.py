@@ -70,8 +70,8 @@ def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
     before = contents(copied)
     assert main(["run", "--resume", "kept", "--budget.seconds", budget]) == 0
     assert re.fullmatch(
-        r"offbeat: the run in kept already ended after \S+ seconds; a larger --budget.samples or "
-        r"--budget.seconds lets it go on\n",
+        r"offbeat: the run in kept already ended after \S+ seconds; increase --budget.samples or "
+        r"--budget.seconds to continue\n",
         capsys.readouterr().err,
     )
     assert contents(copied) == before
@@ -283,10 +283,10 @@ def test_a_run_that_does_not_come_to_go_on_loses_nothing(
         raise stopped
 
     with monkeypatch.context() as patch:
-        patch.setattr(coordinator, "assemble", fail)
+        patch.setattr(coordinator.lifecycle, "assemble", fail)
         line = told(capsys, code=1 if isinstance(stopped, RunError) else 130)
     if isinstance(stopped, RunError):
-        assert line == f"offbeat: {stopped}; what is in kept is as it was"
+        assert line == f"offbeat: {stopped}; kept is unchanged"
     assert contents(copied) == before
     # And one that was killed in the midst of that goes on all the same.
     (copied / "journals").rename(copied / "journals.earlier")
