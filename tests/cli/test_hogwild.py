@@ -56,7 +56,7 @@ def test_simulated_workers_and_their_pictures(tmp_path, capsys):
         vertices = 2000 if "features=2000" in one.problem else 300
         assert len(one.collisions.updates) == vertices
     page = (out / "report.html").read_text()
-    for text in ("Where they collide", "Netflix", "2569.1", "collided"):
+    for text in ("Collisions by coordinate", "Netflix", "2569.1", "collided"):
         assert text in page
 
 
@@ -103,7 +103,7 @@ def test_the_report_of_saved_results(tmp_path, capsys):
     out, page = tmp_path / "out", tmp_path / "page.html"
     assert hogwild(SMALL, "--workers", 2, "--epochs", 1, "--out", out) == 0
     assert main(["report", str(out), "--out", str(page)]) == 0
-    assert "share one vector" in page.read_text()
+    assert "lock-free SGD on shared parameters" in page.read_text()
     (tmp_path / "other").mkdir()
     assert main(["report", str(out), str(tmp_path / "other"), "--out", str(page)]) == 2
     assert "create separate reports" in capsys.readouterr().err

@@ -139,7 +139,7 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
     return Experiment(**values)
 
 
-def load_experiment(path: Path) -> Experiment:
+def load_experiment(path: Path | str) -> Experiment:
     """Load an experiment from a YAML file, such as a run's experiment.yaml.
 
     Raises:
@@ -150,7 +150,7 @@ def load_experiment(path: Path) -> Experiment:
         return build(parser, parse(parser, ["--config", str(path)]))
     except ArgumentError as error:
         reason = str(error).strip().rpartition("\n")[2].strip()
-        if _class_name(read_config(path).get("problem")) == problems.Supervised.__name__:
+        if _class_name(read_config(Path(path)).get("problem")) == problems.Supervised.__name__:
             reason = (
                 "its problem was built in Python from tensors that were not saved; use "
                 "`--problem my_file.py:my_function` to make it reloadable"
