@@ -1,4 +1,4 @@
-"""Experiment: everything that decides a run, as pure data."""
+"""The configuration of a run."""
 
 from __future__ import annotations
 
@@ -46,12 +46,14 @@ class Budget:
             if value is not None and not value > 0:
                 raise ValueError(f"budget.{name} is {value:g}; it must be positive")
         if self.samples is None and self.seconds is None:
-            raise ValueError("the budget is endless: give budget.samples or budget.seconds")
+            raise ValueError(
+                "the budget has no limit: set budget.samples, budget.epochs or budget.seconds"
+            )
 
 
 _PARTS = {
     "method": (Method, "AsyncSGD()"),
-    "problem": (Problem, "Digits(); offbeat.problems.Supervised makes one of a model and tensors"),
+    "problem": (Problem, "Digits(); offbeat.problems.Supervised wraps your own model and data"),
     "cluster": (Cluster, "Cluster(workers=4)"),
     "budget": (Budget, "Budget(samples=30_000)"),
     "schedule": (Schedule, "Cosine(total=30_000)"),
@@ -105,7 +107,7 @@ class Experiment:
         if isinstance(self.optimizer, Optimizer):
             made = type(self.optimizer).__name__
             raise ValueError(
-                f"optimizer is made already, and every worker needs one of its own: give the class "
+                f"optimizer is an instance, but each worker needs its own: pass the class "
                 f"{made} and its settings, as in functools.partial(torch.optim.{made}, lr=0.1)"
             )
         # Of numpy, say, which `range` gives none of.
@@ -118,7 +120,7 @@ class Experiment:
             reason = str(error).splitlines()[0]
             raise ValueError(f"device {self.device!r} cannot be used: {reason}") from error
         if torch.device(self.device).type == "meta":
-            raise ValueError("device 'meta' cannot be used: its tensors hold no numbers")
+            raise ValueError("device 'meta' cannot be used: its tensors have no data")
         if self.threads < 1:
             raise ValueError(f"threads is {self.threads}; it must be at least 1")
         if self.evaluate_every is not None and self.evaluate_every < 1:
@@ -132,18 +134,18 @@ class Experiment:
         for fault in self.cluster.faults:
             if not 0 <= fault.rank < nodes:
                 raise ValueError(
-                    f"fault {fault.kind} names node {fault.rank}; there are {workers} workers"
+                    f"fault {fault.kind} refers to node {fault.rank}; there are {workers} workers"
                     f" and {self.method.server_count} servers, 0 to {nodes - 1}"
                 )
             if fault.kind in ("join", "slow", "leave") and fault.rank >= workers:
                 raise ValueError(
-                    f"fault {fault.kind} names node {fault.rank}, a server; only workers "
-                    f"(0 to {workers - 1}) {fault.kind}"
+                    f"fault {fault.kind} refers to node {fault.rank}, a server; only workers "
+                    f"(0 to {workers - 1}) can {fault.kind}"
                 )
             if fault.kind == "join" and not self.method.survives_loss:
                 raise ValueError(
-                    f"{type(self.method).__name__} lets no worker join late; drop the fault or "
-                    "use a method of which `offbeat methods` says that it survives a loss"
+                    f"{type(self.method).__name__} does not support late joins; remove the fault or "
+                    "use a method that tolerates node failure (see `offbeat methods`)"
                 )
         self.cluster.require_nodes(nodes)
         quota = self.quota

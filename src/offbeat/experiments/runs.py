@@ -1,4 +1,4 @@
-"""Run: what a simulation or a real run gives back, and its directory."""
+"""The results of a run, and the directory that stores them."""
 
 from __future__ import annotations
 
@@ -56,18 +56,19 @@ class Metrics:
 
 @dataclass(kw_only=True, eq=False)
 class Run:
-    """A run that has ended. `error` says why, if it ended badly; what it recorded is kept.
+    """The results of a finished run. A failed run keeps its partial results.
 
     Args:
         mode: "simulated", "processes" or "replay".
-        metrics: a row per evaluation.
-        trace: what happened when.
-        vector: the final model (d,).
-        layout: names and shapes of its parameters.
-        buffers: what else the model's state_dict holds, such as batch norm's statistics.
-        seconds: when the last gradient was computed.
-        stop: why it stopped.
-        notes: what the user should know, a line each.
+        metrics: one row per evaluation.
+        trace: the timeline of events.
+        vector: the final parameters, flattened to (d,).
+        layout: parameter names and shapes.
+        buffers: the other state_dict entries, such as batch norm statistics.
+        seconds: the time of the last gradient.
+        stop: the reason for stopping.
+        error: the error message if the run failed.
+        notes: warnings and remarks, one line each.
     """
 
     experiment: Experiment
@@ -91,24 +92,24 @@ class Run:
 
     @property
     def state_dict(self) -> dict[str, Tensor]:
-        """The final model, whole: for `module.load_state_dict(run.state_dict)`."""
+        """The final parameters and buffers, for `module.load_state_dict(run.state_dict)`."""
         return self.parameters | self.buffers
 
     @property
     def staleness(self) -> NDArray[np.int64]:
-        """Of every gradient applied, in optimizer steps."""
+        """The staleness of each applied gradient, in optimizer steps."""
         return self.trace.steps["staleness"]
 
     @property
     def traced(self) -> float:
-        """Seconds after the beginning at which the trace ends: a long run goes on without."""
+        """The time in seconds at which the trace ends. Traces of long runs are truncated."""
         return self.seconds if self.trace.until is None else self.trace.until / 1e9
 
     @property
     def busy(self) -> NDArray[np.float64]:
-        """Share of the time that each worker spent computing (workers,).
+        """The fraction of time that each worker spent computing, of shape (workers,).
 
-        From the first gradient in the trace on: that of a resumed run begins at its checkpoint.
+        Measured from the first traced gradient; a resumed run's trace starts at its checkpoint.
         """
         table = self.trace.gradients
         spent = np.zeros(self.experiment.cluster.workers)
@@ -123,7 +124,7 @@ class Run:
     def save(self, directory: Path) -> None:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
 
-        A file has its name only once it is whole. run.json comes last: where it is, all are.
+        Each file is written atomically. run.json is written last and marks a complete directory.
         """
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "run.json").unlink(missing_ok=True)
@@ -161,10 +162,10 @@ COLUMNS = [f.name for f in dataclasses.fields(Metrics)]
 
 
 def load_run(directory: Path | str) -> Run:
-    """A run from its directory, as `Run.save` wrote it.
+    """Load a run saved by `Run.save`.
 
     Raises:
-        ValueError: in one line that names the file that is missing or damaged.
+        ValueError: if a file is missing or corrupt.
     """
     from .config import load_experiment
 
@@ -181,7 +182,7 @@ def load_run(directory: Path | str) -> Run:
     with _readable(folder / "metrics.csv", sizes) as path:
         metrics = _read_metrics(path)
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
-        raise ValueError(f"{folder} is of a sweep with --light, which keeps no traces to read")
+        raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
     with _readable(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
     with _readable(folder / "model.safetensors", sizes) as path:
@@ -208,10 +209,10 @@ def require_finished(folder: Path) -> None:
         return
     if (folder / "checkpoints").is_dir():
         raise ValueError(
-            f"the run in {folder} has not come to its end, and has checkpoints: "
-            f"`offbeat run --resume {folder}` goes on"
+            f"the run in {folder} is unfinished but has checkpoints: "
+            f"resume it with `offbeat run --resume {folder}`"
         )
-    raise ValueError(f"{folder} has no run.json: it is no run directory, or its run did not finish")
+    raise ValueError(f"{folder} has no run.json: not a run directory, or the run did not finish")
 
 
 def run_directories(folder: Path) -> list[Path]:
@@ -258,12 +259,12 @@ def _readable(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[P
     try:
         found = path.stat().st_size
         if sizes is not None and found != sizes[path.name]:
-            raise ValueError(f"it has {found:,} bytes, and had {sizes[path.name]:,} when saved")
+            raise ValueError(f"it has {found:,} bytes, but had {sizes[path.name]:,} when saved")
         yield path
     except FileNotFoundError:
         raise ValueError(f"{path} is missing") from None
     except KeyError as error:
-        raise ValueError(f"{path} is damaged: it lacks {error}") from error
+        raise ValueError(f"{path} is corrupt: missing {error}") from error
     except (
         ValueError,
         TypeError,

@@ -1,4 +1,4 @@
-"""Networks that the problems train: plain PyTorch modules, small enough for many workers."""
+"""Small PyTorch models used by the built-in problems."""
 
 from offbeat.models.images import IMAGE_NETWORKS, ImageNetwork, image_network
 from offbeat.models.lenet import course_lenet, lenet5

@@ -1,4 +1,4 @@
-"""Networks for images by name."""
+"""Image classification networks by name."""
 
 from collections.abc import Callable
 from typing import Literal
@@ -18,9 +18,9 @@ RESNET_WIDTH = 16
 def image_network(
     name: ImageNetwork, shape: tuple[int, int, int], classes: int, width: int | None = None
 ) -> nn.Module:
-    """A fresh network for images of `shape` (channels, p, p), p being 28 or 32.
+    """Create a network for images of `shape` (channels, p, p), where p is 28 or 32.
 
-    `width` is the maps of a ResNet's first stage, 16 if None.
+    `width` is the number of channels in the first ResNet stage (default: 16).
 
     Raises:
         ValueError: if `width` is below 1, or is given for a network that has no such setting.
@@ -34,7 +34,7 @@ def check_width(name: ImageNetwork, width: int | None) -> None:
     if width is None:
         return
     if not name.startswith("resnet"):
-        raise ValueError(f"width is a setting of the ResNets; network {name} has none")
+        raise ValueError(f"width applies only to ResNets, not to network {name}")
     if width < 1:
         raise ValueError(f"width must be at least 1, not {width}")
 

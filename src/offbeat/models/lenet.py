@@ -10,8 +10,8 @@ def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequ
 
     p is 28 with a `padding` of 2 and 32 with none. It has 61,706 parameters for one channel and
     ten classes. The layers' sizes are those of LeCun, Bottou, Bengio, Haffner (1998), figure 2.
-    Differences, as is usual today: ReLU for tanh, maxima for trained averages, every map of the
-    second convolution sees every map of the first, and the last layer is linear.
+    Differences: ReLU replaces tanh, max-pooling replaces learned subsampling, the second
+    convolution uses all input channels, and the last layer is linear.
     """
     return nn.Sequential(
         OrderedDict(
@@ -34,7 +34,7 @@ def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequ
 def course_lenet(channels: int = 3, classes: int = 100, *, padding: int = 0) -> nn.Sequential:
     """The wide LeNet of course projects on CIFAR: (N, channels, p, p) to logits (N, classes).
 
-    Two convolutions of 64 maps and 5x5 pixels, each with ReLU and 2x2 max-pooling, and linear
+    Two convolutions with 64 channels and 5x5 kernels, each with ReLU and 2x2 max-pooling, and linear
     layers of 1600-384-192-classes with ReLUs between; p as for `lenet5`. 815,332 parameters for
     CIFAR-100.
     """

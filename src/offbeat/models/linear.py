@@ -1,4 +1,4 @@
-"""A linear model of sparse samples, whose gradient is sparse."""
+"""A linear model with sparse inputs and sparse gradients."""
 
 from torch import Tensor, nn
 
@@ -6,8 +6,8 @@ from torch import Tensor, nn
 class SparseLinear(nn.Module):
     """Sparse samples (N, m, 2) to scores (N,): the sum of weight[index] * value.
 
-    Each of a sample's m entries is an index, held as a float, and a value. The weights (features,
-    1) start at zero. The gradient is a sparse COO tensor that names the indices of the minibatch.
+    Each of a sample's m entries is an index, stored as a float, and a value. The weights (features,
+    1) start at zero. The gradient is a sparse COO tensor over the features in the minibatch.
     """
 
     def __init__(self, features: int) -> None:

@@ -15,9 +15,9 @@ GROUPS = 8
 class ResNet(nn.Module):
     """ResNet of 6n + 2 layers: (N, channels, p, p) to logits (N, classes), p a multiple of 4.
 
-    A convolution, three stages of n blocks with `width`, 2 `width` and 4 `width` maps, the mean
-    over the image and a linear layer. Where a stage begins, the shortcut leaves out every other
-    pixel and appends maps of zeros (option A). ResNet-20 of width 16 with batch norm has 269,722
+    A convolution, three stages of n blocks with `width`, 2 `width` and 4 `width` channels, global
+    average pooling and a linear layer. Between stages, the shortcut subsamples with stride 2
+    and zero-pads the channels (option A). ResNet-20 of width 16 with batch norm has 269,722
     parameters for CIFAR-10, the paper's 0.27M; group norm has as many.
 
     Reference: He, Zhang, Ren, Sun, "Deep Residual Learning for Image Recognition" (2016),
@@ -25,13 +25,13 @@ class ResNet(nn.Module):
 
     Args:
         depth: 6n + 2, such as 8 or 20.
-        channels: of the images.
+        channels: number of input channels.
         classes: number of logits.
-        width: maps of the first stage.
+        width: channels in the first stage.
         norm: "group" or "batch".
 
     Raises:
-        ValueError: if there is no network of that depth or width.
+        ValueError: if the depth or width is invalid.
     """
 
     def __init__(

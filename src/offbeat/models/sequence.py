@@ -1,4 +1,4 @@
-"""Models of sequences that guess each next symbol: a Transformer and a GRU."""
+"""Transformer and GRU models for next-token prediction."""
 
 import math
 
@@ -13,15 +13,15 @@ HEADS = 4
 class CharacterTransformer(nn.Module):
     """Decoder-only Transformer: symbols (N, T) to logits of each next symbol (N, symbols, T).
 
-    Learned positions, LayerNorm before attention and before the network of each layer, GELU, no
+    Learned positions, LayerNorm before attention and before the MLP of each layer, GELU, no
     dropout. Reference: Radford et al., "Language Models are Unsupervised Multitask Learners"
     (2019), section 2.3, at a small size.
 
     Args:
-        symbols: how many there are.
-        length: the most symbols of a sequence, T.
-        width: of the residual stream, a multiple of 4, the number of attention heads.
-        layers: how many.
+        symbols: vocabulary size.
+        length: maximum sequence length, T.
+        width: hidden size, a multiple of 4, the number of attention heads.
+        layers: number of layers.
 
     Raises:
         ValueError: if the heads do not divide `width`.
@@ -48,9 +48,9 @@ class CharacterGRU(nn.Module):
     Reference: Cho et al., "Learning Phrase Representations using RNN Encoder-Decoder" (2014).
 
     Args:
-        symbols: how many there are.
-        width: of the embedding and of the hidden state.
-        layers: how many GRUs, one on the other.
+        symbols: vocabulary size.
+        width: embedding and hidden size.
+        layers: number of stacked GRU layers.
     """
 
     def __init__(self, symbols: int, *, width: int, layers: int) -> None:

@@ -1,15 +1,15 @@
-"""The first layer of networks whose inputs are the bytes of images."""
+"""Input normalization for uint8 images."""
 
 import torch
 from torch import Tensor, nn
 
 
 class Standardize(nn.Module):
-    """Pixels 0..255 (N, channels, p, p) to float32 of about mean 0 and deviation 1.
+    """Normalizes pixels in 0..255 (N, channels, p, p) to float32 with per-channel statistics.
 
     Args:
-        means: of each channel over the training images, as fractions of 255.
-        deviations: of each channel, as fractions of 255.
+        means: mean of each channel, as a fraction of 255.
+        deviations: standard deviation of each channel, as a fraction of 255.
     """
 
     def __init__(self, means: tuple[float, ...], deviations: tuple[float, ...]) -> None:

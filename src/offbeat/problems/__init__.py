@@ -1,4 +1,4 @@
-"""Problems: what is trained, on which samples, and how it is judged."""
+"""Training problems: a model, its data, a loss and evaluation metrics."""
 
 from offbeat.problems.cifar import CIFAR10, CIFAR100
 from offbeat.problems.classification import Classification
@@ -24,7 +24,7 @@ PROBLEMS: dict[str, type[Problem]] = {
         CharacterText,
     )
 }
-"""The problems that a file or a command line can name. `Supervised` is built in Python only."""
+"""Problems available by name in config files and on the command line."""
 
 __all__ = [
     "CIFAR10",

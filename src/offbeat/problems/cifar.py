@@ -115,22 +115,21 @@ class CIFARImages(Images):
 
 @dataclass(frozen=True, kw_only=True)
 class CIFAR10(CIFARImages):
-    """Photographs of vehicles and animals in ten classes: 50,000 to train on, 10,000 to test.
+    """Photographs of vehicles and animals in ten classes: 50,000 training and 10,000 test images.
 
-    Inputs are bytes (N, 3, 32, 32); the model's first layer shifts and scales each channel to
-    mean 0 and deviation 1 over the training images.
+    Inputs are uint8 (N, 3, 32, 32); the model's first layer normalizes each channel to
+    zero mean and unit variance over the training images.
 
     Args:
-        data_dir: folder with cifar-10-binary.tar.gz, or with the unpacked files, in itself, in
-            cifar-10-batches-bin or in cifar-10. Without it, the folder named by OFFBEAT_DATA is
-            read in the same way, then ~/.cache/offbeat/cifar-10, to which a missing archive is
-            downloaded.
-        network: the model.
-        width: maps of a ResNet's first stage, 16 if not given; the other networks have no width.
-        batch_size: samples of one minibatch.
-        batches: train on the first so many of the five files of 10,000 images only.
-        limit: read only so many images of those to train on, and of the test file; None for all.
-        validation: fraction of the training images that is held out to choose by.
+        data_dir: directory containing cifar-10-binary.tar.gz, or the extracted files, directly or
+            in cifar-10-batches-bin or in cifar-10. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat/cifar-10, where a missing archive is downloaded.
+        network: model architecture.
+        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        batch_size: batch size per worker.
+        batches: number of training files to use, from 1 to 5, with 10,000 images each.
+        limit: maximum number of training images and of test images to read; None reads all.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.
@@ -158,21 +157,20 @@ class CIFAR10(CIFARImages):
 
 @dataclass(frozen=True, kw_only=True)
 class CIFAR100(CIFARImages):
-    """Photographs in a hundred classes: 50,000 to train on, 10,000 to test.
+    """Photographs in a hundred classes: 50,000 training and 10,000 test images.
 
-    Inputs are bytes (N, 3, 32, 32); the model's first layer shifts and scales each channel to
-    mean 0 and deviation 1 over the training images. The classes are the fine ones.
+    Inputs are uint8 (N, 3, 32, 32); the model's first layer normalizes each channel to
+    zero mean and unit variance over the training images. Uses the fine labels.
 
     Args:
-        data_dir: folder with cifar-100-binary.tar.gz, or with the unpacked files, in itself, in
-            cifar-100-binary or in cifar-100. Without it, the folder named by OFFBEAT_DATA is
-            read in the same way, then ~/.cache/offbeat/cifar-100, to which a missing archive is
-            downloaded.
-        network: the model.
-        width: maps of a ResNet's first stage, 16 if not given; the other networks have no width.
-        batch_size: samples of one minibatch.
-        limit: read only so many images of the training file, and of the test file; None for all.
-        validation: fraction of the training images that is held out to choose by.
+        data_dir: directory containing cifar-100-binary.tar.gz, or the extracted files, directly or
+            in cifar-100-binary or in cifar-100. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat/cifar-100, where a missing archive is downloaded.
+        network: model architecture.
+        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        batch_size: batch size per worker.
+        limit: maximum number of training images and of test images to read; None reads all.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.
@@ -273,7 +271,7 @@ class CIFARFiles(ImageFiles):
         )
         archive = self.published.archive
         raise DataError(
-            f"{self.published.name} in {folder} lacks {', '.join(lacking)}: {less}get "
+            f"{self.published.name} in {folder} is missing {', '.join(lacking)}: {less}get "
             f"{archive.wanted} from {archive.urls[0]}"
         )
 
@@ -315,9 +313,9 @@ def read_member(archive: Path, name: str) -> bytes:
             member = tar.getmember(name)
             content = tar.extractfile(member) if member.isreg() else None
             if content is None:
-                raise DataError(f"{archive}: {name} is no regular file")
+                raise DataError(f"{archive}: {name} is not a regular file")
             return content.read()
     except KeyError:
-        raise DataError(f"{archive} has no {name}") from None
+        raise DataError(f"{archive} does not contain {name}") from None
     except (tarfile.TarError, OSError, EOFError) as error:
         raise DataError(f"{archive} cannot be read: {error}") from error

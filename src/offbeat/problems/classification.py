@@ -1,4 +1,4 @@
-"""What classifiers share: the cross-entropy loss and the accuracy."""
+"""Cross-entropy loss and accuracy for classification problems."""
 
 import torch
 import torch.nn.functional as F
@@ -11,7 +11,7 @@ IGNORED = -100
 
 
 class Classification(Problem):
-    """Outputs are logits (N, classes), targets class numbers (N,); the loss is cross-entropy."""
+    """A problem with logits (N, classes), class indices (N,) and cross-entropy loss."""
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(outputs, targets)
@@ -23,10 +23,7 @@ class Classification(Problem):
 
 
 def accuracy(outputs: Tensor, targets: Tensor) -> float:
-    """The fraction of targets (N, ...) that have the largest of the outputs (N, classes, ...).
-
-    Targets that the loss leaves out do not count.
-    """
+    """Return the top-1 accuracy of logits (N, classes, ...), ignoring targets of -100."""
     counted = targets != IGNORED
     return (outputs.argmax(1) == targets)[counted].double().mean().item()
 

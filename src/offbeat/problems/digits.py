@@ -1,4 +1,4 @@
-"""The handwritten digits that come with scikit-learn: real data, nothing to fetch."""
+"""The handwritten digits dataset bundled with scikit-learn."""
 
 import gzip
 from dataclasses import dataclass
@@ -23,14 +23,14 @@ TEST_FRACTION = 0.2
 class Digits(Classification):
     """1,797 images of 8x8 pixels in ten classes, and a network with one hidden layer of ReLUs.
 
-    Inputs are (N, 64) float32, pixels divided by 16 to lie in 0..1. A fixed fifth of each class
-    is the test part. The images are the test part of "Optical Recognition of Handwritten Digits"
+    Inputs are (N, 64) float32, pixels divided by 16 to lie in 0..1. A fixed 20% of each class
+    is the test set. The images are the test set of "Optical Recognition of Handwritten Digits"
     (Alpaydin, Kaynak 1998, UCI Machine Learning Repository).
 
     Args:
-        hidden: units of the hidden layer.
-        batch_size: samples of one minibatch.
-        validation: fraction of what is not test that is held out from training to choose by.
+        hidden: number of hidden units.
+        batch_size: batch size per worker.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.

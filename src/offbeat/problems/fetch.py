@@ -1,10 +1,9 @@
-"""Finding the files of a data set on this machine, or fetching them from where they are published.
+"""Locate, download and verify dataset files.
 
-With a folder given, only that folder counts and nothing is fetched. Otherwise the folder that the
-environment variable OFFBEAT_DATA names, then ~/.cache/offbeat/<data set>, then the addresses, from
-which files go to that cache. A file is used only if its SHA-256 is the published one. Where none
-is published, the first download writes down the SHA-256 that it got beside the file, with a
-warning, and later uses check that one.
+If a directory is given, only that directory is searched and nothing is downloaded. Otherwise
+OFFBEAT_DATA is searched, then ~/.cache/offbeat/<dataset>, where missing files are downloaded. Files
+must match their published SHA-256. If none is published, the first download records its checksum
+next to the file, with a warning, and later reads verify it.
 """
 
 import hashlib
@@ -72,7 +71,7 @@ def obtain(
         subfolders: where in `data_dir` or OFFBEAT_DATA to look.
 
     Raises:
-        DataError: if a file is missing from `data_dir`, damaged, or cannot be fetched.
+        DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
     """
     folders = folders_of(data_set, data_dir, subfolders)
     if data_dir is None:
@@ -128,8 +127,8 @@ def download(file: PublishedFile, folder: Path) -> Path:
             return folder / file.name
     known = "" if file.sha256 is None else f" (sha256 {file.sha256})"
     raise DataError(
-        f"cannot fetch {file.name} into {folder} ({'; '.join(failures)}): get it by other means"
-        f"{known} and name its folder with data_dir or {DATA_VARIABLE}"
+        f"cannot download {file.name} into {folder} ({'; '.join(failures)}): download it manually"
+        f"{known} and set data_dir or {DATA_VARIABLE} to its directory"
     )
 
 
@@ -156,19 +155,19 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
                 size += len(chunk)
                 out.write(chunk)
         if announced is not None and size != announced:
-            raise DataError(f"sent {size} bytes of {announced}")
+            raise DataError(f"received {size} of {announced} bytes")
         if file.sha256 is None:
             _record(digest.hexdigest(), url, folder / file.name)
         elif digest.hexdigest() != file.sha256:
-            raise DataError(f"sent {size} bytes of sha256 {digest.hexdigest()}")
+            raise DataError(f"received {size} bytes with sha256 {digest.hexdigest()}")
         part.replace(folder / file.name)
 
 
 def _record(sha256: str, url: str, path: Path) -> None:
     path.with_name(path.name + RECORDED).write_text(f"{sha256}  {path.name}\n")
     warnings.warn(
-        f"no checksum of {url} is published: what came is used as it is, and its sha256 {sha256} "
-        f"is kept in {path.name}{RECORDED} and checked from now on",
+        f"{url} has no published checksum, so the download is unverified; its sha256 {sha256} "
+        f"is saved in {path.name}{RECORDED} and verified on later reads",
         stacklevel=2,
     )
 
@@ -193,8 +192,8 @@ def _check(path: Path, expected: str | None, urls: tuple[str, ...]) -> None:
         actual = hashlib.file_digest(content, "sha256").hexdigest()
     if actual != expected:
         raise DataError(
-            f"{path} is truncated, corrupt or another file: {path.stat().st_size} bytes of sha256 "
-            f"{actual}, expected {expected}; delete it and get it again from {' or '.join(urls)}"
+            f"{path} failed checksum verification: {path.stat().st_size} bytes with sha256 "
+            f"{actual}, expected {expected}; delete it and download it from {' or '.join(urls)}"
         )
 
 
@@ -205,6 +204,6 @@ def _below(root: str, subfolders: Sequence[str]) -> list[Path]:
 def _missing(data_set: str, files: Sequence[PublishedFile], folders: Sequence[Path]) -> str:
     wanted = "; ".join(f"{file.wanted} from {' or '.join(file.urls)}" for file in files)
     first, *others = folders
-    where = f"{first}" if first.is_dir() else f"{first}, which is no folder"
-    also = f" (nor in {', '.join(map(str, others))})" if others and first.is_dir() else ""
+    where = f"{first}" if first.is_dir() else f"{first}, which is not a directory"
+    also = f" (also searched{', '.join(map(str, others))})" if others and first.is_dir() else ""
     return f"{data_set} is incomplete in {where}{also}: get {wanted}"

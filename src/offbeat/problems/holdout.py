@@ -1,4 +1,4 @@
-"""The fixed rule by which a part of a data set is held out."""
+"""Deterministic, stratified hold-out splits."""
 
 import torch
 from torch import Tensor
@@ -20,7 +20,7 @@ def hold_out(split: Split, fraction: float) -> tuple[Split, Split]:
     check_fraction(fraction)
     samples = len(split)
     if samples < 2:
-        raise ValueError(f"a part can only be held out of two samples or more, not of {samples}")
+        raise ValueError(f"a hold-out split needs at least two samples, got {samples}")
     order = torch.arange(samples)
     if is_classes(split.targets):
         order = split.targets.argsort(stable=True)

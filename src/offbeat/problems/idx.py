@@ -30,7 +30,7 @@ def read_idx(path: Path) -> Tensor:
         try:
             content = gzip.decompress(content)
         except (OSError, EOFError, zlib.error) as error:
-            raise DataError(f"{path} is not a whole gzip file: {error}") from error
+            raise DataError(f"{path} is not a valid gzip file: {error}") from error
     return parse_idx(content, str(path))
 
 
@@ -50,7 +50,7 @@ def parse_idx(content: bytes, name: str) -> Tensor:
         )
     start = 4 + 4 * dimensions
     if len(content) < start:
-        raise DataError(f"{name} is truncated: {len(content)} bytes of an IDX header of {start}")
+        raise DataError(f"{name} is truncated: {len(content)} bytes, the IDX header needs {start}")
     shape: tuple[int, ...] = struct.unpack(f">{dimensions}I", content[4:start])
     size = start + math.prod(shape)
     if len(content) != size:

@@ -1,4 +1,4 @@
-"""What the image data sets share: their settings, their networks, and the check of labels."""
+"""Settings, networks and label checks shared by the image datasets."""
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
@@ -16,16 +16,16 @@ from offbeat.problems.problem import Data, DataError, Split
 
 @dataclass(frozen=True, kw_only=True)
 class Images(Classification):
-    """Images in classes, read from files; subclasses say which, and how they are read.
+    """Base class for image classification datasets stored in files.
 
     Args:
-        data_dir: folder with the files. Without it, the folder named by OFFBEAT_DATA is read in
-            the same way, then ~/.cache/offbeat, to which missing files are downloaded.
-        network: the model.
-        width: maps of a ResNet's first stage, 16 if not given; the other networks have no width.
-        batch_size: samples of one minibatch.
-        limit: read only so many images of the training files, and of the test file; None for all.
-        validation: fraction of the training images that is held out to choose by.
+        data_dir: directory containing the files. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat, where missing files are downloaded.
+        network: model architecture.
+        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        batch_size: batch size per worker.
+        limit: maximum number of training images and of test images to read; None reads all.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.
@@ -73,7 +73,7 @@ class ImageFiles(ABC):
         """Bytes of the images (N, ...) and labels (N,), to train on and to test with.
 
         Raises:
-            DataError: if a file is missing, damaged or cannot be fetched.
+            DataError: if a file is missing, corrupt or cannot be downloaded.
         """
 
     @abstractmethod
@@ -95,7 +95,7 @@ def check_labels(labels: Tensor, classes: int, path: Path) -> None:
     if len(wrong):
         k = int(wrong[0])
         raise DataError(
-            f"{path}: record {k}, counted from 0, has label {int(labels[k])}; there are {classes} "
+            f"{path}: record {k} (zero-based) has label {int(labels[k])}; there are {classes} "
             f"classes, 0 to {classes - 1}"
         )
 

@@ -16,22 +16,22 @@ from offbeat.problems.problem import Data, Problem, Split, Summary
 class LeastSquares(Problem):
     """f(x) = |A x - b|^2 / (2 N), with b = A x* + noise * e, and x*, e standard normal.
 
-    The eigenvalues of the Hessian A^T A / N that are not zero are spaced evenly on a log scale
+    The eigenvalues of the Hessian A^T A / N that are nonzero are spaced evenly on a log scale
     from 1 down to 1 / condition, so gradient descent is stable up to learning rate 2. There are
     min(dimension, samples) of them. With more dimensions than samples many points are optimal;
-    from the model's start at zero, methods that stay in the span of the gradients reach the one
+    from the zero initialization, methods that stay in the span of the gradients reach the one
     of minimum norm, and that one is `optimum()`.
 
-    Nothing is to be predicted here: train, validation and test are the same samples.
+    The training, validation and test splits are identical.
 
     Args:
         dimension: d, the number of parameters.
         samples: N, the number of rows of A.
-        condition: largest over smallest non-zero eigenvalue of the Hessian.
-        noise: standard deviation of e's part in b; with 0 every sample can be fitted at once.
-        batch_size: samples of one minibatch.
-        seed: of A, x* and e.
-        double: float64 data and parameters instead of float32.
+        condition: ratio of the largest to the smallest nonzero eigenvalue of the Hessian.
+        noise: standard deviation of the target noise; with 0 the data can be fitted exactly.
+        batch_size: batch size per worker.
+        seed: random seed for A, x* and e.
+        double: use float64 data and parameters instead of float32.
 
     Raises:
         ValueError: if a field is out of range, or `condition` is not 1 where the Hessian has one
@@ -39,7 +39,7 @@ class LeastSquares(Problem):
     """
 
     summary: ClassVar[Summary | None] = Summary(
-        samples="200", inputs="20 numbers", classes="-", source="drawn from the seed"
+        samples="200", inputs="20 features", classes="-", source="synthetic"
     )
 
     dimension: int = 20
@@ -83,11 +83,11 @@ class LeastSquares(Problem):
             return {"loss": self.loss(outputs, targets).item()}
 
     def optimum(self) -> Tensor:
-        """The minimizer of the loss, of least norm where there are several, (d,)."""
+        """Return the minimum-norm minimizer of the loss, of shape (d,)."""
         return _solve(self)[0].clone()
 
     def minimum(self) -> float:
-        """The least loss that any parameters have, computed in float64."""
+        """Return the minimum loss, computed in float64."""
         return _solve(self)[1]
 
 

@@ -50,29 +50,29 @@ SETS: dict[Name, LIBSVMSet] = {
 
 @dataclass(frozen=True, kw_only=True)
 class LIBSVM(Problem):
-    """A linear model of sparse samples in two classes: logistic regression or a linear SVM.
+    """Sparse binary classification with logistic regression or a linear SVM.
 
-    The score is weights * sample, without a constant; positive for the class whose label is the
-    larger. The weights start at zero and their gradient is sparse. Inputs are (N, m, 2) float32:
-    for each of at most m features that are not zero its index, from 0, and its value. Targets are
+    The score is weights * sample, without a bias; it is positive for the class with the larger
+    label. The weights start at zero and their gradient is sparse. Inputs are (N, m, 2) float32:
+    the zero-based index and the value of up to m nonzero features. Targets are
     0 and 1. There is no regularization.
 
     Args:
-        name: the data set of LIBSVM's page, unless `train` is given.
-        data_dir: folder with the files of `name`, in itself or in libsvm. Without it, the folder
-            named by OFFBEAT_DATA is read in the same way, then ~/.cache/offbeat/libsvm, to which
-            missing files are downloaded.
-        train: a training file of your own.
-        test: a test file of your own, which goes with `train`. Without it, and for rcv1, a fixed
-            fifth of each class of the training file is the test part.
-        features: how many there are; for a file of your own the largest index if not given.
+        name: a dataset from the LIBSVM collection, used unless `train` is given.
+        data_dir: directory containing the files of `name`, directly or in libsvm. By default,
+            OFFBEAT_DATA is searched, then ~/.cache/offbeat/libsvm, where missing files are
+            downloaded.
+        train: path of a training file.
+        test: path of a test file; requires `train`. Without it, and for rcv1, a fixed
+            20% of each class in the training file is the test set.
+        features: number of features in `train`. Default: the largest index.
         objective: the loss of a sample, y being -1 or 1 and s its score: "logistic",
             log(1 + exp(-y s)), or "hinge", max(0, 1 - y s).
-        batch_size: samples of one minibatch.
-        validation: fraction of the training part that is held out from training to choose by.
+        batch_size: batch size per worker.
+        validation: fraction of the training data held out for validation.
 
     Raises:
-        ValueError: if a field is out of range, or does not go with the others.
+        ValueError: if a field is out of range, or conflicts with another.
     """
 
     imports: ClassVar[tuple[str, ...]] = ("sklearn.datasets",)
@@ -93,17 +93,17 @@ class LIBSVM(Problem):
         super().__post_init__()
         check_fraction(self.validation)
         if self.test is not None and self.train is None:
-            raise ValueError(f"test {self.test} needs a train file to go with")
+            raise ValueError(f"test {self.test} requires a train file")
         if self.train is not None and self.data_dir is not None:
             raise ValueError(
-                f"data_dir {self.data_dir} is for the data sets by name, and train names a file: "
-                "give one of the two"
+                f"data_dir {self.data_dir} applies to named datasets and conflicts with train: "
+                "set only one of them"
             )
         if self.features is not None and self.features < 1:
             raise ValueError(f"features must be at least 1, not {self.features}")
         if self.features is not None and self.train is None:
             raise ValueError(
-                f"{self.name} has {SETS[self.name].features} features: leave features out"
+                f"{self.name} has {SETS[self.name].features} features: do not set features"
             )
 
     def model(self) -> nn.Module:
@@ -152,7 +152,7 @@ def files_of(name: Name, data_dir: str | None) -> list[Path]:
     """The training file of a data set of LIBSVM's page, and its test file if it has one.
 
     Raises:
-        DataError: if a file is missing from `data_dir`, damaged, or cannot be fetched.
+        DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
     """
     return obtain("libsvm", SETS[name].files, data_dir=data_dir, subfolders=_SUBFOLDERS)
 

@@ -142,20 +142,20 @@ class IDXImages(Images):
 
 @dataclass(frozen=True, kw_only=True)
 class MNIST(IDXImages):
-    """Handwritten digits in ten classes: 60,000 to train on, 10,000 to test.
+    """Handwritten digits in ten classes: 60,000 training and 10,000 test images.
 
-    Inputs are (N, 1, 28, 28) float32, shifted and scaled to mean 0 and deviation 1 over the
+    Inputs are (N, 1, 28, 28) float32, normalized to zero mean and unit variance over the
     training images. Source: LeCun, Cortes, Burges, "The MNIST database of handwritten digits".
 
     Args:
-        data_dir: folder with the four official files, packed or not, in itself, in mnist or in
-            MNIST/raw. Without it, the folder named by OFFBEAT_DATA is read in the same way, then
-            ~/.cache/offbeat/mnist, to which missing files are downloaded.
-        network: the model.
-        width: maps of a ResNet's first stage, 16 if not given; the other networks have no width.
-        batch_size: samples of one minibatch.
-        limit: read only so many images of the training file, and of the test file; None for all.
-        validation: fraction of the training file that is held out from training to choose by.
+        data_dir: directory containing the four official files, compressed or not, directly or in
+            mnist or in MNIST/raw. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat/mnist, where missing files are downloaded.
+        network: model architecture.
+        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        batch_size: batch size per worker.
+        limit: maximum number of training images and of test images to read; None reads all.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.
@@ -169,21 +169,21 @@ class MNIST(IDXImages):
 
 @dataclass(frozen=True, kw_only=True)
 class FashionMNIST(IDXImages):
-    """Pieces of clothing in ten classes: 60,000 to train on, 10,000 to test.
+    """Clothing items in ten classes: 60,000 training and 10,000 test images.
 
-    Inputs are (N, 1, 28, 28) float32, shifted and scaled to mean 0 and deviation 1 over the
+    Inputs are (N, 1, 28, 28) float32, normalized to zero mean and unit variance over the
     training images. Source: Xiao, Rasul, Vollgraf, "Fashion-MNIST: a Novel Image Dataset for
     Benchmarking Machine Learning Algorithms" (2017).
 
     Args:
-        data_dir: folder with the four official files, packed or not, in itself, in fashion-mnist
-            or in FashionMNIST/raw. Without it, the folder named by OFFBEAT_DATA is read in the
-            same way, then ~/.cache/offbeat/fashion-mnist, to which missing files are downloaded.
-        network: the model.
-        width: maps of a ResNet's first stage, 16 if not given; the other networks have no width.
-        batch_size: samples of one minibatch.
-        limit: read only so many images of the training file, and of the test file; None for all.
-        validation: fraction of the training file that is held out from training to choose by.
+        data_dir: directory containing the four official files, compressed or not, directly or in
+            fashion-mnist or in FashionMNIST/raw. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat/fashion-mnist, where missing files are downloaded.
+        network: model architecture.
+        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        batch_size: batch size per worker.
+        limit: maximum number of training images and of test images to read; None reads all.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if a field is out of range.
@@ -215,7 +215,7 @@ class IDXFiles(ImageFiles):
             if images.ndim != 3 or labels.shape != images.shape[:1]:
                 raise DataError(
                     f"{images_path} of shape {tuple(images.shape)} and {labels_path} of shape "
-                    f"{tuple(labels.shape)} are not images and their labels"
+                    f"{tuple(labels.shape)} are not matching image and label files"
                 )
             check_labels(labels, CLASSES, labels_path)
             parts.append(Split(images[: self.limit], labels[: self.limit]))

@@ -1,7 +1,6 @@
-"""Which samples a worker holds, and which of them make its minibatches.
+"""Partition samples among workers and order them into minibatches.
 
-Both are functions of seeds and counts alone, never of timing, so that the same worker sees the same
-data in the same order wherever it runs.
+Both depend only on seeds and sizes, so a worker sees the same batches in every runtime.
 """
 
 import heapq
@@ -18,20 +17,20 @@ from offbeat.problems.holdout import is_classes
 
 
 class Partition(ABC):
-    """A rule that deals samples out to workers; subclasses are frozen keyword-only dataclasses."""
+    """Assigns samples to workers. Subclasses are frozen keyword-only dataclasses."""
 
     @abstractmethod
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
-        """One int64 tensor of sample numbers for each worker; call it through `shard`.
+        """Return an int64 tensor of sample indices for each worker. Called by `shard`.
 
         Raises:
-            ValueError: in one line, if samples with these targets cannot be dealt out so.
+            ValueError: if the partition does not support these targets.
         """
 
 
 @dataclass(frozen=True, kw_only=True)
 class IID(Partition):
-    """All samples in random order, cut into parts whose sizes differ by at most one."""
+    """Shuffles the samples and splits them into shards whose sizes differ by at most one."""
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
         order = torch.from_numpy(_generator(seed).permutation(len(targets)))
@@ -42,7 +41,7 @@ class IID(Partition):
 class Dirichlet(Partition):
     """Divides each class over the workers in proportions from Dirichlet(alpha, ..., alpha).
 
-    A large alpha comes near to `IID`; a small one gives each class to a single worker, so that
+    A large alpha approaches `IID`; a small one gives each class to a single worker, so that
     some workers hold several classes and others nothing.
 
     Args:
@@ -76,13 +75,13 @@ class Dirichlet(Partition):
 
 @dataclass(frozen=True, kw_only=True)
 class ByLabel(Partition):
-    """Each worker holds samples of exactly that many classes, and every class is held by someone.
+    """Gives each worker exactly `classes_per_worker` classes, covering all classes.
 
-    Workers take the classes in turn, in random order; those that hold the same class have equal
+    Classes are assigned round-robin in random order. Workers with the same class get equal
     shares of it, to within one sample.
 
     Args:
-        classes_per_worker: how many.
+        classes_per_worker: number of classes per worker.
 
     Raises:
         ValueError: if `classes_per_worker` is below 1.
@@ -106,12 +105,12 @@ class ByLabel(Partition):
         classes = _by_class(self, targets, generator)
         if each > len(classes):
             raise ValueError(
-                f"classes_per_worker is {each}, and there are {len(classes)} classes only"
+                f"classes_per_worker is {each}, but there are only {len(classes)} classes"
             )
         if workers * each < len(classes):
             raise ValueError(
-                f"{workers} workers with {each} classes each leave some of the {len(classes)} "
-                f"classes to nobody: classes_per_worker must be at least "
+                f"{workers} workers with {each} classes each cannot cover all {len(classes)} "
+                f"classes: classes_per_worker must be at least "
                 f"{-(-len(classes) // workers)}"
             )
         turns = generator.permutation(len(classes)).tolist()
@@ -123,7 +122,7 @@ class ByLabel(Partition):
             if len(samples) < len(held_by):
                 raise ValueError(
                     f"a class has {len(samples)} samples, too few for the {len(held_by)} workers "
-                    "that are to hold it: use fewer workers or lower classes_per_worker"
+                    "assigned to it: use fewer workers or lower classes_per_worker"
                 )
             for worker, piece in zip(held_by, samples.tensor_split(len(held_by)), strict=True):
                 parts[worker].append(piece)
@@ -131,7 +130,7 @@ class ByLabel(Partition):
 
 
 def shard(partition: Partition, targets: Tensor, workers: int, seed: int = 0) -> list[Tensor]:
-    """Deal the samples with these targets (N, ...) out: for each worker, sample numbers (n_i,).
+    """Partition samples with targets (N, ...) and return each worker's sample indices.
 
     Raises:
         ValueError: if there are no workers, fewer samples than workers, targets that the partition
@@ -139,7 +138,7 @@ def shard(partition: Partition, targets: Tensor, workers: int, seed: int = 0) ->
     """
     if not 1 <= workers <= len(targets):
         raise ValueError(
-            f"{len(targets)} samples cannot be dealt out to {workers} workers: "
+            f"{len(targets)} samples cannot be partitioned among {workers} workers: "
             "each worker needs a sample"
         )
     _check_seed(seed)
@@ -147,10 +146,10 @@ def shard(partition: Partition, targets: Tensor, workers: int, seed: int = 0) ->
 
 
 def top_up(shards: Sequence[Tensor], least: int) -> tuple[list[Tensor], list[int]]:
-    """Shards of at least that many samples each, and which workers' had to be topped up.
+    """Grow every shard to `least` samples; return the shards and the workers that were short.
 
-    What is missing is taken from whichever shard is the largest then, from its end. With too few
-    samples altogether the shards are left as they are.
+    Samples move from the end of the largest shard. If there are too few samples in total, the
+    shards are returned unchanged.
     """
     sizes = [len(part) for part in shards]
     short = [worker for worker, size in enumerate(sizes) if size < least]
@@ -170,20 +169,19 @@ def top_up(shards: Sequence[Tensor], least: int) -> tuple[list[Tensor], list[int
 
 
 class Batches:
-    """The minibatches of one worker, numbered by its own steps.
+    """The minibatches of one worker, indexed by step.
 
-    Each epoch is a permutation of the shard that (seed, rank, epoch) decide, cut into minibatches
-    of exactly `batch_size`; what is left over at the end of an epoch is dropped. Any step can be
-    asked for; the permutation of the last epoch asked for is kept, so consecutive steps are cheap.
+    Each epoch shuffles the shard, seeded by (seed, rank, epoch), and drops the last incomplete
+    batch. Steps can be accessed in any order; the latest permutation is cached.
 
     Args:
-        shard_indices: sample numbers of this worker (n,).
-        batch_size: samples of one minibatch, at most n.
-        seed: of the order.
-        rank: of this worker.
+        shard_indices: the worker's sample indices (n,).
+        batch_size: batch size, at most n.
+        seed: seed for shuffling.
+        rank: the worker's rank.
 
     Raises:
-        ValueError: if a minibatch is larger than the shard, or an argument is out of range.
+        ValueError: if the batch size exceeds the shard size, or an argument is out of range.
     """
 
     def __init__(self, shard_indices: Tensor, batch_size: int, seed: int, rank: int) -> None:
@@ -210,11 +208,11 @@ class Batches:
 
     @property
     def per_epoch(self) -> int:
-        """Minibatches of one epoch."""
+        """The number of minibatches per epoch."""
         return self._per_epoch
 
     def indices(self, step: int) -> Tensor:
-        """Sample numbers (b,) of the minibatch at `step` >= 0; read-only, for they are a view."""
+        """Return the sample indices (b,) for `step` >= 0, as a view that must not be modified."""
         epoch, place = divmod(step, self._per_epoch)
         if epoch != self._epoch:
             self._start(epoch)
@@ -242,9 +240,9 @@ def _by_class(
     """The sample numbers of each class, in random order."""
     if not is_classes(targets):
         raise ValueError(
-            f"partition {type(partition).__name__} deals samples out by class, and these targets "
+            f"partition {type(partition).__name__} splits by class, but the targets "
             f"are {str(targets.dtype).removeprefix('torch.')} of shape {tuple(targets.shape)}, "
-            "not one class number a sample: use partition IID"
+            "not one class index per sample: use partition IID"
         )
     order = torch.from_numpy(generator.permutation(len(targets)))
     _, numbers = targets.unique(return_inverse=True)

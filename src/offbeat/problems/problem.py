@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 
 class DataError(ValueError):
-    """A data set is missing, damaged or cannot be fetched; the text is one line for the user."""
+    """A data set is missing, corrupt or cannot be downloaded; the text is one line for the user."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -107,7 +107,7 @@ class Problem(ABC):
         """The data, loaded at the first call of equal problems.
 
         Raises:
-            DataError: if files are missing, damaged or cannot be fetched.
+            DataError: if files are missing, corrupt or cannot be downloaded.
         """
 
     def available(self) -> bool:

@@ -25,8 +25,8 @@ class Supervised(Problem):
         train: samples to train on, out of which the validation part is taken.
         test: samples to report on.
         loss_function: (outputs, targets) to the scalar mean loss, such as `F.cross_entropy`.
-        batch_size: samples of one minibatch.
-        validation: fraction of `train` that is held out from training to choose by.
+        batch_size: batch size per worker.
+        validation: fraction of the training data held out for validation.
 
     Raises:
         ValueError: if `batch_size` or `validation` is out of range.

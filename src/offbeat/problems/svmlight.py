@@ -55,7 +55,7 @@ def read_svmlight(
     from sklearn.datasets import load_svmlight_file
 
     if not path.is_file():
-        raise DataError(f"there is no file {path}")
+        raise DataError(f"file {path} does not exist")
     try:
         loader: Any = load_svmlight_file  # whose own annotations refuse a false `zero_based`
         matrix, targets = loader(str(path), n_features=features, dtype=np.float64, zero_based=False)
@@ -76,7 +76,7 @@ def read_svmlight(
     )
     if not sound or labels is None:
         fault = _first_fault(path, features, labels, empty)
-        raise DataError(fault or f"{path} has {_count(found)}, and two classes are wanted")
+        raise DataError(fault or f"{path} has {_count(found)}; expected two classes")
     return SparseRows(matrix=matrix, classes=(targets == labels[1]).astype(np.int64), labels=labels)
 
 
@@ -117,7 +117,7 @@ def _first_fault(
                 words = line.split(b"#")[0].split()
                 fault = _fault(words, most, allowed, labels is None)
                 if not fault and len(words) == 1 and not empty:
-                    fault = "a sample without any feature"
+                    fault = "the sample has no features"
                 if fault:
                     return f"{path}, line {number}: {fault}"
     except (OSError, EOFError) as error:
@@ -132,29 +132,29 @@ def _fault(words: list[bytes], most: int, labels: list[float], collect: bool) ->
     try:
         label = float(words[0])
     except ValueError:
-        return f"{_text(words[0])} is no label: a line starts with a number"
+        return f"{_text(words[0])} is not a label: a line must start with a number"
     if not math.isfinite(label):
         return f"label {label:g} is not finite"
     if collect and label not in labels and len(labels) < 2:
         labels.append(label)
     if label not in labels:
-        return f"label {label:g} is neither {labels[0]:g} nor {labels[1]:g}: two classes are wanted"
+        return f"label {label:g} is neither {labels[0]:g} nor {labels[1]:g}: expected two classes"
     before = 0
     for word in words[1:]:
         try:
             index_text, value_text = word.split(b":")
             index, value = int(index_text), float(value_text)
         except ValueError:
-            return f"{_text(word)} is no index:value"
+            return f"{_text(word)} is not an index:value pair"
         if index < 1:
             return f"index {index} is below 1"
         if index <= before:
             order = "is repeated" if index == before else f"comes after {before}"
             return f"index {index} {order}: indices must increase"
         if index > most:
-            return f"index {index} is beyond the {most} features"
+            return f"index {index} exceeds the {most} features"
         if not math.isfinite(value):
-            return f"{_text(word)} has no finite value"
+            return f"{_text(word)} has a non-finite value"
         before = index
     return None
 
@@ -166,4 +166,4 @@ def _text(word: bytes) -> str:
 def _count(labels: list[float]) -> str:
     if not labels:
         return "no samples"
-    return f"one label only, {labels[0]:g}"
+    return f"only one label, {labels[0]:g}"

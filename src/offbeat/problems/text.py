@@ -1,4 +1,4 @@
-"""Guessing the next character of a text."""
+"""Character-level language modeling."""
 
 from dataclasses import dataclass
 from functools import lru_cache
@@ -30,30 +30,29 @@ SUBFOLDERS = ("tinyshakespeare", ".")
 
 @dataclass(frozen=True, kw_only=True)
 class CharacterText(Classification):
-    """The next character of a text from those before it: Tiny Shakespeare, or a text of your own.
+    """Next-character prediction on Tiny Shakespeare or another text file.
 
-    Inputs are sequences (N, length) of character numbers, targets (N, length) the number of each
-    next one. The last tenth of the text is the test part, what comes before it the validation
-    part. Loss and accuracy are those of a character. Characters are numbered by their Unicode
+    Inputs are sequences (N, length) of character indices, and targets (N, length) are the next
+    characters. The last 10% of the text is the test set, preceded by the validation
+    set. Loss and accuracy are per character. Characters are numbered by their Unicode
     order in the whole text. Source: Karpathy, "The Unreasonable Effectiveness of Recurrent Neural
     Networks" (2015).
 
     Args:
-        text: a text file of your own, UTF-8; Tiny Shakespeare if not given.
-        data_dir: folder with input.txt of Tiny Shakespeare, in itself or in tinyshakespeare.
-            Without it, the folder named by OFFBEAT_DATA is read in the same way, then
-            ~/.cache/offbeat/tinyshakespeare, to which a missing file is downloaded.
-        length: characters of one sample; samples to train on do not overlap.
-        network: the model.
-        width: of the model's embedding and its layers.
-        layers: of the model.
-        batch_size: samples of one minibatch.
-        validation: fraction of what is not test that is held out from training to choose by.
-        evaluated: validate and test with so many samples, evenly spaced over their part, where it
-            has more; None for all.
+        text: path of a UTF-8 text file. Default: Tiny Shakespeare.
+        data_dir: directory containing input.txt of Tiny Shakespeare, directly or in
+            tinyshakespeare. By default, OFFBEAT_DATA is searched, then
+            ~/.cache/offbeat/tinyshakespeare, where a missing file is downloaded.
+        length: sequence length; training sequences do not overlap.
+        network: model architecture.
+        width: embedding and hidden size.
+        layers: number of layers.
+        batch_size: batch size per worker.
+        validation: fraction of the training data held out for validation.
+        evaluated: maximum number of evenly spaced validation and test sequences; None uses all.
 
     Raises:
-        ValueError: if a field is out of range, or does not go with the others.
+        ValueError: if a field is out of range, or conflicts with another.
     """
 
     summary: ClassVar[Summary | None] = Summary(
@@ -84,8 +83,8 @@ class CharacterText(Classification):
             check_heads(self.width)
         if self.text is not None and self.data_dir is not None:
             raise ValueError(
-                f"data_dir {self.data_dir} is for Tiny Shakespeare, and text names another file: "
-                "give one of the two"
+                f"data_dir {self.data_dir} applies to Tiny Shakespeare and conflicts with text: "
+                "set only one of them"
             )
 
     def model(self) -> nn.Module:
@@ -120,7 +119,7 @@ def _read(text: str | None, data_dir: str | None) -> tuple[str, Tensor]:
     except OSError as error:
         raise DataError(f"cannot read text {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise DataError(f"{path} is no UTF-8 text: {error.reason} at byte {error.start}") from error
+        raise DataError(f"{path} is not UTF-8: {error.reason} at byte {error.start}") from error
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, numbers = np.unique(points, return_inverse=True)
     return "".join(map(chr, alphabet.tolist())), torch.from_numpy(numbers.astype(np.int64))
@@ -137,8 +136,8 @@ def _divide(
     if min(map(len, parts)) <= length:
         raise DataError(
             f"{text or 'Tiny Shakespeare'} has {len(numbers)} characters, "
-            f"{min(map(len, parts))} of them in its smallest part, too few for a sample of "
-            f"{length} and the next: use a shorter length or a longer text"
+            f"{min(map(len, parts))} of them in its smallest split, too few for a sequence of "
+            f"{length} plus its target: use a shorter length or a longer text"
         )
     train, kept, tested = (windows(part, length) for part in parts)
     return Data(train=train, validation=_thinned(kept, evaluated), test=_thinned(tested, evaluated))

@@ -1,4 +1,4 @@
-"""Batch norm: running statistics are never exchanged, but estimated anew for each judged model."""
+"""Re-estimation of batch norm running statistics before evaluation."""
 
 from __future__ import annotations
 
@@ -18,15 +18,13 @@ AT_ONCE = 512
 
 
 def reestimate_statistics(model: nn.Module, batches: Iterable[Tensor | Sequence[Tensor]]) -> None:
-    """Estimate batch norm's running statistics of `model` anew, for the parameters it has now.
+    """Recompute the batch norm running statistics of `model` for its current parameters.
 
-    They become the mean over `batches` of each minibatch's own statistics; what they were before
-    is forgotten. Other layers stay as they are, and so does the model's mode. Where there is no
-    batch norm with running statistics, nothing happens.
+    The statistics are reset and averaged over `batches`. Other layers and the training mode are
+    unchanged. Does nothing if no layer tracks running statistics.
 
     Args:
-        batches: inputs (b, ...) of training samples, or pairs that begin with them, such as a
-            DataLoader gives, on any device.
+        batches: training inputs (b, ...), or tuples that start with them, on any device.
     """
     held = next(itertools.chain(model.parameters(), model.buffers()), None)
     update_bn(batches, model, None if held is None else held.device)
@@ -60,13 +58,13 @@ def require_reestimable(module: nn.Module) -> None:
         what = f"{name or 'the model'} ({type(layer).__name__})"
         if not isinstance(layer, _BatchNorm):
             raise ValueError(
-                f"{what} keeps running statistics, which only batch norm may; give it "
+                f"{what} tracks running statistics, which is supported only for batch norm; set "
                 "track_running_stats=False"
             )
         if not layer.training:
             raise ValueError(
-                f"{what} is frozen in eval mode, but its statistics are estimated anew at each "
-                "evaluation; replace a frozen layer by its scale and shift"
+                f"{what} is frozen in eval mode, but its statistics are re-estimated at each "
+                "evaluation; replace it with a fixed scale and shift"
             )
 
 

@@ -1,4 +1,4 @@
-"""Bare torch: gradients and optimizers' steps without what torch does around them.
+"""Gradient and optimizer calls that bypass PyTorch's Python overhead.
 
 On a small model what surrounds a step costs twice as much as the step itself. To construct an
 optimizer imports torch's compiler besides, which takes longer than many a run's first second.

@@ -1,4 +1,4 @@
-"""Stepping: a torch optimizer on the views of one flat vector, or of a part of it."""
+"""Run a torch optimizer on views of a flat parameter vector."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ ELEMENTWISE = (
 )
 """Optimizers of which each number's step depends on nothing but that number's gradients."""
 UNUSABLE = {
-    "LBFGS": "it evaluates the loss several times a step",
-    "SparseAdam": "it needs sparse gradients, and gradients here are dense vectors",
+    "LBFGS": "it evaluates the loss several times per step",
+    "SparseAdam": "it requires sparse gradients, but optimizers receive dense ones",
 }
 
 
@@ -292,7 +292,7 @@ class ParameterOptimizer:
 
 
 class OuterOptimizer:
-    """An optimizer of the method's own, on a vector of the method's own."""
+    """A method's outer optimizer, with its own copy of the parameters."""
 
     def __init__(self, start: Tensor, factory: OptimizerFactory) -> None:
         self.parameters = start.clone()
@@ -300,7 +300,7 @@ class OuterOptimizer:
         self._optimizer = ParameterOptimizer(self.parameters, layout, factory)
 
     def step(self, gradient: Tensor) -> Tensor:
-        """One step along `gradient`; returns the vector after it."""
+        """Apply `gradient` and return the updated parameters."""
         self._optimizer.step(gradient)
         torch.autograd.graph.increment_version(self.parameters)  # Not every step of ours counts.
         return self.parameters

@@ -1,4 +1,4 @@
-"""Stepped: what an optimizer steps as one tensor, and what it remembers of several as of one."""
+"""Fuse adjacent parameters and their optimizer state into single tensors."""
 
 from __future__ import annotations
 

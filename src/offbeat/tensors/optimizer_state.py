@@ -30,7 +30,7 @@ class OptimizerState:
         inner = optimizer.inner
         if optimizer.remembers_more:
             raise CaptureError(
-                f"{type(inner).__name__} keeps state of no parameter; it cannot be captured"
+                f"{type(inner).__name__} has state not tied to a parameter, which cannot be saved"
             )
         groups = [{k: v for k, v in g.items() if k != "params"} for g in inner.param_groups]
         return cls(
@@ -51,8 +51,8 @@ class OptimizerState:
         parameters = optimizer.remembered()
         if (len(inner.param_groups), len(parameters)) != (len(self.groups), len(self.buffers)):
             raise CaptureError(
-                f"the optimizer's state is of {len(self.groups)} groups and {len(self.buffers)} "
-                f"parameters, and it has {len(inner.param_groups)} and {len(parameters)}"
+                f"the saved optimizer state has {len(self.groups)} groups and {len(self.buffers)} "
+                f"parameters; expected {len(inner.param_groups)} and {len(parameters)}"
             )
         if self.own is not None:
             inner.load_state_dict(self.own)

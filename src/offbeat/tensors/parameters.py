@@ -42,7 +42,7 @@ def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
 
 @dataclass(frozen=True)
 class Layout:
-    """Where each parameter that is trained lies in a flat vector of shape (d,)."""
+    """The position of each trainable parameter in a flat vector of shape (d,)."""
 
     names: tuple[str, ...]
     shapes: tuple[tuple[int, ...], ...]
@@ -94,7 +94,7 @@ class Layout:
         if not 1 <= parts <= len(self.names):
             raise ValueError(
                 f"cannot split {len(self.names)} parameter tensors into {parts} parts; "
-                f"ask for 1 to {len(self.names)}"
+                f"use 1 to {len(self.names)}"
             )
         ends = list(accumulate(self.sizes))
         cuts = [0]

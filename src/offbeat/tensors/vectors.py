@@ -1,4 +1,4 @@
-"""Vectors: arithmetic on whole ones, by loops in C (`_vectors.c`) with the bits that torch gives.
+"""Vector arithmetic in C (`_vectors.c`), bitwise identical to PyTorch's.
 
 After a gradient the first call of a torch operation takes 50 to 100 us, however few its numbers:
 its code has been pushed out of the caches. Ours takes half of that. Large vectors, which no cache

@@ -1,4 +1,4 @@
-"""Divergence: numbers that are no result any more, in a gradient or at the end of a run."""
+"""Detect divergence in gradients and in the final loss."""
 
 from __future__ import annotations
 
@@ -39,12 +39,12 @@ def require_finite(job: Job, rank: int, step: int, seconds: float) -> None:
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
     elif not all(map(are_finite, _looked_at(job.vector, step))):
-        what = f"loss {job.loss:.6g} and a gradient that is not finite"
+        what = f"loss {job.loss:.6g} and a non-finite gradient"
     else:
         return
-    advice = "lower the learning rate" if step else "look at the model, the loss and the data"
+    advice = "lower the learning rate" if step else "check the model, the loss and the data"
     raise Diverged(
-        f"diverged: worker {rank} had {what} at its gradient {step}, "
+        f"diverged: worker {rank} had {what} at gradient {step}, "
         f"{seconds:.6g} s into the run; {advice}"
     )
 
@@ -74,6 +74,6 @@ def divergence(metrics: Sequence[Metrics]) -> str | None:
     if math.isfinite(last.loss) and not last.loss > LOST * max(1.0, first.loss):
         return None
     return (
-        f"diverged: after {last.samples:,} samples the model's loss is {last.loss:.4g}, and was "
+        f"diverged: after {last.samples:,} samples the loss is {last.loss:.4g}, compared with "
         f"{first.loss:.4g} at the start; lower the learning rate"
     )

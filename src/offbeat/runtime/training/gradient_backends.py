@@ -1,4 +1,4 @@
-"""Compute: minibatch gradients at flat snapshots, one by one or on a pool of threads."""
+"""Serial and thread-pool gradient backends."""
 
 from __future__ import annotations
 
@@ -233,14 +233,11 @@ def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool
     """
     if evaluator != "serial" and draws:
         raise ValueError(
-            f"evaluator {evaluator} cannot repeat a model with dropout to the bit; "
-            "choose serial, or leave the choice out"
+            f"evaluator {evaluator} is not reproducible for a model with dropout; "
+            "use serial or auto"
         )
     if evaluator == "vmap" and has_sparse_gradients(module):
-        raise ValueError(
-            "evaluator vmap cannot batch sparse gradients; choose serial or pool, "
-            "or leave the choice out"
-        )
+        raise ValueError("evaluator vmap cannot batch sparse gradients; use serial, pool or auto")
 
 
 def choose_evaluator(

@@ -1,4 +1,4 @@
-"""Models: those that a problem makes, each nobody else's."""
+"""Create independent, identically initialized instances of a problem's model."""
 
 from __future__ import annotations
 
@@ -61,6 +61,6 @@ def _copy_of(module: nn.Module) -> nn.Module:
         return copy.deepcopy(module, same_memory)
     except Exception as error:  # Of results of autograd, locks, files and more.
         raise ValueError(
-            "parts of the model are the same objects in every model that is made, and they cannot "
-            f"be copied: {error}; make new ones each time"
+            "the model factory reuses modules or parameters between calls, and they cannot "
+            f"be copied: {error}; create new ones on each call"
         ) from error

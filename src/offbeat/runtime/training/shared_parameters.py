@@ -48,7 +48,7 @@ class MappedParameters:
     def __init__(self, initial: Tensor, workers: int) -> None:
         if initial.device.type != "cpu":
             raise ValueError(
-                "processes share parameters in main memory, and these are on device "
+                "shared parameters must be in CPU memory, but they are on device "
                 f"{initial.device}; use device cpu"
             )
         size = _start_of_vector(workers) + initial.numel() * initial.element_size()

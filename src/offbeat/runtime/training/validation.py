@@ -1,4 +1,4 @@
-"""Acceptance: what a model must be, and whether model, loss and data of a problem go together."""
+"""Check that a problem's model, loss and data are compatible before training."""
 
 from __future__ import annotations
 
@@ -21,9 +21,7 @@ def require_shapes(module: nn.Module, before: str) -> None:
     """Refuse lazy layers that have not seen a batch; `before` says until when they have to."""
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
         if is_lazy(tensor):
-            raise ValueError(
-                f"{name} has no shape yet: let the model compute a batch before {before}"
-            )
+            raise ValueError(f"{name} is uninitialized: run a forward pass before {before}")
 
 
 def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
@@ -37,7 +35,7 @@ def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
             if ours != theirs:
                 raise ValueError(
                     f"parameters differ in {what}: {first_name} has {ours}, {name} has "
-                    f"{theirs}; all that are trained must be alike"
+                    f"{theirs}; all trainable parameters must match"
                 )
 
 
@@ -49,8 +47,8 @@ def require_separate(named: Sequence[tuple[str, nn.Parameter]]) -> None:
             other = places.setdefault((parameter.data_ptr(), parameter.shape), name)
             if other != name:
                 raise ValueError(
-                    f"parameters {other} and {name} share their memory but are two; assign the "
-                    "parameter itself, as in `b.weight = a.weight`, to train them as one"
+                    f"parameters {other} and {name} are distinct but share memory; assign the "
+                    "parameter itself, as in `b.weight = a.weight`, to tie them"
                 )
 
 
@@ -75,7 +73,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> bool:
     name = type(problem).__name__
     for part in ("train", "test"):
         if not len(getattr(data, part)):
-            raise ValueError(f"{name}: there are no samples to {part} on")
+            raise ValueError(f"{name}: the {part} split is empty")
     try:
         require_reestimable(module)
     except ValueError as error:
@@ -104,7 +102,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> bool:
     if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
     if loss.dim() != 0:
-        raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be one number")
+        raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be a scalar")
     return draws
 
 
@@ -134,10 +132,10 @@ def require_own_parameters(problem: Problem, module: nn.Module, data: Data) -> N
     for parameter in _parameters_beneath(loss):
         if id(parameter) not in own:
             raise ValueError(
-                f"{type(problem).__name__}: the model is copied, for parts of it are the same "
-                "objects in every one that is made; but the copy computes with a parameter of "
-                f"shape {tuple(parameter.shape)} that is not its own, perhaps in a function that "
-                "names the layer; make new layers each time"
+                f"{type(problem).__name__}: the model was copied because its factory reuses "
+                "modules, but the copy uses a parameter of "
+                f"shape {tuple(parameter.shape)} from the original, possibly through a "
+                "closure; create new layers on each call"
             )
 
 
@@ -202,7 +200,7 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
         problem.loss(found, targets)
     except Exception as error:
         raise ValueError(
-            f"{type(problem).__name__}: targets hold class {wrong} but the model has "
+            f"{type(problem).__name__}: targets contain class {wrong} but the model has "
             f"{outputs.shape[1]} outputs, for classes 0 to {outputs.shape[1] - 1}"
         ) from error
 
@@ -248,6 +246,6 @@ def _require_kept(name: str, before: dict[str, Tensor], after: dict[str, Tensor]
     for constant in [known for known in before if known in after]:
         if not _are_equal(before[constant], after[constant]):
             raise ValueError(
-                f"{name}: {constant} of the model changes in training without being trained, and "
-                "only trained parameters travel between nodes; make it one, or do without it"
+                f"{name}: {constant} changes during training but is not trainable, and "
+                "only trainable parameters are synchronized; make it trainable or remove it"
             )

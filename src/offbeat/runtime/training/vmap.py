@@ -1,4 +1,4 @@
-"""Vmap: the gradients of many small models at once, by one batched program."""
+"""Gradient backend that batches many small models with `torch.func.vmap`."""
 
 from __future__ import annotations
 
@@ -123,8 +123,8 @@ class VmapEvaluator(Evaluator):
             program = make_fx(self._batched)(parameters, inputs, targets)
         except Exception as error:
             raise EvaluatorError(
-                "this model's gradients cannot be computed together "
-                f"({shorten(str(error), 200)}); choose --evaluator serial"
+                "this model's gradients cannot be batched with vmap "
+                f"({shorten(str(error), 200)}); use --evaluator serial"
             ) from error
         self._shared[key] = program
         return program

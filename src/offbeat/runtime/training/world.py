@@ -1,4 +1,4 @@
-"""World: what every runtime builds from an experiment: model, shards, nodes, evaluation."""
+"""The model, data shards, nodes and evaluation that every runtime builds from an experiment."""
 
 from __future__ import annotations
 
@@ -106,9 +106,9 @@ class World:
         method, part = self.experiment.method, None
         if method.shares_parameters and shared is None:
             raise ValueError(
-                f"{type(method).__name__} changes one vector that all workers "
-                "share, without locks; only `simulate`, and `run` on one machine, can do that, "
-                "and such a run cannot be replayed"
+                f"{type(method).__name__} updates shared parameters "
+                "without locks; it supports only `simulate` and single-machine `run`, "
+                "and its runs cannot be replayed"
             )
         layout = self.layout
         if rank in self.servers:
