@@ -1,0 +1,144 @@
+"""Several optimizers behind the interface of one."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+
+class Combined(Optimizer):
+    """Steps several optimizers with disjoint parameters as one.
+
+        optimizer = Combined([Muon(matrices, lr=0.02), AdamW(others, lr=3e-4)])
+
+    `param_groups` and `state` are live views of the wrapped optimizers, so a learning rate
+    scheduler can be attached to either. `state_dict` has the layout of a single optimizer's.
+
+    Args:
+        optimizers: the optimizers, stepped in this order.
+
+    Raises:
+        ValueError: if there is no optimizer, or two share a parameter.
+    """
+
+    def __init__(self, optimizers: Iterable[Optimizer]) -> None:
+        self.optimizers = tuple(optimizers)
+        given: Sequence[object] = self.optimizers
+        if not given or not all(isinstance(item, Optimizer) for item in given):
+            kinds = ", ".join(type(item).__name__ for item in given)
+            raise ValueError(f"Combined needs a list of one or more optimizers, got [{kinds}]")
+        seen = set[Tensor]()
+        for optimizer in self.optimizers:
+            if shared := [p for p in _parameters(optimizer) if p in seen]:
+                raise ValueError(
+                    f"a parameter of shape {tuple(shared[0].shape)} is in more than one "
+                    "optimizer; assign each parameter to one"
+                )
+            seen.update(_parameters(optimizer))
+        first, *others = (optimizer.defaults for optimizer in self.optimizers)
+        self.defaults = {key: first[key] for key in first if all(key in d for d in others)}
+        self.state = _States(self.optimizers)  # pyright: ignore[reportAttributeAccessIssue]
+        # Optimizer.__init__ is skipped because it would create its own groups and state.
+        for hooks in ("step", "state_dict", "load_state_dict"):
+            for when in ("pre", "post"):
+                setattr(self, f"_optimizer_{hooks}_{when}_hooks", OrderedDict[int, Any]())
+        self._patch_step_function()
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
+
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Call `closure` once, if given, then step every optimizer."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        for optimizer in self.optimizers:
+            optimizer.step()
+        return loss
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        for optimizer in self.optimizers:
+            optimizer.zero_grad(set_to_none)
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        raise ValueError("Combined cannot add a parameter group; add it to one of `optimizers`")
+
+    def state_dict(self) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return the merged state, with parameters numbered across all optimizers."""
+        merged: dict[str, Any] = {"state": {}, "param_groups": []}
+        offset = 0
+        for position, optimizer in enumerate(self.optimizers):
+            own = dict(optimizer.state_dict())
+            merged["state"] |= {offset + index: held for index, held in own.pop("state").items()}
+            merged["param_groups"] += [
+                group | {"params": [offset + index for index in group["params"]]}
+                for group in own.pop("param_groups")
+            ]
+            if own:
+                merged[f"extra_{position}"] = own
+            offset += len(_parameters(optimizer))
+        return merged
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Load the result of `state_dict`."""
+        saved = [len(group["params"]) for group in state_dict["param_groups"]]
+        expected = [len(group["params"]) for group in self.param_groups]
+        if saved != expected:
+            raise ValueError(f"the saved parameter groups have sizes {saved}; expected {expected}")
+        remaining, states = iter(state_dict["param_groups"]), state_dict["state"]
+        for position, optimizer in enumerate(self.optimizers):
+            groups = list(islice(remaining, len(optimizer.param_groups)))
+            state = {key: states[key] for g in groups for key in g["params"] if key in states}
+            extra = state_dict.get(f"extra_{position}", {})
+            optimizer.load_state_dict({"state": state, "param_groups": groups, **extra})
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Combined, (self.optimizers,)
+
+
+class _States(MutableMapping[Tensor, Any]):
+    """Routes each parameter to the state of the optimizer that owns it."""
+
+    def __init__(self, optimizers: Sequence[Optimizer]) -> None:
+        self._optimizers = optimizers
+
+    def _owner(self, key: Tensor) -> Optimizer:
+        for optimizer in self._optimizers:
+            if key in optimizer.state:
+                return optimizer
+        for optimizer in self._optimizers:
+            if any(key is parameter for parameter in _parameters(optimizer)):
+                return optimizer
+        raise KeyError(key)
+
+    def __getitem__(self, key: Tensor) -> Any:
+        return self._owner(key).state[key]
+
+    def __setitem__(self, key: Tensor, value: Any) -> None:
+        self._owner(key).state[key] = value
+
+    def __delitem__(self, key: Tensor) -> None:
+        del self._owner(key).state[key]
+
+    def __iter__(self) -> Iterator[Tensor]:
+        return (key for optimizer in self._optimizers for key in optimizer.state)
+
+    def __len__(self) -> int:
+        return sum(len(optimizer.state) for optimizer in self._optimizers)
+
+    # The inherited versions of these two would create entries in the underlying defaultdicts.
+    def __contains__(self, key: object) -> bool:
+        return any(key in optimizer.state for optimizer in self._optimizers)
+
+    def get(self, key: Tensor, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401
+
+
+def _parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]

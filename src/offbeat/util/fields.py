@@ -1,0 +1,7 @@
+"""Dataclass field metadata for serialized settings."""
+
+OMIT_DEFAULT = {"omit_default": True}
+"""Leaves a field out of saved configs while it has its default value.
+
+Use it for new fields, so that existing checkpoints and sweeps still match their experiment.
+"""
