@@ -155,13 +155,13 @@ def test_shapes_that_overflow_are_refused(shape):
 
 
 def test_an_unknown_kind_is_refused_by_number():
-    with pytest.raises(MessageError, match="unknown kind of message 0xdeadbeef"):
+    with pytest.raises(MessageError, match="unknown message type 0xdeadbeef"):
         unpack([bytearray(struct.pack("<I", 0xDEADBEEF))])
 
 
 @pytest.mark.parametrize("hint", [str, "list[int]", dict, "Tensor | None", object])
 def test_a_field_of_another_type_is_refused(hint):
-    with pytest.raises(MessageError, match=r"Wrong.what is declared .*Tensor, int, float and bool"):
+    with pytest.raises(MessageError, match=r"Wrong.what is declared .*Tensor, int, float or bool"):
         message(type("Wrong", (), {"__annotations__": {"what": hint}}))
 
 

@@ -90,7 +90,7 @@ def test_columns_that_differ_in_length_are_no_trace() -> None:
     trace.rows["waits"].append((0, 1, 2))
     columns = trace.columns()
     columns["waits"]["node"] = np.zeros(2, "i4")
-    with pytest.raises(ValueError, match="columns of a trace's table waits differ in length"):
+    with pytest.raises(ValueError, match="columns of trace table waits differ in length"):
         Trace.of_columns(columns, [])
 
 

@@ -251,7 +251,8 @@ def test_classes_from_inside_functions_are_given_in_types():
     data = encode(local(3))
     assert decode(data, types=[local]) == local(3)
     with pytest.raises(
-        EncodingError, match=r"no class 'tests.encoding.test_encoding:local_class.<locals>.Local'"
+        EncodingError,
+        match=r"a matching class 'tests.encoding.test_encoding:local_class.<locals>.Local'",
     ):
         decode(data)
 
@@ -265,15 +266,15 @@ def test_the_main_module_has_one_name_in_every_process():
 @pytest.mark.parametrize(
     ("value", "text"),
     [
-        (lambda: 0, r"^the value: builtins.function cannot be encoded; hold tensors"),
+        (lambda: 0, r"^the value: builtins.function cannot be encoded; use tensors"),
         ({"a": [1, OrderedDict()]}, r"^a.1: collections.OrderedDict cannot be encoded"),
         ([torch.nn.Parameter(torch.ones(1))], r"^0: torch.nn.parameter.Parameter cannot be"),
-        (torch.ones(1, requires_grad=True), r"^the value: a tensor that requires grad; detach"),
+        (torch.ones(1, requires_grad=True), r"^the value: the tensor requires grad; detach"),
         (torch.eye(2).to_sparse(), r"layout torch.sparse_coo on cpu cannot be encoded; make it"),
         (torch.ones(2, device="meta"), "on meta cannot be encoded"),
-        (np.array([object()]), "an array of object has no encoding"),
-        (np.zeros(2, "f4,i4"), "has no encoding"),
-        (Access.READ | Access.WRITE, "is no single member of its enum"),
+        (np.array([object()]), "an array of object cannot be encoded"),
+        (np.zeros(2, "f4,i4"), "cannot be encoded"),
+        (Access.READ | Access.WRITE, "is not a single member of its enum"),
         (Swollen(), "Swollen cannot be encoded"),
         (ValueError("x"), "builtins.ValueError cannot be encoded"),
         (Momentum, "builtins.type cannot be encoded"),
@@ -297,7 +298,7 @@ def test_a_tensor_of_a_device_that_is_not_here_comes_to_the_cpu(tmp_path):
     for device in ("cuda:99", "cpu", "mps"):
         back = decode(written({"tensor": "t", "device": device}, tmp_path, t=torch.ones(2)))
         assert back.device.type == "cpu"
-    with pytest.raises(EncodingError, match="no encoding of a value: "):
+    with pytest.raises(EncodingError, match="invalid encoded data: "):
         decode(written({"tensor": "t", "device": "abacus"}, tmp_path, t=torch.ones(2)))
 
 
@@ -316,19 +317,22 @@ def written(tree: Any, tmp_path: Path, **stored: torch.Tensor) -> bytes:
 @pytest.mark.parametrize(
     ("tree", "text"),
     [
-        ({"dataclass": "os:system", "fields": {}}, "no class 'os:system' of its kind is here"),
-        ({"dataclass": "subprocess:Popen", "fields": {}}, "no class 'subprocess:Popen'"),
+        (
+            {"dataclass": "os:system", "fields": {}},
+            "a matching class 'os:system'; import its module",
+        ),
+        ({"dataclass": "subprocess:Popen", "fields": {}}, "a matching class 'subprocess:Popen'"),
         ({"dataclass": "antigravity:X", "fields": {}}, "import its module first"),
         (
             {"enum": "tests.encoding.test_encoding:Momentum", "member": "RED"},
-            "no class 'tests.encoding.test_encoding:Mom",
+            "a matching class 'tests.encoding.test_encoding:Mom",
         ),
-        ({"enum": "tests.encoding.test_encoding:Colour", "member": "BLUE"}, "it lacks 'BLUE'"),
-        ({"namedtuple": "tests.encoding.test_encoding:Colour", "fields": {}}, "no class"),
-        ({"dataclass": "tests.encoding.test_encoding:Swollen", "fields": {}}, "no class"),
+        ({"enum": "tests.encoding.test_encoding:Colour", "member": "BLUE"}, "missing 'BLUE'"),
+        ({"namedtuple": "tests.encoding.test_encoding:Colour", "fields": {}}, "a matching class"),
+        ({"dataclass": "tests.encoding.test_encoding:Swollen", "fields": {}}, "a matching class"),
         (
             {"dataclass": "tests.encoding.test_encoding:Slotted", "fields": {}},
-            "tests.encoding.test_encoding:Slotted differs here: what was written lacks 'number'",
+            "tests.encoding.test_encoding:Slotted has changed: the saved value lacks field 'number'",
         ),
         (
             {
@@ -342,14 +346,14 @@ def written(tree: Any, tmp_path: Path, **stored: torch.Tensor) -> bytes:
                 "dataclass": "tests.encoding.test_encoding:Squared",
                 "fields": {"number": 1, "square": 2},
             },
-            "tests.encoding.test_encoding:Squared differs here: what was written has 'square'",
+            "tests.encoding.test_encoding:Squared has changed: the saved value has field 'square'",
         ),
-        ({"pickle": "cos"}, "'pickle' is no kind of value"),
-        ({}, "'nothing' is no kind of value"),
-        ({"tensor": "absent"}, "it lacks 'absent'"),
-        ({"tensor": "t", "dtype": "quint8", "shape": [4]}, "it lacks 'quint8'|tensor t is"),
-        ({"array": "t", "dtype": "|O8", "shape": [1]}, "'|O8' is no type of array"),
-        ({"tuple": 3}, "3 where list is due"),
+        ({"pickle": "cos"}, "unknown tag 'pickle'"),
+        ({}, "unknown tag 'nothing'"),
+        ({"tensor": "absent"}, "missing 'absent'"),
+        ({"tensor": "t", "dtype": "quint8", "shape": [4]}, "missing 'quint8'|tensor t is"),
+        ({"array": "t", "dtype": "|O8", "shape": [1]}, "unsupported array dtype '|O8'"),
+        ({"tuple": 3}, "expected list, got 3"),
         ({"set": [[]]}, "unhashable"),
         ({"deque": [], "maxlen": "x"}, "integer"),
         ({"tuple": [], "more": 1}, "unexpected keyword"),
@@ -369,7 +373,7 @@ def test_nothing_is_imported_and_no_module_is_asked(tmp_path, monkeypatch):
     lazy.__getattr__ = asked.append  # type: ignore[method-assign]
     monkeypatch.setitem(sys.modules, "lazy", lazy)
     for name in ("lazy:Anything", "this:Zen"):
-        with pytest.raises(EncodingError, match="no class"):
+        with pytest.raises(EncodingError, match="a matching class"):
             decode(written({"dataclass": name, "fields": {}}, tmp_path))
     assert not asked
     assert "this" not in sys.modules

@@ -132,12 +132,12 @@ def answer(nonce: bytes, *, secret: bytes = SECRET, role="dial", host: int = 7, 
         (lambda nonce: answer(nonce, role="accept"), "wrong secret"),
         (lambda nonce: answer(nonce, to=1), "wrong secret"),
         (lambda nonce: answer(bytes(NONCE_BYTES)), "wrong secret"),
-        (lambda nonce: answer(nonce, host=1), "there is a host 1 already"),
-        (lambda nonce: answer(nonce, host=0), "there is a host 0 already"),
+        (lambda nonce: answer(nonce, host=1), "process 1 is already connected"),
+        (lambda nonce: answer(nonce, host=0), "process 0 is already connected"),
         (lambda nonce: answer(nonce)[: HEADER.size + 9], None),
-        (lambda nonce: header(Kind.ANSWER, 7, 1 << 40), "the limit is 128"),
-        (lambda nonce: header(Kind.DATA, 7, 3) + b"abc", "expected an answer"),
-        (lambda nonce: HEADER.pack(MAGIC, VERSION + 1, Kind.ANSWER, 7, 64), "frame of version"),
+        (lambda nonce: header(Kind.ANSWER, 7, 1 << 40), "exceeds the limit of 128"),
+        (lambda nonce: header(Kind.DATA, 7, 3) + b"abc", "expected a challenge response"),
+        (lambda nonce: HEADER.pack(MAGIC, VERSION + 1, Kind.ANSWER, 7, 64), "protocol version"),
         (lambda nonce: b"GET / HTTP/1.1\r\nHost: offbeat\r\n\r\n", "expected a frame"),
     ],
     ids=[
@@ -158,7 +158,7 @@ def test_bad_answers_are_refused_and_logged(run, make, reason, caplog, monkeypat
     caplog.set_level(logging.WARNING)
     if reason is None:
         monkeypatch.setattr(acceptor, "HANDSHAKE_SECONDS", 0.05)
-        reason = "no answer to the challenge in time"
+        reason = "the handshake timed out"
     with knock(run[0]) as sock:
         sock.sendall(make(challenge(sock)))
         assert_refused(sock)
@@ -219,7 +219,7 @@ def test_who_belongs_comes_in_however_many_others_knock(run, monkeypatch, caplog
         dial(run[0].transport.address, host=9, to=0, secret=SECRET, timeout=PATIENCE).close()
         run[0].wait(lambda: run[0].lost == [9])
     assert time.monotonic() - began < acceptor.HANDSHAKE_SECONDS
-    assert "there are 5 in a handshake already" in caplog.text
+    assert "5 handshakes are already in progress" in caplog.text
 
 
 def test_nobody_has_to_make_room_at_once(run, monkeypatch) -> None:
@@ -278,23 +278,23 @@ def referring(where: int, slot: int, token: int, offset: int, length: int) -> by
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (header(Kind.DATA, 7, 1 << 50), "the limit is"),
+        (header(Kind.DATA, 7, 1 << 50), "exceeds the limit of"),
         (header(Kind.DATA, 7, 0), "payload of 0 bytes"),
-        (header(Kind.DATA, 7, 8) + b"\xff" * 4 + bytes(4), "table of 4294967295 parts and 0"),
-        (header(Kind.DATA, 7, 8) + bytes(4) + b"\xff" * 4, "0 parts and 4294967295 loans"),
-        (header(Kind.DATA, 7, 16) + struct.pack("!IIQ", 0, 1, 3), "release of loan 3, which it"),
-        (data(b"abc", length=66), "payload of 66 bytes with a part up to 67"),
-        (data(b"abc", length=68) + b"x", "payload of 68 bytes of which 67 are parts"),
+        (header(Kind.DATA, 7, 8) + b"\xff" * 4 + bytes(4), "hold 4294967295 parts and 0"),
+        (header(Kind.DATA, 7, 8) + bytes(4) + b"\xff" * 4, "0 parts and 4294967295 releases"),
+        (header(Kind.DATA, 7, 16) + struct.pack("!IIQ", 0, 1, 3), "released buffer 3, which it"),
+        (data(b"abc", length=66), "payload of 66 bytes has a part that ends at 67"),
+        (data(b"abc", length=68) + b"x", "payload of 68 bytes has trailing data after byte 67"),
         (data(b"abc") + bytes(HEADER.size), "expected a frame"),
-        (referring(Where.LENT, 1, 1, 0, 10), "of slot 1"),
-        (referring(Where.GIVEN, 1, 1, 0, 10), "of slot 1"),
-        (referring(Where.RETURNED, 1, 5, 0, 10), "of loan 5, which it was not given"),
-        (referring(9, 1, 5, 0, 10), "a part in place 9, which there is not"),
-        (header(Kind.SLOT, 7, SLOT.size) + SLOT.pack(1, SMALLEST), "slot without its descriptor"),
-        (header(Kind.RELEASE, 7, 8) + bytes(8), "release of loan 0, which it has not"),
+        (referring(Where.LENT, 1, 1, 0, 10), "shared buffer 1 does not contain"),
+        (referring(Where.GIVEN, 1, 1, 0, 10), "shared buffer 1 does not contain"),
+        (referring(Where.RETURNED, 1, 5, 0, 10), "does not own 10 bytes at 0 of buffer 5"),
+        (referring(9, 1, 5, 0, 10), "a part with unknown location 9"),
+        (header(Kind.SLOT, 7, SLOT.size) + SLOT.pack(1, SMALLEST), "without its file descriptor"),
+        (header(Kind.RELEASE, 7, 8) + bytes(8), "released buffer 0, which it had not borrowed"),
         (header(Kind.RELEASE, 7, 7) + bytes(7), "RELEASE of 7 bytes"),
         (header(Kind.WELCOME, 7, 32) + bytes(32), "WELCOME after the handshake"),
-        (header(Kind.DATA, 1, 0), "in the name of host 1"),
+        (header(Kind.DATA, 1, 0), "claims to be from process 1"),
     ],
     ids=[
         "long",
@@ -322,7 +322,7 @@ def test_a_member_that_breaks_the_rules_is_dropped_with_a_reason(run, sent, reas
         sock.sendall(sent)
         run[0].wait(lambda: run[0].lost == [7])
     (told,) = run[0].errors
-    assert told.startswith("host 0 drops the connection to host 7: ")
+    assert told.startswith("process 0 dropped the connection to process 7: ")
     assert reason in told
     assert memory() - before < 64 << 20
 
@@ -352,7 +352,7 @@ def test_descriptors_that_do_not_belong_are_closed(run, count: int) -> None:
             socket.send_fds(inside, [frame], descriptors)
             run[0].wait(lambda: run[0].lost == [7])
             too_many = count > DESCRIPTORS_PER_READ
-            reason = "more descriptors than may be" if too_many else "no sealed memory"
+            reason = "too many file descriptors" if too_many else "not sealed memory"
             assert reason in run[0].errors[0]
             outside.shutdown(socket.SHUT_WR)
             assert_refused(outside, HEADER.size + NONCE_BYTES)

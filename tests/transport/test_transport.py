@@ -430,7 +430,9 @@ def test_a_stranger_with_the_wrong_secret_is_refused(
     address = mesh[1].transport.address
     stranger = Host(0, f"unix:{tmp_path}/stranger.sock", secret=b"a guess")
     try:
-        with pytest.raises(ConnectionError, match=f"host 0 cannot .* host 1 at {address}: refused"):
+        with pytest.raises(
+            ConnectionError, match=f"process 0 cannot .* process 1 at {address}: handshake refused"
+        ):
             stranger.transport.connect({1: address}, PATIENCE)
         assert "offbeat refused a connection: wrong secret" in caplog.text
         # Nor is an acceptor believed that cannot prove it knows the secret.
@@ -457,7 +459,7 @@ def test_an_acceptor_without_the_secret_is_not_believed(tmp_path: Path) -> None:
                 sock.recv(1)
 
         def dialer() -> None:
-            with pytest.raises(ConnectionError, match=r"host 0 .* host 1 .*: wrong secret"):
+            with pytest.raises(ConnectionError, match=r"process 0 .* process 1 .*: wrong secret"):
                 dial(address, host=0, to=1, secret=SECRET, timeout=PATIENCE)
 
         join_all([impostor, dialer])
@@ -473,9 +475,9 @@ GARBAGE = {
     "noise": (random.Random(8).randbytes(500), "expected a frame"),
     "magic": (frame_bytes(magic=b"HTTP"), "expected a frame"),
     "version": (frame_bytes(version=9), "version 9"),
-    "kind": (frame_bytes(kind=77), "unknown kind 77"),
-    "length": (frame_bytes(length=1 << 60), "the limit is"),
-    "source": (frame_bytes(source=5), "in the name of host 5"),
+    "kind": (frame_bytes(kind=77), "unknown frame type 77"),
+    "length": (frame_bytes(length=1 << 60), "exceeds the limit of"),
+    "source": (frame_bytes(source=5), "claims to be from process 5"),
     "order": (frame_bytes(kind=Kind.ANSWER), "ANSWER"),
 }
 
@@ -500,7 +502,7 @@ def test_garbage_from_a_peer_loses_it_with_an_error(hosts, name: str) -> None:
     assert host.events == [("frame", 0, b"abc"), ("lost", 0, False)]
     (error,) = host.errors
     assert isinstance(error, ConnectionError)
-    assert "host 1 drops the connection to host 0" in str(error)
+    assert "process 1 dropped the connection to process 0" in str(error)
     assert reason in str(error)
 
 
@@ -517,7 +519,7 @@ def test_a_silent_stranger_holds_nobody_up_and_is_dropped(
 
 def test_a_host_number_is_used_once(hosts) -> None:
     a, b = hosts(2)
-    with pytest.raises(ConnectionError, match="there is a host 0 already"):
+    with pytest.raises(ConnectionError, match="process 0 is already connected"):
         dial(b.transport.address, host=0, to=1, secret=SECRET, timeout=PATIENCE)
     assert_works([a, b])
 
@@ -526,7 +528,7 @@ def test_who_was_reached_before_another_refused_is_not_called_again(hosts) -> No
     a, b = hosts(2, connect=False)
     gate = held(a)  # A new connection is taken in later than the next call fails.
     nobody = "unix:@offbeat-nobody-is-here"
-    with pytest.raises(ConnectionError, match="cannot connect to host 2"):
+    with pytest.raises(ConnectionError, match="cannot connect to process 2"):
         a.transport.connect({1: b.transport.address, 2: nobody}, PATIENCE)
     threading.Timer(0.1, gate.set).start()
     a.transport.connect(addresses([a, b]), PATIENCE)
@@ -554,16 +556,18 @@ def test_one_who_dials_while_connect_looks_around_is_not_awaited_again(hosts, mo
 
 def test_connect_names_the_host_it_cannot_reach(hosts, tmp_path: Path) -> None:
     one = hosts(2, connect=False)[1].transport
-    with pytest.raises(ConnectionError, match=f"host 1 .* host 2 at unix:{tmp_path}/nobody"):
+    with pytest.raises(ConnectionError, match=f"process 1 .* process 2 at unix:{tmp_path}/nobody"):
         one.connect({2: f"unix:{tmp_path}/nobody"}, PATIENCE)
-    with pytest.raises(ConnectionError, match="host 0 at unix:/there: did not connect"):
+    with pytest.raises(ConnectionError, match="process 0 at unix:/there did not connect"):
         one.connect({0: "unix:/there"}, 0.05)
     with socket.socket(socket.AF_UNIX) as mute:
         mute.bind(f"{tmp_path}/mute")
         mute.listen()
-        with pytest.raises(ConnectionError, match=r"/mute: no answer within 0\.\d+ s by what"):
+        with pytest.raises(
+            ConnectionError, match=r"/mute: no response within 0\.\d+ s .is another"
+        ):
             one.connect({2: f"unix:{tmp_path}/mute"}, 0.5)
-    with pytest.raises(ConnectionError, match="host 0 answers there"):
+    with pytest.raises(ConnectionError, match="belongs to process 0"):
         one.connect({3: f"unix:{tmp_path}/0.sock"}, PATIENCE)
 
 
@@ -591,7 +595,7 @@ def has_ipv6() -> bool:
 
 def test_nothing_stays_open_if_one_of_several_addresses_is_unusable(tmp_path: Path) -> None:
     files = len(os.listdir("/proc/self/fd"))
-    with pytest.raises(ValueError, match="neither"):
+    with pytest.raises(ValueError, match="invalid address"):
         Host(0, [f"unix:{tmp_path}/good", "bad"])
     assert list(tmp_path.iterdir()) == []
     assert len(os.listdir("/proc/self/fd")) == files
@@ -650,7 +654,7 @@ def test_one_who_comes_back_waits_until_its_end_is_noticed(hosts, tmp_path: Path
         # A third of that number finds the place taken, and is told so.
         third = Host(1, f"unix:{tmp_path}/third")
         try:
-            with pytest.raises(ConnectionError, match="there is a host 1 already"):
+            with pytest.raises(ConnectionError, match="process 1 is already connected"):
                 third.transport.connect({0: a.transport.address}, 0.01, there=[0])
         finally:
             third.transport.abort()
@@ -663,12 +667,12 @@ def test_one_who_comes_back_waits_until_its_end_is_noticed(hosts, tmp_path: Path
 @pytest.mark.parametrize(
     ("listen", "text"),
     [
-        ("unix:/" + "x" * 107, "108 bytes, the system allows 107"),
-        ("unix:", "neither"),
-        ("tcp:127.0.0.1", "neither"),
+        ("unix:/" + "x" * 107, "108 bytes exceeds the limit of 107"),
+        ("unix:", "invalid address"),
+        ("tcp:127.0.0.1", "invalid address"),
         ("tcp:localhost:0", "localhost"),
-        ("tcp:0.0.0.0:0", "name one interface"),
-        ("pigeon:1", "neither"),
+        ("tcp:0.0.0.0:0", "use a specific interface"),
+        ("pigeon:1", "invalid address"),
     ],
 )
 def test_unusable_addresses(listen: str, text: str) -> None:
@@ -756,7 +760,7 @@ def test_abort_in_a_callback_ends_and_close_there_is_refused(hosts) -> None:
     thread = next(t for t in threading.enumerate() if t.name == "transport of host 0")
     a.transport.call_soon(a.transport.close)
     a.wait(lambda: bool(a.errors))
-    assert "would wait for its own thread" in str(a.errors[0])
+    assert "it would deadlock" in str(a.errors[0])
     a.transport.call_soon(a.transport.abort)
     thread.join(PATIENCE)
     assert not thread.is_alive()
@@ -765,11 +769,11 @@ def test_abort_in_a_callback_ends_and_close_there_is_refused(hosts) -> None:
 
 def test_bad_arguments(hosts, tmp_path: Path) -> None:
     a, _ = hosts(2, max_frame_bytes=10)
-    with pytest.raises(ValueError, match="host 0 is not connected to host 7"):
+    with pytest.raises(ValueError, match="process 0 is not connected to process 7"):
         a.transport.send(7, b"")
-    with pytest.raises(ValueError, match="11 bytes for host 1, the limit is 10"):
+    with pytest.raises(ValueError, match="11 bytes for process 1 exceeds the limit of 10"):
         a.transport.send(1, bytes(5), bytes(6))
-    with pytest.raises(ValueError, match="below = 0"):
+    with pytest.raises(ValueError, match="below must be at least 1, got 0"):
         a.transport.wait_outbox(0, 1.0)
     with pytest.raises(ValueError, match="secret is empty"):
         Host(0, f"unix:{tmp_path}/x", secret=b"")

@@ -217,13 +217,10 @@ def test_only_what_was_saved_is_looked_for_elsewhere(
     file: Path, capsys: pytest.CaptureFixture[str]
 ):
     gone = f"/nowhere/{file.name}"
-    with pytest.raises(ValueError, match=f"^there is no file {gone} to take Mine from$"):
+    with pytest.raises(ValueError, match=f"^cannot import Mine: file {gone} does not exist$"):
         experiment_of("--method", f"{gone}:Mine")
     assert found_again(f"{gone}:Mine") == found_again(f"{gone}:Mine") == "own_things.Mine"
-    assert (
-        capsys.readouterr().err
-        == f"offbeat: there is no file {gone}; {file} is taken in its place\n"
-    )
+    assert capsys.readouterr().err == f"offbeat: {gone} does not exist; using {file} instead\n"
 
 
 def test_files_of_one_name_are_told_apart_unless_one_has_moved(tmp_path: Path):

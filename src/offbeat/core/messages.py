@@ -255,7 +255,7 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
         MessageError: an unknown kind, or parts that do not fit it.
     """
     if not parts or len(parts[0]) - at < _KIND.size:
-        raise MessageError(f"truncated message with part sizes {[len(part) for part in parts]}")
+        raise MessageError(f"truncated message with parts of {[len(part) for part in parts]} bytes")
     (kind,) = _KIND.unpack_from(parts[0], at)
     codec = _BY_KIND.get(kind)
     if codec is None:

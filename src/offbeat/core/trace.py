@@ -211,7 +211,7 @@ class Trace:
             digest.update(self.table(name).tobytes())
         return digest.hexdigest()
 
-    def save(self, path: Path) -> None:
+    def save(self, path: Path | str) -> None:
         """Write `path` (.npz): one structured array per table, and `kinds`."""
         tables = {name: self.table(name) for name in TABLES}
         ends = {} if self.until is None else {"until": np.array(self.until)}
@@ -219,7 +219,7 @@ class Trace:
         np.savez_compressed(path, allow_pickle=False, kinds=kinds, **ends, **tables)
 
     @classmethod
-    def load(cls, path: Path) -> Trace:
+    def load(cls, path: Path | str) -> Trace:
         trace = cls()
         with np.load(path, allow_pickle=False) as stored:
             for name in TABLES:

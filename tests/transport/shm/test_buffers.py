@@ -375,7 +375,7 @@ def test_a_write_after_the_send_is_found_out(hosts, tcp: bool) -> None:
     sent[:5].zero_()
     told = a.transport.changed_after_send()
     assert told is not None
-    assert f"a tensor of shape ({20 * LARGE},) was changed after it was sent to host 1" in told
+    assert f"a tensor of shape ({20 * LARGE},) was changed after it was sent to process 1" in told
     gate.set()
     b.take(1)
     settle(b.transport, a.transport)
@@ -561,7 +561,7 @@ def test_without_slots_payloads_go_through_the_socket(
     assert (one == 6).all()
     assert (two == 7).all()
     assert a.pool.total_bytes == b.pool.total_bytes == 0
-    with pytest.raises(OSError, match=f"no shared memory of {SMALLEST} bytes: Too many open files"):
+    with pytest.raises(OSError, match=f"{SMALLEST} bytes of shared memory: Too many open files"):
         a.pool.lend(torch.ones(10), host=1)
 
 
@@ -585,7 +585,7 @@ def sealed(size: int, seals: int = SEALS) -> int:
 )
 def test_what_is_no_slot_is_refused(make: Callable[[], int], size: int) -> None:
     mappings, fd = Mappings(lambda token, length: None), make()
-    with pytest.raises(FrameError, match=f"slot 1 is no sealed memory of {size} bytes"):
+    with pytest.raises(FrameError, match=f"buffer 1 is not sealed memory of {size} bytes"):
         mappings.add(1, size, fd)
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(fd)
@@ -595,9 +595,11 @@ def test_bytes_beyond_a_slot_are_refused() -> None:
     mappings = Mappings(lambda token, length: None)
     mappings.add(1, SMALLEST, sealed(SMALLEST))
     for number, offset, length in [(2, 0, 1), (1, SMALLEST, 1), (1, 1, SMALLEST), (1, 0, 0)]:
-        with pytest.raises(FrameError, match=f"{length} bytes at {offset} of slot {number}"):
+        with pytest.raises(
+            FrameError, match=f"{number} does not contain {length} bytes at {offset}"
+        ):
             mappings.view(number, 0, offset, length)
-    with pytest.raises(FrameError, match="slot 1 for the second time"):
+    with pytest.raises(FrameError, match="buffer 1 was announced twice"):
         mappings.add(1, SMALLEST, sealed(SMALLEST))
     mappings.close()
 
@@ -606,7 +608,7 @@ def test_a_host_has_only_so_many_slots() -> None:
     mappings = Mappings(lambda token, length: None)
     for number in range(SLOT_LIMIT):
         mappings.add(number, SMALLEST, sealed(SMALLEST))
-    with pytest.raises(FrameError, match=f"more than {SLOT_LIMIT}"):
+    with pytest.raises(FrameError, match=f"the limit of {SLOT_LIMIT}"):
         mappings.add(SLOT_LIMIT, SMALLEST, sealed(SMALLEST))
     mappings.close()
 

@@ -446,7 +446,7 @@ def test_no_longer_frames_than_are_accepted_otherwise(hosts) -> None:
     a.transport.send(1, b"head", torch.ones(SMALL))
     b.wait(lambda: len(b.frames(0)) == 1)
     assert b.transport._mesh.peers[0].lanes.incoming is None
-    with pytest.raises(ValueError, match="the limit is"):
+    with pytest.raises(ValueError, match="exceeds the limit of"):
         a.transport.send(1, b"head", torch.zeros(COPIED // 4))
 
 
@@ -547,13 +547,13 @@ def test_what_is_no_lane_is_refused_and_closed(monkeypatch) -> None:
         os.memfd_create("unsealed", os.MFD_ALLOW_SEALING),
         os.open("/dev/null", os.O_RDWR),
     ):
-        with pytest.raises(FrameError, match="no lane"):
+        with pytest.raises(FrameError, match="invalid shared-memory queue"):
             Lanes().accept(fd)
         with pytest.raises(OSError, match="Bad file descriptor"):
             os.fstat(fd)
     pair, file = Lanes(), LaneFile()
     pair.accept(os.dup(file.fd))
-    with pytest.raises(FrameError, match="no lane"):
+    with pytest.raises(FrameError, match="invalid shared-memory queue"):
         pair.accept(os.dup(file.fd))
     # Who was installed without a compiler lets the offer pass.
     monkeypatch.setattr(queues, "AVAILABLE", False)
@@ -567,7 +567,7 @@ def test_a_member_that_hands_over_no_lane_is_dropped(run) -> None:
     with member(run[0]) as inside:
         inside.sendall(header(Kind.LANE, 7, 0))
         run[0].wait(lambda: run[0].lost == [7])
-    assert "without its descriptor" in run[0].errors[0]
+    assert "without its file descriptor" in run[0].errors[0]
 
 
 @settings(deadline=None, max_examples=300)
@@ -599,9 +599,9 @@ def test_a_frame_that_is_none_ends_the_connection(hosts, monkeypatch) -> None:
     b.wait(lambda: len(b.frames(0)) == 1)
 
     def take(pair: Lanes) -> None:
-        raise FrameError("a frame in shared memory that is none")
+        raise FrameError("invalid frame in shared memory")
 
     monkeypatch.setattr(Lanes, "take", take)
     send_numbers(a, 1, range(1))
     b.wait(lambda: b.lost() == [(0, False)])
-    assert "drops the connection to host 0: a frame in shared" in str(b.errors[0])
+    assert "dropped the connection to process 0: invalid frame in shared" in str(b.errors[0])

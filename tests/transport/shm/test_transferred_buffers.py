@@ -212,7 +212,8 @@ def test_who_returns_what_it_was_not_given_is_dropped(hosts) -> None:
     a.wait(lambda: a.lost == [1])
     (error,) = a.errors
     assert kept[0].eq(1).all()
-    assert f"of loan {loan.token}, which it was not given" in str(error)
+    assert "the peer does not own" in str(error)
+    assert f"of buffer {loan.token}" in str(error)
 
 
 wheres = st.sampled_from([where for where in Where if where is not Where.IN_FRAME])
@@ -254,7 +255,7 @@ def test_a_payload_says_of_each_part_where_it_is_and_what_is_released(parts, tok
 def test_a_part_in_no_known_place_is_refused() -> None:
     payload = bytearray(b"".join(compose([memoryview(b"abc")])))
     payload[8] = len(Where)
-    with pytest.raises(FrameError, match=f"a part in place {len(Where)}, which there is not"):
+    with pytest.raises(FrameError, match=f"a part with unknown location {len(Where)}"):
         split(memoryview(payload), lambda *place: memoryview(b""), lambda token: None)
 
 

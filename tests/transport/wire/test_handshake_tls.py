@@ -190,12 +190,12 @@ def test_who_ends_tls_in_between_and_relays_the_handshake_is_refused(
 
         thread = threading.Thread(target=relay)
         thread.start()
-        with pytest.raises(HandshakeError, match="refused in the handshake"):
+        with pytest.raises(HandshakeError, match="handshake refused"):
             a.transport.connect({1: f"tcp:127.0.0.1:{between.getsockname()[1]}"}, PATIENCE)
         thread.join(PATIENCE)
     challenge, answer, welcome = relayed
     assert min(challenge, answer) > 0 == welcome
-    assert "wrong secret, or somebody in between" in caplog.text
+    assert "wrong secret, or an intercepted connection" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -206,9 +206,11 @@ def test_other_certificates_or_none_are_refused(
 ) -> None:
     hosts = pair(*(name and certificates(name) for name in (dialer, acceptor)))
     errors = connect(hosts, timeout=1.0)
-    (told,) = [error for error in errors if error.startswith("host 0 cannot connect to host 1 at ")]
+    (told,) = [
+        error for error in errors if error.startswith("process 0 cannot connect to process 1 at ")
+    ]
     if dialer is not None:
-        assert "TLS fails (have both ends certificates of one authority?)" in told
+        assert "TLS failed (are both certificates signed by the same CA?)" in told
     with pytest.raises(ValueError, match="not connected"):
         hosts[1].transport.send(0, b"")
 
@@ -222,10 +224,10 @@ def test_unusable_files_are_named(certificates, tmp_path: Path) -> None:
     gone = tmp_path / "gone.pem"
     for change, text in [
         ({"key": gone}, f"tls.key: cannot read {gone}: No such file"),
-        ({"ca": noise}, f"tls.ca: {noise} holds no certificate"),
-        ({"cert": noise}, f"{noise} or {a.key} is not in PEM form"),
-        ({"key": locked}, f"{locked} is not in PEM form, or the key has a passphrase"),
-        ({"key": b.key}, f"tls.key: {b.key} is not the key of the certificate {a.cert}"),
+        ({"ca": noise}, f"tls.ca: {noise} contains no PEM certificate"),
+        ({"cert": noise}, f"{noise} or {a.key} is not a PEM file"),
+        ({"key": locked}, f"{locked} is not a PEM file, or the key has a passphrase"),
+        ({"key": b.key}, f"tls.key: {b.key} does not match the certificate {a.cert}"),
     ]:
         with pytest.raises(TLSError) as error:
             TLS(**({"cert": a.cert, "key": a.key, "ca": a.ca} | change))

@@ -351,7 +351,7 @@ static int are_lanes(PyObject *lanes) {
     for (Py_ssize_t i = 0; are && i < PyList_GET_SIZE(lanes); i++)
         are = Py_IS_TYPE(PyList_GET_ITEM(lanes, i), &LaneType);
     if (!are)
-        PyErr_SetString(PyExc_TypeError, "expected a list of queues");
+        PyErr_SetString(PyExc_TypeError, "expected a list of lanes");
     return are;
 }
 
