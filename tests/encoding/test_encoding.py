@@ -332,7 +332,7 @@ def written(tree: Any, tmp_path: Path, **stored: torch.Tensor) -> bytes:
         ({"dataclass": "tests.encoding.test_encoding:Swollen", "fields": {}}, "a matching class"),
         (
             {"dataclass": "tests.encoding.test_encoding:Slotted", "fields": {}},
-            "tests.encoding.test_encoding:Slotted has changed: the saved value lacks field 'number'",
+            "test_encoding:Slotted has changed: the saved value lacks field 'number'",
         ),
         (
             {

@@ -19,6 +19,7 @@ from torch import nn
 import offbeat
 from offbeat.methods import DPSGD, AllReduceSGD
 from offbeat.runtime.worker.host import Host
+from offbeat.runtime.worker.router import Router
 from offbeat.system import signals
 from offbeat.system.signals import DeferredSignals
 from tests.support.loop_ranks import rank_and_size, run_ranks
@@ -246,7 +247,7 @@ def test_an_interrupt_ends_a_wait_at_once(tmp_path: Path):
 def struck(out: Path) -> None:
     """Rank 0 gets a signal in the middle of receiving, whose handler raises."""
     rank, _ = rank_and_size()
-    receive = Host._on_frame
+    receive = Router._on_frame
 
     def receive_and_strike(self, host, parts):
         if threading.current_thread() is threading.main_thread():
@@ -258,7 +259,7 @@ def struck(out: Path) -> None:
 
     if rank == 0:
         signal.signal(signal.SIGUSR1, give_up)
-        Host._on_frame = receive_and_strike
+        Router._on_frame = receive_and_strike
     try:
         train(AllReduceSGD(), steps=50, rest=0.01)
     except Alarm:

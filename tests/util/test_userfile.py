@@ -159,7 +159,7 @@ def test_a_problem_made_in_python_is_said_to_be_lost(file: Path):
     experiment = experiment_of("--problem", "own_things.py:made")
     own = dataclasses.replace(experiment, problem=dataclasses.replace(experiment.problem))
     Path("experiment.yaml").write_text(yaml12.dump(to_config(own)))
-    with pytest.raises(ValueError, match=r"no experiment: its problem was made in Python, of tens"):
+    with pytest.raises(ValueError, match=r"its problem was built in Python from tensors"):
         load_experiment(Path("experiment.yaml"))
 
 
