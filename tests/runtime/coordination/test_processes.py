@@ -161,7 +161,7 @@ def test_a_synchronous_method_names_the_worker_it_lost(tmp_path: Path):
     run = run_processes(planned, tmp_path)
     assert run.error is not None
     assert "node 1 (worker) was killed by SIGKILL" in run.error
-    assert "AllReduceSGD does not survive a loss" in run.error
+    assert "AllReduceSGD does not tolerate node failure" in run.error
     assert run.metrics[-1].samples > 0, "the others still have what was learnt"
     assert_speaks_of_one_model(run)
     replayed = assert_replays(run, tmp_path)

@@ -433,8 +433,8 @@ def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
     code, _, errors = job.finish()
     assert code == -signal.SIGKILL
     (out,) = tmp_path.glob("runs/*")
-    again = f"`offbeat run --resume {out.relative_to(tmp_path)}` goes on"
-    assert errors == f"offbeat: if this run is killed, {again}\n"
+    again = f"`offbeat run --resume {out.relative_to(tmp_path)}`"
+    assert errors == f"offbeat: if this run is killed, resume it with {again}\n"
     for command in ("replay", "report"):
         code, _, errors = Command(command, str(out.relative_to(tmp_path)), cwd=tmp_path).finish()
         assert code == 2

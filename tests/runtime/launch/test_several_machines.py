@@ -377,8 +377,8 @@ def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
     options = ["--method", "ADPSGD", *SMALL, "--cluster.faults", late, "--out", "run"]
     ended = as_ranks(*options, cwd=tmp_path, port=port)
     text = (
-        "offbeat: worker 1 begins absent by cluster.faults, and ranks are all there from the "
-        "start: leave its first join out, or start the run without ranks\n"
+        "offbeat: cluster.faults makes worker 1 join late, but the launcher starts all ranks "
+        "together: remove its first join, or run without the launcher\n"
     )
     for code, _, errors in ended:
         assert code != 0
@@ -668,7 +668,7 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
 @pytest.mark.parametrize(
     ("rsh", "line"),
     [
-        ("'unclosed", '--rsh is "\'unclosed", which a shell cannot read: No closing quotation'),
+        ("'unclosed", '--rsh is "\'unclosed", which is not valid shell syntax: No closing quotation'),
         ("", "--rsh is empty; specify a command such as ssh"),
     ],
 )
@@ -687,7 +687,7 @@ def test_a_remote_shell_that_ends_is_named(rsh, code, tmp_path: Path, monkeypatc
     Path("machines").write_text("localhost slots=2\nlocalhost\n")
     assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 1
     (line,) = capsys.readouterr().err.splitlines()
-    told = f"{rsh.split()[0]} (--rsh) has ended on localhost with exit code {code}"
+    told = f"{rsh.split()[0]} (--rsh) exited on localhost with exit code {code}"
     assert line.startswith("offbeat: no machine joined to run node ")
     assert told in line
 
@@ -754,11 +754,11 @@ def test_an_input_that_is_no_secret_is_named(
 ):
     secret = tmp_path / "secret"
     secret.write_bytes(b"\xff\xfe0123456789abcdef\n")
-    no_text = "the secret in the first line of the input is no text in UTF-8"
+    no_text = "the secret in the first line of stdin is not valid UTF-8"
     with secret.open(encoding="utf-8") as strict, secret.open(errors="surrogateescape") as lenient:
         for given, line in (
             # As Python finds an input that was closed before it began.
-            (None, "the secret in the first line of the input has 0 characters"),
+            (None, "the secret in the first line of stdin has 0 characters"),
             (strict, no_text),
             (lenient, no_text),
         ):
@@ -774,7 +774,7 @@ def test_a_secret_of_the_environment_that_is_no_text_is_named(monkeypatch, capsy
     monkeypatch.setitem(os.environb, b"OFFBEAT_SECRET", b"0123456789abcdef\xff")
     assert main(["run", "--method", "SGD", "--join", "127.0.0.1:29400"]) == 2
     errors = capsys.readouterr().err
-    assert errors == "offbeat: the secret in OFFBEAT_SECRET is no text in UTF-8\n"
+    assert errors == "offbeat: the secret in OFFBEAT_SECRET is not valid UTF-8\n"
 
 
 def test_what_a_remote_shell_started_does_not_outlive_the_run(tmp_path: Path, monkeypatch):

@@ -232,7 +232,7 @@ def test_a_collective_without_one_of_its_members_ends_the_run_and_names_it(
     assert run.stop == "error"
     name = type(method).__name__
     assert run.error.startswith(f"{name} on node ")
-    assert run.error.endswith(f"cannot go on: worker 2 is gone, and {name} does not survive a loss")
+    assert run.error.endswith(f"cannot go on: worker 2 is gone, and {name} does not tolerate node failure")
     assert 0.15 < simulation.clock.now / 1e9 < 1.0
     assert len(run.trace.gradients) > 10
     assert len(run.metrics) >= 2
@@ -246,7 +246,7 @@ def test_whoever_does_not_survive_a_loss_never_goes_on_in_silence(name):
     for kind, at in (("crash", 0.1), ("leave", 0.112), ("crash", 0.12)):
         run = simulate(METHODS[name](), fault(kind, 1, at))[1]
         assert run.error is not None, at
-        assert f"cannot go on: worker 1 is gone, and {name} does not survive a loss" in run.error
+        assert f"cannot go on: worker 1 is gone, and {name} does not tolerate node failure" in run.error
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), AsyncSGD(servers=2), DelayCompensatedSGD()])
