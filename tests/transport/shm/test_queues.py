@@ -494,7 +494,7 @@ def test_without_a_compiler_all_goes_over_the_socket(tmp_path: Path) -> None:
 import importlib.util, sys, threading
 sys.path.insert(0, sys.argv[2])
 found = importlib.util.find_spec
-importlib.util.find_spec = lambda name: None if name.endswith("_lanes") else found(name)
+importlib.util.find_spec = lambda name: None if name.endswith("_queues") else found(name)
 sys.modules["offbeat.runtime._numbers"] = None
 import torch
 import offbeat
