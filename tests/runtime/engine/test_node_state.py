@@ -459,7 +459,7 @@ def test_who_waits_for_good_is_not_waited_for_for_ever():
         keeper.all_quiet([seat])
     assert told[:2] == [Pause(order=1, at_round=0), Pause(order=2, at_round={0: 4, 1: 1})]
     assert (len(told), told[-1]) == (MOST_ORDERS + 1, Proceed())
-    assert notes == ["no checkpoint: some worker is in the middle of a round for good"]
+    assert notes == ["checkpoint skipped: a worker is blocked in the middle of a round"]
 
 
 def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
@@ -563,7 +563,7 @@ class Announcing(Courteous):
 def test_what_was_sent_before_the_budget_was_spent_is_not_sent_again(tmp_path: Path):
     with quota_team(digits(Courteous(), 2), tmp_path / "a", 3) as team:
         assert sorted(team.capture()) == [0, 1]
-    text = r"node 0 \(worker\) is waiting for gradient\(\) in the middle of a round, and cannot be captured"
+    text = r"node 0 \(worker\) is waiting for gradient\(\) in the middle .* cannot be saved"
     with (
         quota_team(digits(Courteous(lazy=False), 2), tmp_path / "b", 3) as team,
         pytest.raises(CaptureError, match=text),
@@ -671,7 +671,7 @@ def test_a_pause_outlives_neither_the_stop_nor_a_departure(tmp_path: Path):
         team.begin()
         team.settle()
         team.hosts[0].leave()
-        assert team.hosts[0].finished
+        assert team.hosts[0].monitor.finished
         team.hosts[1].stop()
         status = team.hosts[1].status()
         assert (status.parked, status.stuck, status.paused) == (True, False, set())
@@ -760,7 +760,7 @@ def test_states_declared_in_functions_are_found_by_type():
     simulation, _ = a_state()
     simulation.nodes[0].states[Local] = Local(torch.ones(2))
     data = capture(simulation.scheduler, 0)
-    with pytest.raises(EncodingError, match="or give the class in types"):
+    with pytest.raises(EncodingError, match="or pass the class in `types`"):
         read_state(data)
     (held,) = read_state(data, types=[Local]).states
     assert torch.equal(held.values, torch.ones(2))
@@ -791,7 +791,7 @@ def test_an_optimizer_with_a_state_of_no_parameter_is_refused():
 
 
 def test_a_node_s_file_is_read_as_the_documentation_says(tmp_path: Path, monkeypatch, capsys):
-    page = (Path(__file__).parents[3] / "docs" / "checkpoints.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "how-to" / "checkpoints.md").read_text()
     simulation, data = a_state(problem=Digits())
     folder = tmp_path / "runs" / "long" / "checkpoints" / "20480"
     folder.mkdir(parents=True)

@@ -305,7 +305,7 @@ def test_a_deadlock_ends_at_once_with_each_node_role_and_type():
     result = run(Everybody(), workers=2)
     assert result.stop == "error"
     assert result.error == (
-        "deadlock at 0 s: every role waits and no message is on its way: "
+        "deadlock at 0 s: all roles are blocked and no message is in flight: "
         "node 0 (worker) is waiting for recv(Never, source=1); "
         "node 0 (listen) is waiting for recv(Other); "
         "node 1 (worker) is waiting for recv(Never, source=0); "
@@ -383,7 +383,7 @@ def test_awaiting_something_foreign_names_node_and_role(script, awaits, text):
             await awaits()
 
     error = error_of(script(worker, listener))
-    assert error.startswith(f"Script on node 1 (listener) {text}; a role may await only what its")
+    assert error.startswith(f"Script on node 1 (listener) {text}; a role may await only node")
 
 
 def test_awaiting_asyncio_sleep_names_node_and_role(script):

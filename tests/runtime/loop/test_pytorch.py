@@ -837,10 +837,10 @@ def test_models_and_optimizers_that_do_not_fit_are_refused():
         distribute(plain, model, method=SGD())
     with pytest.raises(ValueError, match="optimizer is a function; it must be a torch Optimizer"):
         distribute(model, small, method=SGD())
-    with pytest.raises(ValueError, match=r"the class SGD; give one made of it, as in method=SGD"):
+    with pytest.raises(ValueError, match=r"the class SGD; pass an instance, such as method=SGD"):
         distribute(model, plain, method=SGD)
     with pytest.raises(
-        ValueError, match=r"method is 'SGD'; give a method, as in method=ADPSGD\(\)"
+        ValueError, match=r"method is 'SGD'; pass a method, such as method=ADPSGD\(\)"
     ):
         distribute(model, plain, method="SGD")
     lazy = nn.Sequential(nn.Linear(4, 4), nn.LazyLinear(2))

@@ -142,7 +142,7 @@ def test_states_that_do_not_fit_are_refused(tmp_path: Path):
             ({"nodes": {}}, "it has nodes [], but this rank has [0, 1]"),
             (
                 {"nodes": dict.fromkeys(saved["nodes"], torch.zeros(7, dtype=torch.uint8))},
-                "corrupt: no",
+                "corrupt: invalid encoded data",
             ),
         ):
             elsewhere = [group | {"lr": 9.0} for group in saved["param_groups"]]

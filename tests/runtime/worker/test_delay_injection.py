@@ -71,7 +71,8 @@ def test_gradients_that_take_longer_than_injected_are_told():
         SGD(), cluster=cluster, inject=True, budget=Budget(samples=BATCH * 20), **SETTINGS
     )
     assert run.notes == [
-        f"worker {rank}: 10 of 10 gradients took longer than injected" for rank in range(2)
+        f"worker {rank}: 10 of 10 gradients took longer than the injected compute time"
+        for rank in range(2)
     ]
 
 
@@ -152,4 +153,4 @@ def test_an_injected_run_is_replayed_to_the_bit(tmp_path, monkeypatch, capsys):
     loaded = load_experiment(tmp_path / "real" / "experiment.yaml")
     assert (loaded.inject, loaded.cluster.slow) == (True, {0: 4.0})
     assert main(["replay", "real"]) == 0
-    assert "equal to the bit" in capsys.readouterr().out
+    assert "bitwise identical" in capsys.readouterr().out

@@ -112,7 +112,7 @@ def test_ranks_of_a_loop_are_members_too(tmp_path: Path):
 
 @pytest.mark.parametrize(
     ("all_reduce", "told"),
-    [("nccl", "nccl carries what is on cuda, and the parameters are on cpu; choose gloo")],
+    [("nccl", "nccl requires cuda tensors, but the parameters are on cpu; use gloo")],
 )
 def test_a_backend_for_another_device_is_refused(all_reduce: AllReduce, told: str):
     with pytest.raises(ValueError, match=told):

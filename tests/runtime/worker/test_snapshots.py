@@ -195,6 +195,7 @@ def test_a_vector_written_while_its_receiver_may_read_it_ends_the_run(begun, clo
         assert not failures
     else:
         assert len(failures) == 1
-        assert "Rewriting: a tensor of shape (300000,) was changed after it was sent to host 1" in (
-            str(failures[0])
+        assert (
+            "Rewriting: a tensor of shape (300000,) was changed after it was sent to process 1"
+            in (str(failures[0]))
         )

@@ -10,9 +10,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ...core.interface import Runtime
 from ...core.method import Method
-from ...core.node import Node, Shard
+from ...core.node import Node, Runtime, Shard
 from ...schedule import Constant
 from ..training.gradient_backends import EvaluationBuffer
 from .trained_parameters import plain

@@ -1,2 +1,0 @@
-from .node import Runtime as Runtime
-from .node import SharedParameters as SharedParameters
