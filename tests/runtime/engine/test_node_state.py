@@ -741,7 +741,7 @@ def test_a_state_of_other_optimizers_is_refused():
 
     two, _ = a_state(problem=Digits(), optimizer=grouped)
     _, one = a_state(problem=Digits())
-    with pytest.raises(CaptureError, match=r"is of 1 groups and 4 parameters, and it has 2 and 4"):
+    with pytest.raises(CaptureError, match=r"has 1 groups and 4 parameters; expected 2 and 4"):
         restore(two.scheduler, read_state(one))
 
 
@@ -786,7 +786,7 @@ def test_an_outer_optimizer_that_is_not_asked_for_again_is_kept():
 def test_an_optimizer_with_a_state_of_no_parameter_is_refused():
     simulation, _ = a_state()
     simulation.nodes[0].optimizer.inner.state["steps"] = 3  # type: ignore[index]
-    with pytest.raises(CaptureError, match="SGD keeps state of no parameter"):
+    with pytest.raises(CaptureError, match="SGD has state not tied to a parameter"):
         capture(simulation.scheduler, 0)
 
 

@@ -413,8 +413,8 @@ class Hasty(Method):
 def test_a_step_that_awaits_nothing_is_refused():
     assert run(Hasty(), workers=2).error == (
         "Hasty on node 0 (worker) loops forever without suspending; "
-        "await node.gradient(), node.recv(...) or node.sleep(...) in it, and read the messages "
-        "that cancel"
+        "await node.gradient(), node.recv(...) or node.sleep(...) in it, "
+        "and receive any messages that cancel its gradients"
     )
 
 

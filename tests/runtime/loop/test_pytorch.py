@@ -844,7 +844,7 @@ def test_models_and_optimizers_that_do_not_fit_are_refused():
     ):
         distribute(model, plain, method="SGD")
     lazy = nn.Sequential(nn.Linear(4, 4), nn.LazyLinear(2))
-    with pytest.raises(ValueError, match=r"1\.weight has no shape yet: let the model compute a ba"):
+    with pytest.raises(ValueError, match=r"1\.weight is uninitialized: run a forward pass before"):
         distribute(lazy, torch.optim.SGD(lazy.parameters(), lr=0.1), method=SGD())
     plain = torch.optim.SGD(small().parameters(), lr=0.1)
     with pytest.raises(ValueError, match="timeout is 0; it must be positive"):
