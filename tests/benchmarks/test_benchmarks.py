@@ -101,23 +101,39 @@ def test_real_runs_quickly(
         # What a step takes above one alone may be lost in the noise of so few.
         assert medians[what] > 0 or (part == "steps" and what != "a step alone")
     if part in ("steps", "server"):
-        assert "is not installed: left out" in printed
+        assert "is not installed: skipped" in printed
 
 
 @pytest.mark.parametrize(
     ("name", "arguments", "text"),
     [
-        ("real", ["mean", "--rounds", "0"], "'0' is no number of rounds; give at least 1"),
-        ("real", ["mean", "--rounds", "-1"], "'-1' is no number of rounds; give at least 1"),
-        ("real", ["mean", "--rounds", "many"], "'many' is no number of rounds; give at least 1"),
-        ("real", ["mean", "--out", "no/such.json"], "there is no folder no; make it first"),
-        ("straggler", ["--out", "no/such.json"], "there is no folder no; make it first"),
-        ("chaos", ["--parts", "--out", "no/such.json"], "there is no folder no; make it first"),
-        ("hogwild", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
+        (
+            "real",
+            ["mean", "--rounds", "0"],
+            "invalid number of rounds '0'; expected an integer of at least 1",
+        ),
+        (
+            "real",
+            ["mean", "--rounds", "-1"],
+            "invalid number of rounds '-1'; expected an integer of at least 1",
+        ),
+        (
+            "real",
+            ["mean", "--rounds", "many"],
+            "invalid number of rounds 'many'; expected an integer of at least 1",
+        ),
+        ("real", ["mean", "--out", "no/such.json"], "directory no does not exist; create it first"),
+        ("straggler", ["--out", "no/such.json"], "directory no does not exist; create it first"),
+        (
+            "chaos",
+            ["--parts", "--out", "no/such.json"],
+            "directory no does not exist; create it first",
+        ),
+        ("hogwild", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
         ("hogwild", ["sped"], "unknown part sped; choose from speed, limit, delays, density"),
-        ("hogwild_processes", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
-        ("optimizers", ["--quick", "--rounds", "0"], "'0' is no number of rounds"),
-        ("simulator", ["--quick", "--repeats", "0"], "'0' is no number of rounds"),
+        ("hogwild_processes", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
+        ("optimizers", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
+        ("simulator", ["--quick", "--repeats", "0"], "invalid number of rounds '0'"),
         ("real", ["means"], "invalid choice: 'means'"),
     ],
 )
@@ -465,7 +481,7 @@ def test_blocks_of_disturbed_moments_do_not_count():
     life = [*disturbed, *calm]
     assert blocks.quiet([life]) == calm
     assert blocks.quiet([life, life]) == calm * 2
-    assert "36 of 42 blocks count" in blocks.counted([life, life])
+    assert "36 of 42 blocks kept" in blocks.counted([life, life])
     # What never was undisturbed counts as it is.
     far = [block(1.0, 5.0, 5.0, way=240.0)] * 3
     assert blocks.quiet([far]) == far

@@ -242,7 +242,9 @@ def test_a_deadlock_is_reported_with_roles_types_and_heartbeats():
     run = run_processes(experiment(Stuck()))
     assert run.error is not None
     for rank in (0, 1):
-        text = f"node {rank} (worker) awaits recv(Never, source={1 - rank}), last heartbeat "
+        text = (
+            f"node {rank} (worker) is waiting for recv(Never, source={1 - rank}), last heartbeat "
+        )
         assert text in run.error
 
 
@@ -269,7 +271,7 @@ def test_a_diverging_run_says_where_and_keeps_what_it_has():
     hot = functools.partial(torch.optim.SGD, lr=1e30)
     run = run_processes(Experiment(**{**planned.__dict__, "optimizer": hot}))
     assert run.error is not None
-    assert run.error.startswith("diverged: worker 0 had loss nan at its gradient")
+    assert run.error.startswith("diverged: worker 0 had loss nan at gradient")
     assert run.metrics
 
 

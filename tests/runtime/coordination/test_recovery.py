@@ -438,7 +438,7 @@ def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
     for command in ("replay", "report"):
         code, _, errors = Command(command, str(out.relative_to(tmp_path)), cwd=tmp_path).finish()
         assert code == 2
-        assert f"has not come to its end, and has checkpoints: {again}" in errors
+        assert f"is unfinished but has checkpoints: resume it with {again}" in errors
     code, output, errors = Command("run", "--resume", str(out)).finish()
     assert code == 0, errors
     assert "resumed from" in output

@@ -180,8 +180,8 @@ def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
     coordinator = next(n for n in ("a", "b") if (tmp_path / n / "run.json").exists())
     took_part = next(errors for _, _, errors in results if "ran process" in errors)
     lines = took_part.splitlines()
-    assert lines[0].startswith("offbeat: joined the run at ")
-    assert lines[0].replace("takes", "took") == lines[1]
+    assert lines[0] == f"offbeat: joined the run at tcp:127.0.0.1:{port} with process 2"
+    assert lines[1] == f"offbeat: ran process 2 of the run at tcp:127.0.0.1:{port}"
     assert not (tmp_path / ("b" if coordinator == "a" else "a")).exists()
     _, output, errors = Command("replay", coordinator, cwd=tmp_path).finish()
     assert "bitwise identical" in output, errors
@@ -402,7 +402,7 @@ def test_machines_with_other_experiments_are_refused_by_name(port: int, tmp_path
     code, _, errors = stranger.finish()
     assert code == 1
     assert errors.startswith("offbeat: cannot join the run at tcp:127.0.0.1:")
-    assert "refused in the handshake (is the secret that of the same run?)" in errors
+    assert "handshake refused (do both ends use the same secret?)" in errors
     assert errors.count("\n") == 1
     # The run is unharmed, and takes the one that fits.
     code, _, errors = started(*join, cwd=tmp_path).finish()
@@ -668,7 +668,10 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
 @pytest.mark.parametrize(
     ("rsh", "line"),
     [
-        ("'unclosed", '--rsh is "\'unclosed", which is not valid shell syntax: No closing quotation'),
+        (
+            "'unclosed",
+            '--rsh is "\'unclosed", which is not valid shell syntax: No closing quotation',
+        ),
         ("", "--rsh is empty; specify a command such as ssh"),
     ],
 )

@@ -399,8 +399,8 @@ class Hasty(AllReduceSGD):
 @pytest.mark.parametrize(
     ("method", "text"),
     [
-        (Mistaken(), "changes one worker's parameters alone"),
-        (Hasty(), "in the midst of node.apply_mean"),
+        (Mistaken(), "changes only one worker's parameters"),
+        (Hasty(), "during node.apply_mean"),
     ],
 )
 def test_a_replicated_method_that_breaks_its_promise_is_refused_everywhere(method, text):

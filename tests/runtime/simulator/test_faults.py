@@ -232,7 +232,9 @@ def test_a_collective_without_one_of_its_members_ends_the_run_and_names_it(
     assert run.stop == "error"
     name = type(method).__name__
     assert run.error.startswith(f"{name} on node ")
-    assert run.error.endswith(f"cannot go on: worker 2 is gone, and {name} does not tolerate node failure")
+    assert run.error.endswith(
+        f"cannot continue: worker 2 is gone, and {name} does not tolerate node failure"
+    )
     assert 0.15 < simulation.clock.now / 1e9 < 1.0
     assert len(run.trace.gradients) > 10
     assert len(run.metrics) >= 2
@@ -246,14 +248,17 @@ def test_whoever_does_not_survive_a_loss_never_goes_on_in_silence(name):
     for kind, at in (("crash", 0.1), ("leave", 0.112), ("crash", 0.12)):
         run = simulate(METHODS[name](), fault(kind, 1, at))[1]
         assert run.error is not None, at
-        assert f"cannot go on: worker 1 is gone, and {name} does not tolerate node failure" in run.error
+        assert (
+            f"cannot continue: worker 1 is gone, and {name} does not tolerate node failure"
+            in run.error
+        )
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), AsyncSGD(servers=2), DelayCompensatedSGD()])
 def test_a_servers_crash_ends_the_run_and_names_the_server(method):
     simulation, run = simulate(method, fault("crash", 4, at=0.2), latency=0.01)
     assert run.stop == "error"
-    assert run.error.endswith("cannot go on: server 4 is gone")
+    assert run.error.endswith("cannot continue: server 4 is gone")
     assert 0.2 <= simulation.clock.now / 1e9 < 0.3
     assert len(run.metrics) >= 1
 
@@ -276,23 +281,25 @@ def test_a_run_without_workers_ends():
 
 def test_a_server_without_workers_is_a_deadlock():
     _, run = simulate(AsyncSGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
-    assert "node 4 (server) awaits recv(Push)" in run.error
+    assert "node 4 (server) is waiting for recv(Push)" in run.error
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), LocalSGD(), StreamingDiLoCo(), SlowMo()])
 def test_nobody_joins_late_where_a_loss_is_not_survived(method):
-    with pytest.raises(ValueError, match=f"{type(method).__name__} lets no worker join late"):
+    with pytest.raises(ValueError, match=f"{type(method).__name__} does not support late joins"):
         simulate(method, fault("join", 1, at=0.1))
 
 
 @pytest.mark.parametrize("kind", ["join", "slow", "leave"])
 def test_servers_only_crash(kind):
-    with pytest.raises(ValueError, match=f"fault {kind} names node 4, a server; only workers"):
+    with pytest.raises(ValueError, match=f"fault {kind} refers to node 4, a server; only workers"):
         simulate(AsyncSGD(), fault(kind, 4, at=0.1))
 
 
 def test_a_fault_of_no_node_is_refused():
-    with pytest.raises(ValueError, match="fault crash names node 9; there are 4 workers and 1 ser"):
+    with pytest.raises(
+        ValueError, match="fault crash refers to node 9; there are 4 workers and 1 ser"
+    ):
         simulate(AsyncSGD(), fault("crash", 9, at=0.1))
 
 
@@ -324,7 +331,7 @@ def test_what_was_sent_before_leaving_is_read_before_the_loss_shows(script):
     *numbers, lost = seen
     assert numbers == [0, 1, 2]
     assert lost.peer == 1
-    assert str(lost) == "node 1 is gone"
+    assert str(lost) == "node 1 has failed or left"
 
 
 def test_a_loss_that_comes_with_the_last_message_never_overtakes_it():

@@ -96,7 +96,7 @@ def test_a_synchronous_method_half_of_whose_workers_are_stuck_is_deadlocked():
     run = simulate(Lopsided(), cluster=Cluster(workers=3), budget=Budget(samples=960))
     assert run.error is not None
     assert run.error.startswith("deadlock at ")
-    assert "node 1 (worker) awaits all_reduce(group of 3)" in run.error
+    assert "node 1 (worker) is waiting for all_reduce(group of 3)" in run.error
 
 
 class Dropping(nn.Module):
@@ -121,7 +121,9 @@ def test_dropout_repeats_to_the_bit_and_leaves_torch_s_generator_alone():
 
 def test_what_cannot_be_batched_says_what_to_choose():
     for layer, evaluator in ((Dropping(), "vmap"), (nn.Dropout(), "pool")):
-        with pytest.raises(ValueError, match=f"evaluator {evaluator} cannot repeat .*; choose ser"):
+        with pytest.raises(
+            ValueError, match=f"evaluator {evaluator} is not reproducible .*; use ser"
+        ):
             simulate(SGD(), network(layer), cluster=Cluster(workers=2), evaluator=evaluator)
 
 
@@ -153,9 +155,9 @@ def test_a_gradient_that_is_not_finite_ends_the_run_though_its_loss_is(evaluator
         SGD(), rooted(), cluster=Cluster(workers=1), budget=Budget(samples=40), evaluator=evaluator
     )
     assert run.error is not None
-    text = "diverged: worker 0 had loss 0 and a gradient that is not finite at its gradient 0, "
+    text = "diverged: worker 0 had loss 0 and a gradient that is not finite at gradient 0, "
     assert run.error.startswith(text)
-    assert run.error.endswith("; look at the model, the loss and the data")
+    assert run.error.endswith("; check the model, the loss and the data")
     assert run.stop == "error"
     assert len(run.metrics) == 1
 
@@ -174,7 +176,7 @@ def test_numbers_that_are_large_are_finite():
         for vector in (held, SparseVector(size=5, indices=indices, values=held)):
             with pytest.raises(Diverged, match="worker 3 had loss 0 and a gradient that is not"):
                 require_finite(job(vector), 3, 0, 0.0)
-    with pytest.raises(Diverged, match=r"worker 3 had loss nan at its gradient 7, 0\.5 s into"):
+    with pytest.raises(Diverged, match=r"worker 3 had loss nan at gradient 7, 0\.5 s into"):
         require_finite(job(torch.zeros(2), float("nan")), 3, 7, 0.5)
 
 
@@ -221,7 +223,7 @@ def test_a_final_loss_that_is_no_result_is_an_error():
     assert divergence([]) is None
     assert divergence([row(2.3), row(float("nan")), row(2.2e4)]) is None
     assert divergence([row(1e-9), row(0.5)]) is None, "however good the start was"
-    text = "diverged: after 1,000 samples the model's loss is {}, and was 2.3 at the start; "
+    text = "diverged: after 1,000 samples the loss is {}, compared with 2.3 at the start; "
     for loss, shown in ((float("nan"), "nan"), (float("inf"), "inf"), (2.4e4, "2.4e+04")):
         said = divergence([row(2.3), row(loss)])
         assert said is not None
@@ -237,7 +239,7 @@ def test_parameters_that_overflow_at_the_last_step_are_an_error_and_keep_their_r
             budget=Budget(samples=4),
         )  # fmt: skip
         assert run.error is not None
-        assert run.error.startswith("diverged: after 4 samples the model's loss is nan")
+        assert run.error.startswith("diverged: after 4 samples the loss is nan")
         assert run.stop == "error"
         assert math.isnan(run.metrics[-1].loss)
         assert math.isfinite(run.metrics[0].loss)
