@@ -63,6 +63,7 @@ builtins.__import__ = emulated_import
 if PLATFORM == "win32":
     # Windows rejects CDLL(None).
     REPLACED["ctypes", "CDLL"] = lambda name, **options: ctypes.CDLL(os.fspath(name), **options)
+multiprocessing.set_start_method("spawn")
 for method in ("fork", "forkserver"):
     del multiprocessing.context._concrete_contexts[method]
 # Importing the real runtime fails, and the C extensions are not built.

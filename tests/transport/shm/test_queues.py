@@ -495,13 +495,13 @@ import importlib.util, sys, threading
 sys.path.insert(0, sys.argv[2])
 found = importlib.util.find_spec
 importlib.util.find_spec = lambda name: None if name.endswith("_queues") else found(name)
-sys.modules["offbeat.runtime._numbers"] = None
+sys.modules["offbeat.tensors._vectors"] = None
 import torch
 import offbeat
 from offbeat.methods import DPSGD
-from offbeat.runtime import lanes
+from offbeat.transport.shm import queues
 from tests.transport.shm.test_queues import Host, numbers, send_numbers
-assert not lanes.AVAILABLE
+assert not queues.AVAILABLE
 a, b = (Host(k, f"unix:{sys.argv[1]}/{k}") for k in (0, 1))
 addresses = {0: a.transport.address, 1: b.transport.address}
 other = threading.Thread(target=b.transport.connect, args=(addresses, 30.0))
