@@ -111,10 +111,10 @@ def parse(
     _forget_others(cluster, ("compute",), "--cluster.", rest)
     config["cluster"] = cluster
     _forget_others(config, CLASSES, "--", rest, defaults)
-    budget = ("--budget", "--budget.samples", "--budget.seconds")
+    budget = ("--budget", "--budget.samples", "--budget.epochs", "--budget.seconds")
     given = any(option.partition("=")[0] in budget for option in rest)
     limits: Mapping[str, Any] = config.get("budget") or {}
-    if not given and limits.get("samples") is None and limits.get("seconds") is None:
+    if not given and all(limits.get(name) is None for name in ("samples", "epochs", "seconds")):
         config["budget"] = {**limits, "samples": DEFAULT_SAMPLES}
     parsed = parser.parse_args(["--config", yaml12.dump(config), *rest])
     for key in DEFAULTS:

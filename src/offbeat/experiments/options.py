@@ -95,10 +95,10 @@ def _in_order(options: Sequence[str]) -> list[str]:
 
 
 def _without_bare_flags(options: Sequence[str]) -> list[str]:
-    """`--inject` alone means `--inject true`."""
+    """`--inject` alone means `--inject true`; likewise `--full_batch`."""
     result: list[str] = []
     for k, option in enumerate(options):
         following = options[k + 1] if k + 1 < len(options) else ""
-        bare = option == "--inject" and following.lower() not in ("true", "false")
-        result.append("--inject=true" if bare else option)
+        bare = option in ("--inject", "--full_batch") and following.lower() not in ("true", "false")
+        result.append(f"{option}=true" if bare else option)
     return result

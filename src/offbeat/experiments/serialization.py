@@ -129,6 +129,8 @@ def _fields(value: Any) -> dict[str, Any]:
     result: dict[str, Any] = {}
     for field in dataclasses.fields(value):
         held = getattr(value, field.name)
+        if field.metadata.get("omit_default") and held == field.default:
+            continue
         try:
             result[field.name] = _written(held)
         except Unwritable:
