@@ -153,6 +153,20 @@ class Method(ABC):
         A wrapping method calls this before it averages all parameters. Does nothing by default.
         """
 
+    @property
+    def absorbs(self) -> tuple[type, ...]:
+        """Message types that carry part of the model and may be unread when training ends."""
+        return ()
+
+    def absorb(self, snapshot: Holder, message: Any) -> None:
+        """Add an unread message of a type in `absorbs` to a copy of its receiver, in place.
+
+        Called before `model` computes the final model or that of `consensus()`. Unlike `settle`,
+        it leaves the node unchanged, so training can continue or resume. Do not modify the
+        message. Its tensors may be on a different device than the snapshot.
+        """
+        raise NotImplementedError(f"{type(self).__name__} defines absorbs but not absorb()")
+
     def restart(self, node: Node, x: Tensor) -> None:
         """Continue from parameters `x`, which are the same on all workers.
 

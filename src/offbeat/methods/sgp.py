@@ -141,6 +141,16 @@ class StochasticGradientPush(Method):
     async def settle(self, node: Node) -> None:
         await self._add_shares(node, due=node.round)
 
+    @property
+    def absorbs(self) -> tuple[type, ...]:
+        return (Share,)
+
+    def absorb(self, snapshot: Holder, message: Share) -> None:
+        push_sum, x = snapshot.state(PushSum), snapshot.parameters
+        x.mul_(push_sum.kept).add_(message.parameters.to(x.device))
+        push_sum.weight = push_sum.kept * push_sum.weight + message.weight
+        push_sum.kept = 1.0
+
     def model(self, nodes: Sequence[Holder]) -> Tensor:
         """sum x / sum w."""
         if not nodes:

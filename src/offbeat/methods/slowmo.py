@@ -92,6 +92,13 @@ class SlowMo(Method):
             )
         self.inner.validate(workers)
 
+    @property
+    def absorbs(self) -> tuple[type, ...]:
+        return self.inner.absorbs
+
+    def absorb(self, snapshot: Holder, message: Any) -> None:
+        self.inner.absorb(snapshot, message)
+
     def model(self, nodes: Sequence[Holder]) -> Tensor:
         return self.inner.model(nodes)
 

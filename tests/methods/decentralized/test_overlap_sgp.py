@@ -127,6 +127,9 @@ def test_overlap_sgp_is_its_matrix_form_with_delayed_shares(overlap, latency, de
     parameters = torch.stack([node.parameters for node in simulation.nodes])
     torch.testing.assert_close(weights(simulation.nodes), w[:, 0], rtol=0, atol=1e-12)
     torch.testing.assert_close(parameters, x, rtol=0, atol=1e-10)
+    in_flight = sum(shares for shares, _ in sent[steps - delay :])
+    final = (x + in_flight).mean(dim=0)
+    torch.testing.assert_close(simulation._last_model, final, rtol=0, atol=1e-12)
     missing = 5 - w.sum().item()
     assert (missing > 0.5) == (delay > 0), "what is under way is part of the sum"
 

@@ -250,7 +250,7 @@ class Checkpointing:
         if self._end is None:
             return None
         try:
-            return held_at(load_checkpoint(self._end), seat.ranks, self._world.servers)
+            return held_at(load_checkpoint(self._end), seat.ranks, self._world)
         except (CheckpointError, CaptureError, EncodingError) as error:
             self._course.note(str(error))
             return None

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ...core.method import ModelLost
 from ...experiments.runs import Metrics
+from ..engine.in_flight import absorb_unread
 from ..engine.node_state import read_state
 from ..engine.status import Snapshot, Status
 from ..members.member import Seat
@@ -18,13 +19,18 @@ from ..training.world import Progress, World
 from ..worker import control
 
 
-def held_at(checkpoint: Checkpoint, ranks: Iterable[int], servers: Sequence[int]) -> list[Snapshot]:
+def held_at(checkpoint: Checkpoint, ranks: Iterable[int], world: World) -> list[Snapshot]:
     """What these nodes held at a checkpoint.
 
     Raises:
         CheckpointError, EncodingError: a node's state cannot be read.
     """
-    return [read_state(checkpoint.node(rank)).snapshot(is_server=rank in servers) for rank in ranks]
+    method = world.experiment.method
+    states = (read_state(checkpoint.node(rank)) for rank in ranks)
+    return [
+        absorb_unread(method, state.snapshot(is_server=state.rank in world.servers), state.unread)
+        for state in states
+    ]
 
 
 class Evaluations:
@@ -112,7 +118,7 @@ class Evaluations:
         It is that of the last row; a checkpoint from which all went on gets one.
         """
         if (checkpoint := self._gone_back_to) is not None:
-            nodes = held_at(checkpoint, checkpoint.nodes, self._world.servers)
+            nodes = held_at(checkpoint, checkpoint.nodes, self._world)
             counts = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
             return self._measure(checkpoint.seconds, nodes, counts)
         return self._judged

@@ -29,6 +29,8 @@ class Kind(IntEnum):
     PROCEEDED = 15
     ABSENT = 16
     """A departure that was known before the node began."""
+    UNREAD = 17
+    """A message was in the mailbox. If it is never read, it counts toward the final model."""
 
 
 class Cause(NamedTuple):

@@ -20,7 +20,7 @@ def common_model(channel: Channel, what: str) -> Tensor:
     Raises:
         RunError: a rank that the model needs is gone, or does not come.
     """
-    copies = {snapshot.rank: snapshot for snapshot in channel.host.snapshots()}
+    copies = {snapshot.rank: snapshot for snapshot in channel.host.final_snapshots()}
     types = tuple({t for snapshot in copies.values() for t in snapshot.states})
     for snapshot in copies.values():
         states = as_tensor(encode(list(snapshot.states.values())))

@@ -14,7 +14,6 @@ from ...cluster import AllReduce
 from ...core.method import Method
 from ...core.node import Node
 from ...core.suspensions import GradientRequest
-from ..engine.status import Snapshot
 from ..recording.replay_executor import Follower
 from ..training.gradient_backends import EvaluationBuffer
 from .nodes import Team
@@ -109,4 +108,4 @@ def replay_loop(
     for rank in range(workers + method.server_count):
         follower.add(team.node(rank, follower))
     follower.follow()
-    return method.model([Snapshot.of(node) for node in follower.scheduler.nodes.values()])
+    return method.model([follower.snapshot(node) for node in follower.scheduler.nodes.values()])

@@ -14,7 +14,6 @@ from ...experiments.experiment import Experiment
 from ...experiments.runs import Run
 from ...tensors.parameters import Values
 from ..engine.clock import SECOND
-from ..engine.status import Snapshot
 from ..training.gradient_backends import SerialEvaluator
 from ..training.world import World
 from .journal import JournalError
@@ -49,7 +48,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
         samples = replay.computed * experiment.problem.batch_size
         # On the CPU, as those of real runs are.
-        held = [Snapshot.of(node) for node in replay.survivors]
+        held = [replay.snapshot(node) for node in replay.survivors]
         row, vector = world.measure(held, seconds, samples, replay.steps, replay.bytes_sent)
     except ModelLost as lost:
         raise JournalError(f"the recorded run ended without a model: {lost}") from lost

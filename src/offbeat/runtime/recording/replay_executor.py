@@ -19,8 +19,10 @@ from ...util.errors import RoleError
 from ..engine.causes import Cause, Kind
 from ..engine.clock import SECOND
 from ..engine.executor import Executor
+from ..engine.in_flight import absorb_unread
 from ..engine.node_state import NodeState, read_state, restore
 from ..engine.scheduler import Scheduler
+from ..engine.status import Snapshot
 from ..engine.tasks import Task
 from .journal import (
     INSIDE_A_STEP,
@@ -89,6 +91,7 @@ class Follower(Executor):
         self._missing: dict[int, Path] = {}
         self._survived: dict[int, bool | None] = {}
         """Whether each node was there at the end; None where only departures tell."""
+        self._unread: dict[int, set[Cause]] = {}
         self._journals = journals
         self._gradient = gradient
         self._settings = settings
@@ -155,6 +158,15 @@ class Follower(Executor):
         nodes = self.scheduler.nodes.values()
         return [node for node in nodes if not self._is_gone(node.rank)]
 
+    def snapshot(self, node: Node) -> Snapshot:
+        """Return a snapshot with the unread messages that the run counted toward its model."""
+        unread = [
+            (source, number, message)
+            for _, source, number in self._unread.get(node.rank, ())
+            if (message := self.stash[source, node.rank][number]) is not None
+        ]
+        return absorb_unread(self.scheduler.method, Snapshot.of(node), unread)
+
     def _is_gone(self, rank: int) -> bool:
         if (survived := self._survived[rank]) is not None:
             return not survived
@@ -209,6 +221,10 @@ class Follower(Executor):
         node = self.scheduler.nodes[rank]
         if cause.kind is Kind.DEPARTURE:
             self._depart(reader, node)
+            return
+        if cause.kind is Kind.UNREAD:
+            reader.position += 1
+            self._unread.setdefault(rank, set()).add(cause)
             return
         if cause.kind is Kind.RETUNED and self._settings is not None:
             reader.position += 1

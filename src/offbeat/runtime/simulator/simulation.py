@@ -20,6 +20,7 @@ from ...util.errors import RunError
 from ..engine.causes import Cause
 from ..engine.clock import SECOND, VirtualClock, nanoseconds
 from ..engine.executor import Executor
+from ..engine.in_flight import with_in_flight
 from ..engine.scheduler import Scheduler
 from ..engine.tasks import Task
 from ..training.divergence import divergence, require_finite
@@ -224,7 +225,7 @@ class Simulation(Executor):
         return self._granted >= self._allowed
 
     def _result(self, error: str | None) -> Run:
-        self._evaluate(self._last_change)
+        self._evaluate(self._last_change, final=True)
         if error is None and (error := divergence(self.metrics)) is not None:
             self.stop = "error"
         self.scheduler.close()
@@ -260,12 +261,13 @@ class Simulation(Executor):
             int(message[6]) if message is not None else 0,
         )
 
-    def _evaluate(self, now: int | None = None) -> None:
+    def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+        nodes = with_in_flight(self.method, self.nodes, self.in_flight) if final else self.nodes
         seconds = (self.clock.now if now is None else now) / SECOND
         samples = self.computed * self._batch
         try:
             row, self._last_model = self.world.measure(
-                self.nodes, seconds, samples, self.steps, self.bytes_sent
+                nodes, seconds, samples, self.steps, self.bytes_sent
             )
         except ModelLost:
             return

@@ -124,7 +124,7 @@ class Child:
         self.tell(
             control.Done(
                 # Others hold the same, and may be in the midst of a step that never ends.
-                nodes=self._held() if host.is_whole else (),
+                nodes=self._held(final=True) if host.is_whole else (),
                 trace=self._trace(),
                 status=host.status(),
                 punctuality=self.pace.punctuality,
@@ -260,8 +260,9 @@ class Child:
         except (CaptureError, EncodingError) as error:
             self.tell(control.Captured(asked=word.asked, nodes={}, refusal=str(error)))
 
-    def _held(self) -> tuple[control.Held, ...]:
-        return tuple(control.Held.of(snapshot) for snapshot in self.host.snapshots())
+    def _held(self, *, final: bool = False) -> tuple[control.Held, ...]:
+        snapshots = self.host.final_snapshots() if final else self.host.snapshots()
+        return tuple(control.Held.of(snapshot) for snapshot in snapshots)
 
     def _restore(self, word: control.Restore) -> None:
         if isinstance(self.tickets, LeasedTickets):

@@ -35,6 +35,7 @@ from ...transport.wire.tls import TLS
 from ...util.errors import RunError
 from ..engine.causes import Cause, Kind
 from ..engine.clock import SECOND
+from ..engine.in_flight import Unread, absorb_unread, unread_model_messages
 from ..engine.node_state import capture, read_state, restore
 from ..engine.scheduler import Scheduler
 from ..engine.status import Snapshot, Status
@@ -345,6 +346,9 @@ class Host:
             CaptureError, EncodingError: in one line, why a node cannot be captured as it is.
         """
         with self.lock:
+            for rank in self.scheduler.nodes:
+                # The last checkpoint replaces the snapshots of a process that fails after it.
+                self._record_unread(rank)
             return {rank: capture(self.scheduler, rank) for rank in self.scheduler.nodes}
 
     def retune(self, settings: Sequence[Mapping[str, Any]], change: int) -> None:
@@ -359,6 +363,21 @@ class Host:
         """Whether no other process may be changing parameters of nodes here."""
         nodes = self.scheduler.nodes.values()
         return not any(node.in_step and node.part is not None for node in nodes)
+
+    def final_snapshots(self) -> list[Snapshot]:
+        """Return snapshots that include the model state in unread messages."""
+        with self.lock:
+            return [
+                absorb_unread(self.scheduler.method, snapshot, self._record_unread(snapshot.rank))
+                for snapshot in self.snapshots()
+            ]
+
+    def _record_unread(self, rank: int) -> list[Unread]:
+        """Journal and return the unread messages that count toward the final model."""
+        unread = unread_model_messages(self.scheduler, rank)
+        for source, number, _ in unread:
+            self.records.note(rank, 0, Cause(Kind.UNREAD, source, number))
+        return unread
 
     def when_whole(self, call: Callable[[], None]) -> None:
         """Call it, under the lock, at once or as soon as `is_whole`."""
