@@ -190,7 +190,7 @@ def test_two_collectives_in_a_row_are_priced_as_their_messages(script):
 
 
 def test_an_unknown_algorithm_has_no_cost():
-    with pytest.raises(ValueError, match="no all-reduce is called 'star'; there are ring, whole-"):
+    with pytest.raises(ValueError, match="unknown all-reduce algorithm 'star'; choose from ring"):
         cost("star", 4, 1e6, 0.0, 1e6)
 
 
@@ -308,7 +308,7 @@ def test_what_is_reduced_may_not_change_before_that_is_awaited(script, change):
     if change == "nothing":
         assert error is None
     else:
-        assert "all_reduce() is to average was changed between the call and its await" in error
+        assert "input of all_reduce() was changed between the call and its await" in error
 
 
 def test_a_group_without_the_caller_is_refused(script):

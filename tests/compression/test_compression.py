@@ -309,8 +309,8 @@ def test_half_rounds_as_torch_does_and_keeps_within_its_range():
     [
         (lambda: TopK(fraction=0.0), "fraction is 0; it must be above 0 and at most 1"),
         (lambda: RandomK(fraction=1.5), "fraction is 1.5; it must be above 0 and at most 1"),
-        (lambda: QSGD(bits=3), "bits is 3; a sign and its levels take 2, 4 or 8 bits"),
-        (lambda: QSGD(bits=1), "bits is 1; a sign and its levels take 2, 4 or 8 bits"),
+        (lambda: QSGD(bits=3), "bits is 3; it must be 2, 4 or 8"),
+        (lambda: QSGD(bits=1), "bits is 1; it must be 2, 4 or 8"),
         (lambda: QSGD(bucket=0), "bucket is 0; it must be at least 1"),
     ],
 )

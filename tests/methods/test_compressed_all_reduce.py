@@ -173,7 +173,7 @@ def test_error_feedback_on_what_does_not_contract_grows_and_is_refused():
         simulation.run()
         kept[compressor.unbiased] = simulation.nodes[0].state(ErrorMemory).error.norm()
     assert not kept[True] < 1e6 * kept[False]
-    with pytest.raises(ValueError, match=r"and QSGD\(bits=2, .*\) does not: what is left out"):
+    with pytest.raises(ValueError, match=r"got QSGD\(bits=2, .*\); the error would grow"):
         CompressedAllReduceSGD(compressor=QSGD(bits=2)).validate(4)
     CompressedAllReduceSGD(compressor=QSGD(bits=2), error_feedback=False).validate(4)
 

@@ -232,7 +232,7 @@ class Centre:
 
 
 def test_a_class_instead_of_a_method_is_told_what_to_write():
-    with pytest.raises(AssertionError, match=r"wants an instance: check_method\(SGD\(\)\)"):
+    with pytest.raises(AssertionError, match=r"expects an instance: check_method\(SGD\(\)\)"):
         check_method(METHODS["SGD"])
 
 
@@ -356,10 +356,10 @@ async def stops_talking(self, node):
         (fails("is not serial SGD", step=forgets_the_schedule), "serial_equivalence"),
         (fails("is not serial SGD", step=rounds_once_more), "serial_equivalence"),
         (fails("computed different numbers", step=uses_the_hash), "repeats"),
-        (fails("differ in what happened when", step=sleeps_for_ever_longer), "repeats"),
-        (fails("took the loss of a quadratic from", step=ascends), "solves_quadratic"),
-        (fails("as taken at version 1;", step=claims_the_future), "staleness"),
-        (fails("as taken at version -5", step=claims_the_past), "staleness"),
+        (fails("have different traces", step=sleeps_for_ever_longer), "repeats"),
+        (fails("did not converge on a quadratic", step=ascends), "solves_quadratic"),
+        (fails("invalid version 1 to", step=claims_the_future), "staleness"),
+        (fails("invalid version -5", step=claims_the_past), "staleness"),
         (fails("applied no gradient", step=applies_nothing), "staleness"),
         (
             fails("its staleness_bound", AsyncSGD, staleness_bound=lambda self, workers: 2),
@@ -369,20 +369,20 @@ async def stops_talking(self, node):
         (fails("unread on node .* 8 times as long", step=floods, messages=(Centre,)), "messages"),
         (fails("unread on node", step=reads_nine_of_ten, messages=(Centre,)), "messages"),
         (fails("hold different parameters", step=alone), "agreement"),
-        (fails("stood still", step=stops_talking), "loss_of_workers"),
+        (fails("stalled at", step=stops_talking), "loss_of_workers"),
         (
             fails("survives_loss is True, but", step=waits_for_all, survives_loss=True),
             "loss_of_workers",
         ),
-        (fails("stood still", step=stops_talking, survives_loss=True), "loss_of_workers"),
+        (fails("stalled at", step=stops_talking, survives_loss=True), "loss_of_workers"),
         (fails("returned shape", model=lambda self, nodes: torch.ones(3)), "start"),
         (
             fails("when every node began", model=lambda self, nodes: 2 * nodes[0].parameters),
             "start",
         ),
         (fails("names 'listen', which is not", background=("listen",)), "declarations"),
-        (fails("declares a ledger, but", ADPSGD, shares_parameters=True), "declarations"),
-        (fails("declares servers, but", AsyncSGD, shares_parameters=True), "declarations"),
+        (fails("declares a ledger and shares", ADPSGD, shares_parameters=True), "declarations"),
+        (fails("declares servers and shares", AsyncSGD, shares_parameters=True), "declarations"),
     ],
     ids=lambda value: value[1] if isinstance(value, tuple) else value,
 )
@@ -406,7 +406,7 @@ def test_a_method_that_is_no_frozen_dataclass_is_found():
         def __init__(self, rate):
             object.__setattr__(self, "rate", rate)
 
-    with pytest.raises(AssertionError, match="Undeclared is no dataclass of its own; declare it"):
+    with pytest.raises(AssertionError, match="Undeclared is not declared as a dataclass"):
         testing.check_declarations(Undeclared(0.1))
 
 

@@ -246,7 +246,7 @@ class RowStochastic(StochasticGradientPush):
 
 @pytest.mark.parametrize("broken", [KeepsAll, WeightSentLate, RowStochastic])
 def test_the_ledger_sees_push_sum_that_makes_or_loses_mass(broken):
-    with pytest.raises(AssertionError, match=f"ledger of {broken.__name__} is out by"):
+    with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(topology=IRREGULAR), PUSH_LEDGER, workers=5, schedules=3)
 
 
@@ -292,7 +292,7 @@ class NotAtomic(ADPSGD):
 
 @pytest.mark.parametrize("broken", [SwapsValues, NotAtomic])
 def test_the_ledger_sees_averaging_that_makes_or_loses_mass(broken):
-    with pytest.raises(AssertionError, match=f"ledger of {broken.__name__} is out by"):
+    with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(topology=Complete()), PAIR_LEDGER, schedules=5)
 
 
@@ -306,7 +306,7 @@ def test_the_ledger_sees_a_runtime_that_drops_messages(monkeypatch):
             arrive(self, link)
 
     monkeypatch.setattr(Post, "_arrive", dropping)
-    with pytest.raises(AssertionError, match="is out by"):
+    with pytest.raises(AssertionError, match="is violated by"):
         check_ledger(PUSH, PUSH_LEDGER, workers=5, schedules=3)
 
 
@@ -319,7 +319,7 @@ def test_a_ledger_that_forgets_the_messages_does_not_balance():
 
 def test_what_a_method_declares_to_conserve_is_checked():
     check_conservation(PUSH, workers=5)
-    with pytest.raises(AssertionError, match="ledger of KeepsAll is out by"):
+    with pytest.raises(AssertionError, match="invariant of KeepsAll is violated by"):
         check_conservation(KeepsAll(topology=IRREGULAR), workers=5)
 
 

@@ -99,11 +99,17 @@ def test_slow_momentum_makes_no_step_at_a_rate_of_zero():
         (StreamingDiLoCo(outer_lr=-1), "outer_lr is -1; it must be positive"),
         (NoLoCo(outer_lr=0), "outer_lr is 0; it must be positive"),
         (AsyncLocalSGD(outer_lr=0), "outer_lr is 0; it must be positive"),
-        (SlowMo(inner=AsyncSGD()), "SlowMo cannot wrap AsyncSGD: it averages at the same step"),
+        (
+            SlowMo(inner=AsyncSGD()),
+            "SlowMo cannot wrap AsyncSGD: it averages all workers at the same step",
+        ),
         (SlowMo(inner=ADPSGD()), "SlowMo cannot wrap ADPSGD"),
         (SlowMo(inner=LocalSGD(local_steps=0)), "local_steps is 0"),
         *(
-            (SlowMo(inner=inner), f"^SlowMo cannot wrap {type(inner).__name__}: it makes outer st")
+            (
+                SlowMo(inner=inner),
+                f"^SlowMo cannot wrap {type(inner).__name__}: that method takes its own outer",
+            )
             for inner in (SlowMo(), BMUF(), DiLoCo(), StreamingDiLoCo(), NoLoCo())
         ),
         (StreamingDiLoCo(overlap=16), "overlap is 16; it must be from 0 to local_steps - 1 = 15"),
@@ -116,18 +122,18 @@ def test_slow_momentum_makes_no_step_at_a_rate_of_zero():
         (DPSGD(topology=Graph(edges=((0, 1), (2, 3)))), "no path leads from"),
         (
             DPSGD(topology=Star()),
-            "^DPSGD needs a doubly stochastic mixing matrix, and Star of 4 workers has none: row 0 "
+            "^DPSGD needs a doubly stochastic mixing matrix, but got Star with 4 workers: row 0 "
             "of the mixing matrix sums to 1.75, not 1: use MetropolisHastings",
         ),
         (
             DPSGD(topology=TimeVarying(topologies=(RandomMatching(), Star()))),
-            "^DPSGD needs a doubly stochastic mixing matrix, and TimeVarying of 4 workers has none",
+            "^DPSGD needs a doubly stochastic mixing matrix, but got TimeVarying with 4 workers",
         ),
         (
             DPSGD(topology=SelfWeight(topology=RandomMatching(), weight=(0.1, 0.9, 0.5, 0.5))),
-            "^DPSGD needs a doubly stochastic mixing matrix, and SelfWeight of 4 workers has none",
+            "^DPSGD needs a doubly stochastic mixing matrix, but got SelfWeight with 4 workers",
         ),
-        (AsyncSGD(servers=0), "servers is 0; a parameter server needs at least 1"),
+        (AsyncSGD(servers=0), "servers must be at least 1, got 0"),
         (AsyncSGD(servers=5, colocated=True), "5 servers cannot be colocated with 4 workers"),
         (StochasticGradientPush(topology=Graph(edges=((0, 1), (2, 3)))), "no path leads from"),
         (ADPSGD(topology=Graph(edges=((0, 1), (5, 2)))), "an edge .5, 2. but 4 workers"),

@@ -245,7 +245,7 @@ def test_a_state_read_back_goes_on_to_the_bit(delay):
 
 def test_a_state_of_the_optimizer_inside_is_refused():
     optimizer = Delayed(torch.optim.SGD(weights(), lr=0.1), 2)
-    with pytest.raises(ValueError, match="this is no state of a Delayed, but maybe of the opti"):
+    with pytest.raises(ValueError, match="state_dict was not saved by Delayed; it may belong"):
         optimizer.load_state_dict(optimizer.optimizer.state_dict())
 
 

@@ -311,11 +311,15 @@ def test_a_closure_is_called_once_with_gradients_enabled():
         (LARS, {"lr": float("nan")}, "LARS: lr is nan; it must not be negative"),
         (LARS, {"weight_decay": -0.1}, "LARS: weight_decay is -0.1; it must not be negative"),
         (LARS, {"trust_coefficient": -0.1}, "trust_coefficient is -0.1; it must not be negative"),
-        (LARS, {"momentum": 1.0}, "LARS: momentum is 1.0; give at least 0 and less than 1"),
-        (LAMB, {"betas": (0.9, 1.0)}, r"LAMB: betas are \(0.9, 1.0\); give at least 0 and less"),
+        (LARS, {"momentum": 1.0}, "LARS: momentum is 1.0; expected at least 0 and less than 1"),
+        (
+            LAMB,
+            {"betas": (0.9, 1.0)},
+            r"LAMB: betas are \(0.9, 1.0\); expected at least 0 and less",
+        ),
         (LAMB, {"eps": -1e-8}, "LAMB: eps is -1e-08; it must not be negative"),
-        (LAMB, {"norm_bounds": (2, 1)}, r"norm_bounds are \(2, 1\); give 0 <= lower <= upper"),
-        (LAMB, {"adapt": "biases"}, "adapt is 'biases'; it is one of matrices, all, none"),
+        (LAMB, {"norm_bounds": (2, 1)}, r"norm_bounds are \(2, 1\); expected 0 <= lower <= upper"),
+        (LAMB, {"adapt": "biases"}, "adapt is 'biases'; expected one of matrices, all, none"),
     ],
 )
 def test_settings_that_cannot_be_are_refused_of_all_and_of_a_group(made, settings, text):
@@ -329,7 +333,7 @@ def test_settings_that_cannot_be_are_refused_of_all_and_of_a_group(made, setting
 def test_what_it_cannot_do_is_refused_in_one_line(made):
     with pytest.raises(TypeError, match="unexpected keyword argument 'differentiable'"):
         made(parameters(), differentiable=True)
-    with pytest.raises(ValueError, match=r"^\w+: a step cannot be differentiated; leave differ"):
+    with pytest.raises(ValueError, match=r"^\w+: differentiable=True is not supported"):
         made([{"params": parameters(), "differentiable": True}])
     w = nn.Parameter(torch.ones(3, 2))
     w.grad = torch.ones(3, 2).to_sparse()
@@ -432,7 +436,7 @@ def test_it_is_imported_without_the_runtimes():
     printed = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     ).stdout
-    assert printed == "['offbeat']\n"
+    assert printed == "['offbeat', 'offbeat.util', 'offbeat.util.moved', 'offbeat.util.version']\n"
 
 
 @pytest.mark.parametrize("name", CASES)

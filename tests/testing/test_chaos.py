@@ -249,7 +249,7 @@ def test_a_run_without_its_kill_has_to_be_whole(whole: KilledRun):
         ({"error": "it broke"}, ["error: it broke"]),
         ({"stop": "seconds"}, ["stopped for seconds, not because the budget was spent"]),
         ({"vector": torch.full((2410,), torch.inf)}, ["the model is not finite"]),
-        ({"vector": torch.zeros(2410)}, ["its replay gives another model"]),
+        ({"vector": torch.zeros(2410)}, ["the replay produced a different model"]),
         ({"metrics": "backwards"}, ["the loss went from "]),
         ({"experiment": experiment("AsyncSGD", 1280)}, ["40 gradients were computed of 80"]),
         ({"experiment": experiment("SyncSGD", 64)}, ["gradients of 1", "it cannot be replayed: "]),
@@ -267,13 +267,13 @@ def test_what_is_wrong_with_a_result_is_said(whole: KilledRun, changed: dict, wr
 def test_what_is_wrong_with_an_end_is_said(whole: KilledRun):
     where = Saboteur.parse("4:recv:1")
     died = dataclasses.replace(whole.run, notes=["node 4 (server) was killed by SIGKILL at 1 s"])
-    assert "no error, although" in wrong_of(whole, where, died)
+    assert "reported no error" in wrong_of(whole, where, died)
     named = dataclasses.replace(died, error="server 4 is gone")
     assert wrong_of(whole, where, named) == ""
     assert "took 99.0 s" in wrong_of(whole, where, named, seconds=99.0)
     assert "several lines" in wrong_of(whole, where, dataclasses.replace(named, error="node 4 \nb"))
     assert "does not name node 4" in wrong_of(whole, where, dataclasses.replace(died, error="oh"))
-    assert "is lost" in wrong_of(whole, where, dataclasses.replace(named, metrics=[]))
+    assert "were lost" in wrong_of(whole, where, dataclasses.replace(named, metrics=[]))
 
 
 def wrong_of(killed: KilledRun, where: Saboteur, run, seconds: float = 1.0) -> str:
@@ -322,19 +322,19 @@ def test_a_run_goes_on_whoever_is_killed_while_others_come(
 def test_what_is_wrong_with_a_recovery_is_said(whole: KilledRun):
     fields = {field.name: getattr(whole, field.name) for field in dataclasses.fields(whole)}
     other = RecoveredRun(**fields, whole=torch.zeros(2410))
-    assert other.wrong() == ["its model is not that of the undisturbed run"]
+    assert other.wrong() == ["the model differs from the fault-free run"]
     assert dataclasses.replace(other, whole=whole.run.vector).wrong() == []
     first, *_, last = whole.run.metrics
     backwards = dataclasses.replace(whole.run, metrics=[last, first, last])
-    assert "samples went backwards" in "; ".join(dataclasses.replace(other, run=backwards).wrong())
+    assert "sample count decreased" in "; ".join(dataclasses.replace(other, run=backwards).wrong())
     fewer = dataclasses.replace(whole.run, experiment=experiment("AsyncSGD", 1280))
-    assert "640 samples were computed of 1280" in dataclasses.replace(other, run=fewer).wrong()
-    assert "nobody joined" in RejoinedRun(**fields).wrong()
+    assert "640 of 1280 samples were computed" in dataclasses.replace(other, run=fewer).wrong()
+    assert "no worker joined" in RejoinedRun(**fields).wrong()
     notes = ["node 1 (worker) joined at 0.50 s"]
     joined = RejoinedRun(**fields | {"run": dataclasses.replace(whole.run, notes=notes)})
     assert joined.wrong() == []
     mute = dataclasses.replace(joined.run, trace=type(joined.run.trace)())
-    assert "who joined again computed nothing" in dataclasses.replace(joined, run=mute).wrong()
+    assert "the rejoined worker computed no gradients" in dataclasses.replace(joined, run=mute).wrong()
 
 
 # Who is stopped for moments
@@ -358,7 +358,7 @@ def test_what_is_wrong_with_a_paused_run_is_said(whole: KilledRun):
     paused = PausedRun(run=run, seconds=1.0, journals=whole.journals, pauses=3, whole=run.vector)
     assert paused.wrong() == []
     other = dataclasses.replace(paused, whole=torch.zeros(2410))
-    assert other.wrong() == ["its model is not that of the undisturbed run"]
+    assert other.wrong() == ["the model differs from the fault-free run"]
     late = dataclasses.replace(run, notes=["node 3 (worker) joined at 0.31 s"])
     assert dataclasses.replace(paused, run=late).wrong() == []
     gone = dataclasses.replace(run, notes=["node 1 (worker) gave no sign of life for 30 s"])
@@ -421,7 +421,7 @@ def test_where_a_run_resumed_from_is_read(parts: ModuleType):
 
 def test_a_run_that_hangs_is_ended(before: Belongings, tmp_path: Path):
     endless = experiment("AsyncSGD", 100_000_000)
-    with pytest.raises(TimeoutError, match=r"0:sleep:1: no end after 2 s"):
+    with pytest.raises(TimeoutError, match=r"0:sleep:1: timed out after 2 s"):
         run_killed(endless, Saboteur.parse("0:sleep:1"), tmp_path, deadline=2.0)
     assert before.remains() == []
     assert "OFFBEAT_CHAOS" not in os.environ
@@ -456,6 +456,6 @@ def test_all_that_remains_is_named():
         f"shared memory /memfd:of a test (deleted) of {os.getpid()}",
         f"named memory {named.name}",
         f"folder {folder}",
-        "1 open files of its own",
+        "1 open file descriptors",
     ]
     assert before.remains(patience=0) == []

@@ -56,7 +56,7 @@ class RejoinedRun(KilledRun):
     def wrong(self) -> list[str]:
         found = self.wrong_with_result()
         if not self.joined:
-            return [*found, "nobody joined"]
+            return [*found, "no worker joined"]
         computed = self.run.trace.gradients["node"]
         if not (computed == self.where.rank).any():
             found.append("the rejoined worker computed no gradients")

@@ -246,11 +246,11 @@ def test_bytes_are_those_of_the_differences():
     [
         (ChocoSGD(gamma=0.0), "gamma is 0; it must be above 0 and at most 1"),
         (ChocoSGD(gamma=1.5), "gamma is 1.5; it must be above 0 and at most 1"),
-        (ChocoSGD(compressor=QSGD(bits=2)), r"contracts, and QSGD\(bits=2, .*\) does not"),
-        (ChocoSGD(topology=OnePeerExponential()), "OnePeerExponential changes from round to round"),
-        (ChocoSGD(topology=RandomMatching()), "RandomMatching changes from round to round"),
-        (ChocoSGD(topology=Star()), "CHOCO-SGD cannot use Star of 4: row 0 .* sums to"),
-        (ChocoSGD(topology=DirectedRing()), "DirectedRing of 4 workers has others"),
+        (ChocoSGD(compressor=QSGD(bits=2)), r"contractive compressor, but got QSGD\(bits=2, .*\);"),
+        (ChocoSGD(topology=OnePeerExponential()), "OnePeerExponential is time-varying"),
+        (ChocoSGD(topology=RandomMatching()), "RandomMatching is time-varying"),
+        (ChocoSGD(topology=Star()), "CHOCO-SGD cannot use Star with 4 workers: row 0 .* sums to"),
+        (ChocoSGD(topology=DirectedRing()), "DirectedRing with 4 workers is asymmetric"),
         (ChocoSGD(topology=Graph(edges=((0, 1), (2, 3)))), "does not connect 4 workers"),
     ],
 )

@@ -99,7 +99,7 @@ class KeepsAll(GradientTracking):
 
 @pytest.mark.parametrize("broken", [ForgetsTheOldGradient, KeepsAll])
 def test_the_ledger_sees_trackers_that_count_a_gradient_twice(broken):
-    with pytest.raises(AssertionError, match=f"ledger of {broken.__name__} is out by"):
+    with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(), GradientTracking.ledger, workers=4, schedules=2)
 
 
@@ -159,7 +159,7 @@ def test_a_lost_worker_ends_the_run_whenever_it_goes(at, kind):
     # Of equal workers all learn of it in the same round, after its last message.
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=1e-4, faults=faults)
     run = Simulation(small_experiment(GradientTracking(), cluster=cluster)).run()
-    assert "worker 1 is gone, and GradientTracking does not survive a loss" in run.error
+    assert "worker 1 is gone, and GradientTracking does not tolerate node failure" in run.error
 
 
 def test_the_timing_changes_nothing():

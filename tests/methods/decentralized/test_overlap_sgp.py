@@ -208,7 +208,7 @@ class WeightLate(StochasticGradientPush):
 
 
 def test_the_ledger_sees_a_weight_that_comes_apart_from_its_parameters():
-    with pytest.raises(AssertionError, match="ledger of WeightLate is out by"):
+    with pytest.raises(AssertionError, match="invariant of WeightLate is violated by"):
         check_ledger(WeightLate(topology=IRREGULAR, overlap=2), LEDGER, workers=5, schedules=3)
 
 

@@ -129,7 +129,9 @@ def test_slow_momentum_over_relays_brings_no_model_back_from_before_its_outer_st
 )  # fmt: skip
 def test_what_is_no_tree_is_refused(topology):
     name = type(topology).__name__
-    with pytest.raises(ValueError, match=f"^RelaySGD needs a tree, and {name} of 4 workers is non"):
+    with pytest.raises(
+        ValueError, match=f"^RelaySGD needs a tree, but {name} with 4 workers is not"
+    ):
         small_experiment(RelaySGD(topology=topology))
 
 
@@ -153,4 +155,4 @@ def test_a_lost_worker_ends_the_run_whenever_it_goes(at, kind):
     # Of equal workers all learn of it in the same round, after its last message.
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=1e-4, faults=faults)
     run = Simulation(small_experiment(RelaySGD(), cluster=cluster)).run()
-    assert "worker 1 is gone, and RelaySGD does not survive a loss" in run.error
+    assert "worker 1 is gone, and RelaySGD does not tolerate node failure" in run.error

@@ -187,7 +187,7 @@ def test_one_worker_of_one_step_with_plain_outer_sgd_is_serial_sgd(servers):
         ({"outer_momentum": 1.0}, "outer_momentum is 1; it must be at least 0 and less than 1"),
         ({"momentum_period": 0}, "momentum_period is 0; it must be at least 1"),
         ({"momentum_activation": 0.3}, "momentum_activation is 0.3; .* 1 / momentum_period = 0.25"),
-        ({"servers": 0}, "servers is 0; a parameter server needs at least 1"),
+        ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings, text):

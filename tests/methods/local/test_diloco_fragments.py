@@ -107,4 +107,4 @@ def test_one_strided_fragment_is_one_of_consecutive_tensors():
 def test_more_strided_fragments_than_layers_end_the_run_with_the_numbers():
     method = StreamingDiLoCo(fragments=5, pattern="strided")
     run = Simulation(small_experiment(method, problem=InLayers())).run()
-    assert "cannot deal out 4 layers to 5 fragments; ask for 1 to 4" in run.error
+    assert "cannot partition 4 layers into 5 fragments; use 1 to 4" in run.error

@@ -96,7 +96,7 @@ def test_local_steps_save_messages():
         ({"local_steps": 0}, "local_steps is 0; it must be at least 1"),
         ({"elasticity": 0.0}, "elasticity is 0; it must be above 0 and at most .* workers, 4"),
         ({"elasticity": 4.5}, "elasticity is 4.5; it must be above 0 and at most .* workers, 4"),
-        ({"servers": 0}, "servers is 0; a parameter server needs at least 1"),
+        ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings, text):

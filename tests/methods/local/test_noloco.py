@@ -136,9 +136,9 @@ def test_who_loses_its_partner_makes_the_step_alone():
         ({"outer_lr": 0.0}, "^outer_lr is 0; it must be positive$"),
         ({"outer_momentum": 1.0}, "^outer_momentum is 1; it must be at least 0 and less than 1$"),
         ({"outer_momentum": -0.1}, "^outer_momentum is -0.1; it must be"),
-        ({"topology": Ring()}, r"needs a matching, and Ring gives worker 0 of 4 the partners"),
-        ({"topology": Complete()}, "needs a matching, and Complete gives"),
-        ({"topology": DirectedRing()}, "needs a matching, and DirectedRing gives"),
+        ({"topology": Ring()}, r"needs a matching, but Ring gives worker 0 of 4 the partners"),
+        ({"topology": Complete()}, "needs a matching, but Complete gives"),
+        ({"topology": DirectedRing()}, "needs a matching, but DirectedRing gives"),
         (
             {"topology": TimeVarying(topologies=(RandomMatching(), Ring()))},
             "gives worker 0 of 4 the partners .* at round 1",

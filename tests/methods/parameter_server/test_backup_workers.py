@@ -168,9 +168,9 @@ def test_a_late_worker_is_let_in():
 @pytest.mark.parametrize(
     ("method", "text"),
     [
-        (BackupSyncSGD(backups=4), "backups is 4; it must be from 0 to below the number of worke"),
-        (BackupSyncSGD(backups=-1), "backups is -1; it must be from 0 to below"),
-        (BackupSyncSGD(servers=2), "servers is 2; BackupSyncSGD needs one"),
+        (BackupSyncSGD(backups=4), "backups is 4; it must be at least 0 and less than the number"),
+        (BackupSyncSGD(backups=-1), "backups is -1; it must be at least 0 and less than"),
+        (BackupSyncSGD(servers=2), "servers is 2; BackupSyncSGD requires 1"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(method, text):
@@ -179,5 +179,5 @@ def test_settings_that_cannot_work_are_refused(method, text):
 
 
 def test_a_user_s_own_loop_cannot_have_backups():
-    with pytest.raises(ValueError, match="lets slow workers make fewer rounds than fast ones"):
+    with pytest.raises(ValueError, match="lets slow workers run fewer rounds than fast ones"):
         require_possible(BackupSyncSGD(), 4)

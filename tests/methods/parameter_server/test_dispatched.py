@@ -101,7 +101,7 @@ def in_a_loop(method, monkeypatch):
 
 
 def test_in_the_user_s_loop_the_method_is_refused(monkeypatch):
-    text = "^DispatchedAsyncSGD chooses the samples of each gradient, which the user's own loop"
+    text = "^DispatchedAsyncSGD chooses the samples for each gradient, but with distribute"
     with pytest.raises(ValueError, match=text):
         in_a_loop(DispatchedAsyncSGD(), monkeypatch)
 
@@ -115,7 +115,7 @@ class Undeclared(AllReduceSGD):
 
 
 def test_in_the_user_s_loop_a_choice_of_samples_is_an_error(monkeypatch):
-    with pytest.raises(RunError, match="the samples of a gradient are the loop's: a method cannot"):
+    with pytest.raises(RunError, match="a method cannot choose samples under distribute"):
         in_a_loop(Undeclared(), monkeypatch)
 
 

@@ -149,7 +149,7 @@ def test_a_warm_start_is_one_worker_s_alone(crash):
         ({"push_every": 0}, "push_every is 0; it must be at least 1"),
         ({"warm_start": -1}, "warm_start is -1; it must be at least 0"),
         ({"local_lr": -0.1}, "local_lr is -0.1; it must not be negative"),
-        ({"servers": 0}, "servers is 0; a parameter server needs at least 1"),
+        ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
 def test_settings_that_cannot_work_are_refused(settings, text):

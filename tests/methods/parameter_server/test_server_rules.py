@@ -91,7 +91,7 @@ def test_delay_adaptive_is_the_rate_of_its_theorem(workers, staleness, smoothnes
             DelayAdaptiveSGD(late="drop"),
             'late is "drop"; set threshold to the maximum delay to accept',
         ),
-        (RennalaSGD(servers=0), "servers is 0; a parameter server needs at least 1"),
+        (RennalaSGD(servers=0), "servers must be at least 1, got 0"),
     ],
     ids=repr,
 )

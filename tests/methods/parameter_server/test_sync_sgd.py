@@ -115,7 +115,7 @@ def test_where_gradients_are_returned_every_worker_is_needed():
     cluster = Cluster(workers=3, faults=(Fault(kind="crash", rank=1, at=0.1),))
     run = Simulation(small_experiment(method, workers=3, cluster=cluster)).run()
     assert run.error == (
-        "SyncSGD on node 3 (server) cannot go on: worker 1 is gone, and SyncSGD does not survive "
+        "SyncSGD on node 3 (server) cannot continue: worker 1 is gone, and SyncSGD does not survive "
         "a loss"
     )
     cluster = Cluster(workers=3, faults=(Fault(kind="join", rank=1, at=0.1),))
