@@ -62,12 +62,12 @@ def test_where_to_kill_is_read_and_written_alike(kind: Await):
     "text", ["", "2", "2:recv", "recv:2:40", "-1:recv:4", "2:recv:x", "1:2:3:4"]
 )
 def test_what_says_no_place_is_refused(text: str):
-    with pytest.raises(ValueError, match=r"OFFBEAT_CHAOS is .* must be rank:kind:number, as 2:rec"):
+    with pytest.raises(ValueError, match=r"OFFBEAT_CHAOS is .* must be rank:kind:number, such as"):
         Saboteur.parse(text)
 
 
 def test_an_unknown_kind_and_a_number_below_one_are_refused():
-    with pytest.raises(ValueError, match=r"'2:nap:1': no await is a 'nap'; it must be one of gra"):
+    with pytest.raises(ValueError, match=r"'2:nap:1': unknown await kind 'nap'; it must be one"):
         Saboteur.parse("2:nap:1")
     with pytest.raises(ValueError, match="number is 0; it must be at least 1"):
         Saboteur.parse("2:recv:0")
@@ -247,12 +247,12 @@ def test_a_run_without_its_kill_has_to_be_whole(whole: KilledRun):
     ("changed", "wrong"),
     [
         ({"error": "it broke"}, ["error: it broke"]),
-        ({"stop": "seconds"}, ["stopped for seconds, not because the budget was spent"]),
+        ({"stop": "seconds"}, ["stopped with reason seconds before the budget was spent"]),
         ({"vector": torch.full((2410,), torch.inf)}, ["the model is not finite"]),
         ({"vector": torch.zeros(2410)}, ["the replay produced a different model"]),
         ({"metrics": "backwards"}, ["the loss went from "]),
-        ({"experiment": experiment("AsyncSGD", 1280)}, ["40 gradients were computed of 80"]),
-        ({"experiment": experiment("SyncSGD", 64)}, ["gradients of 1", "it cannot be replayed: "]),
+        ({"experiment": experiment("AsyncSGD", 1280)}, ["40 of 80 gradients were computed"]),
+        ({"experiment": experiment("SyncSGD", 64)}, ["of 1 gradients", "the replay failed: "]),
     ],
 )
 def test_what_is_wrong_with_a_result_is_said(whole: KilledRun, changed: dict, wrong: list[str]):
@@ -293,7 +293,7 @@ def test_a_run_with_checkpoints_goes_on_whoever_is_killed(
     recovered = run_recovering(planned, where, tmp_path, run_processes(planned).vector)
     assert recovered.struck
     assert recovered.needed
-    assert any("all went back to where they were" in note for note in recovered.run.notes)
+    assert any("all nodes rolled back to" in note for note in recovered.run.notes)
     assert recovered.wrong() == []
     assert before.remains() == []
 
@@ -401,7 +401,7 @@ def parts(monkeypatch: pytest.MonkeyPatch, server_of_forks: None) -> Generator[M
 
 
 def test_ranks_of_torchrun_go_on_to_the_bit_when_one_is_killed(parts: ModuleType):
-    from mishaps.outcomes import Settings
+    from faults.outcomes import Settings
 
     # Of this seed the first kills come 0.11 s after the first checkpoint, so before any run's end.
     settings = Settings(only=("AllReduceSGD",), runs=1, seed=91, deadline=120.0)
@@ -411,12 +411,12 @@ def test_ranks_of_torchrun_go_on_to_the_bit_when_one_is_killed(parts: ModuleType
 
 
 def test_where_a_run_resumed_from_is_read(parts: ModuleType):
-    from mishaps.jobs import wrong_origin
+    from faults.jobs import wrong_origin
 
     said = "note       resumed from /tmp/run/checkpoints/640, 0.31 s after the beginning\n"
     assert wrong_origin(said, 640) == wrong_origin(said, 320) == []
-    assert wrong_origin(said, 656) == ["it resumed from 640 samples, and had 656"]
-    assert wrong_origin("saved in run\n", 0) == ["it does not say that it resumed"]
+    assert wrong_origin(said, 656) == ["resumed from 640 samples, but the last checkpoint had 656"]
+    assert wrong_origin("saved in run\n", 0) == ["the output does not report resuming"]
 
 
 def test_a_run_that_hangs_is_ended(before: Belongings, tmp_path: Path):

@@ -10,6 +10,7 @@ with `SequentialLR`. The schedules in `offbeat.schedule`, which count samples, a
 """
 
 from .averaging import polyak as polyak
+from .combined import Combined as Combined
 from .delayed import Delayed as Delayed
 from .delayed import NormalDelay as NormalDelay
 from .groups import without_decay as without_decay

@@ -115,8 +115,8 @@ def test_where_gradients_are_returned_every_worker_is_needed():
     cluster = Cluster(workers=3, faults=(Fault(kind="crash", rank=1, at=0.1),))
     run = Simulation(small_experiment(method, workers=3, cluster=cluster)).run()
     assert run.error == (
-        "SyncSGD on node 3 (server) cannot continue: worker 1 is gone, and SyncSGD does not survive "
-        "a loss"
+        "SyncSGD on node 3 (server) cannot continue: worker 1 is gone, and SyncSGD "
+        "does not tolerate node failure"
     )
     cluster = Cluster(workers=3, faults=(Fault(kind="join", rank=1, at=0.1),))
     with pytest.raises(ValueError, match="SyncSGD lets no worker join late"):
