@@ -17,19 +17,19 @@ from offbeat.problems import Digits, Split, Supervised
 @pytest.mark.parametrize(
     ("given", "told"),
     [
-        ({"method": AsyncSGD}, "the class AsyncSGD; give one made of it, as in method=AsyncSGD()"),
-        ({"method": "AsyncSGD"}, "method is 'AsyncSGD'; give a method, as in"),
-        ({"problem": Digits}, "the class Digits; give one made of it, as in problem=Digits()"),
-        ({"problem": nn.Linear(3, 3)}, "Supervised makes one of a model and tensors"),
+        ({"method": AsyncSGD}, "the class AsyncSGD; pass an instance, such as method=AsyncSGD()"),
+        ({"method": "AsyncSGD"}, "method is 'AsyncSGD'; pass a method, such as"),
+        ({"problem": Digits}, "the class Digits; pass an instance, such as problem=Digits()"),
+        ({"problem": nn.Linear(3, 3)}, "Supervised wraps your own model and data"),
         (
             {"problem": nn.Sequential(nn.Linear(3, 3))},
-            "problem is an object of the class Sequential; give a problem",
+            "problem is an instance of Sequential; pass a problem",
         ),
-        ({"cluster": 4}, "cluster is 4; give a cluster, as in cluster=Cluster(workers=4)"),
-        ({"budget": 400}, "budget is 400; give a budget"),
+        ({"cluster": 4}, "cluster is 4; pass a cluster, such as cluster=Cluster(workers=4)"),
+        ({"budget": 400}, "budget is 400; pass a budget"),
         (
             {"optimizer": torch.optim.Adam([nn.Parameter(torch.zeros(1))])},
-            "give the class Adam and its settings, as in functools.partial(torch.optim.Adam, lr=",
+            "pass the class Adam and its settings, as in functools.partial(torch.optim.Adam, lr=",
         ),
     ],
 )

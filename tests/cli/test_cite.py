@@ -84,7 +84,7 @@ def test_a_class_of_the_users_own_file_is_cited(tmp_path, monkeypatch, capsys):
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        (["nofile.py:Mine"], "there is no file nofile.py to take Mine from"),
+        (["nofile.py:Mine"], "cannot import Mine: file nofile.py does not exist"),
         (["ADPSDG"], "cannot cite unknown name ADPSDG; did you mean ADPSGD"),
         (["--latex"], "unknown option --latex"),
     ],

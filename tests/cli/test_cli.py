@@ -569,7 +569,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "LocalSGD(4)"],
-            "cannot read 'LocalSGD(4)'; write Name or Name(setting=value)",
+            "cannot parse 'LocalSGD(4)'; expected Name or Name(setting=value)",
         ),
         (
             ["simulate", "--method", "LocalSGD(local_step=4)"],
@@ -621,7 +621,10 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--optimizer", "LAM"], "unknown optimizer LAM; did you mean LAMB"),
         ([*SIMULATE, "--optimizer", "Delayed", "--optimizer.delay", "3"], "Delayed wraps an opti"),
         ([*SIMULATE, "--optimizer", "LBFGS"], "optimizer LBFGS cannot be used: it evaluates"),
-        ([*SIMULATE, "--optimizer", "SparseAdam"], "optimizer SparseAdam cannot be used: it needs"),
+        (
+            [*SIMULATE, "--optimizer", "SparseAdam"],
+            "optimizer SparseAdam cannot be used: it requires",
+        ),
         (
             ["simulate", "--method", "SGD", "--problem", "MNIST", "--problem.data_dir", "nowhere"],
             "mnist is incomplete in nowhere",
@@ -633,7 +636,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ),
         (
             ["simulate", "--method", "my_file.py:Mind"],
-            "my_file.py has no Mind; it has Mine",
+            "my_file.py does not define Mind; it defines Mine",
         ),
         (["simulate", "--method", "my_file.py"], "as in my_file.py:MyClass"),
         (
@@ -644,21 +647,33 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             ["simulate", "--method", "SGD", "--problem", "my_file.py:forgotten"],
             "problem: forgotten returned None, which is not a Problem",
         ),
-        (["simulate", "--method", "nofile.py:Mine"], "there is no file nofile.py to take Mine"),
+        (
+            ["simulate", "--method", "nofile.py:Mine"],
+            "cannot import Mine: file nofile.py does not exist",
+        ),
         (
             ["simulate", "--method", "broken.py:Mine"],
             "broken.py: NameError: name 'Nonsense' is not defined",
         ),
-        (["simulate", "--method", "math.py:Mine"], "another module named math; rename the file"),
-        (["simulate", "--method", "my-file.py:Mine"], "no such names; call it my_file.py"),
-        (["simulate", "--method", "1.py:Mine"], "Python has no such names; call it my_1.py"),
+        (
+            ["simulate", "--method", "math.py:Mine"],
+            "another module is already named math; rename the file",
+        ),
+        (
+            ["simulate", "--method", "my-file.py:Mine"],
+            "invalid module name; rename it to my_file.py",
+        ),
+        (["simulate", "--method", "1.py:Mine"], "invalid module name; rename it to my_1.py"),
         (
             ["simulate", "--method", "SGD", "--problem", "my_file.py:untyped"],
             "problem: my_file.untyped is not a subclass of Problem; specify a subclass, or a "
             "function with the return annotation `-> Problem`",
         ),
         ([*SIMULATE, "--config", "none.yaml"], "config file none.yaml does not exist"),
-        ([*SIMULATE, "--config", "broken.yaml"], "config file broken.yaml, line 2 is not valid YAML"),
+        (
+            [*SIMULATE, "--config", "broken.yaml"],
+            "config file broken.yaml, line 2 is not valid YAML",
+        ),
         ([*SIMULATE, "--config", "text.yaml"], "config file text.yaml must be a mapping"),
         ([*SIMULATE, "--config", "typo.yaml"], "unknown option --sed; did you mean --seed"),
         (
@@ -675,14 +690,23 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         (["simulate", "--config", "{seed: ["], "config text, line 1 is not valid YAML: "),
         (["methods", "--all"], "unknown option --all; `offbeat methods --help` lists all options"),
         (["methods", "ADPSDG"], "unknown method ADPSDG; did you mean ADPSGD"),
-        (["methods", "BackupSyncSGD(backups=4)"], "backups is 4; it must be from 0 to below the"),
+        (
+            ["methods", "BackupSyncSGD(backups=4)"],
+            "backups is 4; it must be at least 0 and less than the",
+        ),
         (["problems", "--all"], "`offbeat problems` takes no options, not --all"),
         (["compare", "AsyncSDG"], "unknown method AsyncSDG; did you mean AsyncSGD"),
         (["compare", "AsyncSGD(server=2)"], "method: AsyncSGD has no setting 'server'; did you"),
-        (["compare", "AsyncSGD(2)"], "cannot read 'AsyncSGD(2)'; write Name or Name(setting="),
+        (["compare", "AsyncSGD(2)"], "cannot parse 'AsyncSGD(2)'; expected Name or Name(setting="),
         (["compare", "SGD", "--rates", "a,b"], "--rates a,b: expected comma-separated numbers"),
-        (["compare", "SGD", "--rates", "0.1,-1"], "rates are -1.0, 0.1; learning rates must be positive"),
-        (["compare", "SGD", "--target", "93"], "target is 93; an accuracy must be above 0 and at most 1"),
+        (
+            ["compare", "SGD", "--rates", "0.1,-1"],
+            "rates are -1.0, 0.1; learning rates must be positive",
+        ),
+        (
+            ["compare", "SGD", "--target", "93"],
+            "target is 93; an accuracy must be above 0 and at most 1",
+        ),
         (["compare", "SGD", "--jobs", "0"], "--jobs is 0; it must be at least 1"),
         (["compare", "SGD", "--out", "my_file.py/x"], "cannot write to --out my_file.py/x"),
     ],

@@ -109,7 +109,7 @@ def test_the_report_of_saved_results(tmp_path, capsys):
     assert "create separate reports" in capsys.readouterr().err
     (out / "collisions.npz").write_bytes(b"")
     assert main(["report", str(out), "--out", str(page)]) == 2
-    assert "is no result of `offbeat hogwild`" in capsys.readouterr().err
+    assert "is not a valid `offbeat hogwild` result" in capsys.readouterr().err
 
 
 def test_a_problem_of_one_s_own(tmp_path, monkeypatch):
@@ -153,7 +153,7 @@ def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
         (["SparseSVM(rows=many)"], "rows must be an integer, not 'many'"),
         (["SparseSVM(rows=0)"], "rows is 0; it must be at least 1"),
         (["SparseSVM(rows=5"], "SparseSVM(rows=5"),
-        (['SparseSVM(train="/none.svm")'], "there is no file /none.svm"),
+        (['SparseSVM(train="/none.svm")'], "file /none.svm does not exist"),
         (["SparseSVM", "--scheme", "hogwidl"], "unknown scheme hogwidl; did you mean hogwild"),
         (["SparseSVM", "--threads", "0"], "workers is 0; it must be at least 1"),
         (["SparseSVM", "--threads", "two"], "threads"),
@@ -168,7 +168,10 @@ def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
         (["SparseSVM", "--thread", "2"], "unknown option --thread"),
         (["SparseSVM", "--scheme", "averaging", "--watch"], "no collisions to watch"),
         (["SparseSVM", "--scheme", "hogwild++", "--watch"], "no collisions to watch"),
-        (["SparseSVM", "--scheme", "hogwild++", "--clusters", "3"], "3 clusters exceed the 2 workers"),
+        (
+            ["SparseSVM", "--scheme", "hogwild++", "--clusters", "3"],
+            "3 clusters exceed the 2 workers",
+        ),
         (["SparseSVM", "--scheme", "hogwild++", "--hold", "0"], "hold is 0"),
         (["SparseSVM", "--scheme", "hogwild+"], "did you mean hogwild++ or hogwild?"),
     ],

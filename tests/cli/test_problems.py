@@ -81,7 +81,7 @@ def linear(targets, test=None):
 )
 def test_classes_that_the_model_has_no_output_for_are_refused(problem):
     with pytest.raises(
-        ValueError, match=r"^Supervised: targets hold class 1[0-2] but the model has"
+        ValueError, match=r"^Supervised: targets contain class 1[0-2] but the model has"
     ):
         World(small_experiment(SGD(), problem=problem))
 

@@ -101,7 +101,9 @@ def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
         shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
 
     monkeypatch.setattr("offbeat.cli.commands.run.checked", check)
-    assert told(capsys) == "offbeat: the checkpoints in kept changed during startup; resume it again"
+    assert (
+        told(capsys) == "offbeat: the checkpoints in kept changed during startup; resume it again"
+    )
 
 
 def test_it_is_rank_0_that_goes_on_where_its_job_was(copied: Path, monkeypatch, capsys):

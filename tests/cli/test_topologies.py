@@ -30,7 +30,9 @@ def test_without_names_all_that_need_no_settings(capsys):
     assert set(TOPOLOGIES) - with_settings <= set(found)
     assert not with_settings & set(found)
     assert found["Hypercube"] == ["none"]
-    assert "Hypercube: Hypercube needs a power-of-two number of workers, not 6: use 4 or 8" in output
+    assert (
+        "Hypercube: Hypercube needs a power-of-two number of workers, not 6: use 4 or 8" in output
+    )
 
 
 def test_the_figures_of_a_ring(capsys):
@@ -93,11 +95,14 @@ def test_properties():
         (["--workers", "-3"], "--workers is -3; it must be at least 1"),
         (["--workers", "abc"], "workers must be an integer, not 'abc'"),
         (["Rng"], "unknown topology Rng; did you mean Ring?"),
-        (["Torus("], "cannot read 'Torus('; write Name or Name(setting=value)"),
-        (["Torus(4)"], "cannot read 'Torus(4)'; write Name or Name(setting=value)"),
+        (["Torus("], "cannot parse 'Torus('; expected Name or Name(setting=value)"),
+        (["Torus(4)"], "cannot parse 'Torus(4)'; expected Name or Name(setting=value)"),
         (["Torus(row=4)"], "Torus has no setting 'row'; did you mean rows?"),
-        (["none.py:Mine"], "there is no file none.py to take Mine from"),
-        (["Hypercube", "--workers", "6"], "Hypercube needs a power-of-two number of workers, not 6"),
+        (["none.py:Mine"], "cannot import Mine: file none.py does not exist"),
+        (
+            ["Hypercube", "--workers", "6"],
+            "Hypercube needs a power-of-two number of workers, not 6",
+        ),
         (["Ring", "--draw", "ring.gif"], "--draw ring.gif: the path must end in .png or .svg"),
         (["Ring", "--draw", "no/ring.png"], "cannot write to --draw no/ring.png: No such file"),
         (["Ring", "--round", "1"], "--round requires --draw PATH"),
