@@ -35,6 +35,10 @@ def simulate(
     evaluator: Literal["auto", "serial", "vmap", "pool"] = "auto",
     threads: int = 1,
     device: str = "cpu",
+    evaluate_train: int | None = None,
+    full_batch: bool = False,
+    delay: int = 0,
+    delay_std: float = 0.0,
     progress: Progress | None = None,
     directory: Path | str | None = None,
 ) -> Run:
@@ -55,6 +59,10 @@ def simulate(
         evaluator: The gradient backend. By default it is selected based on the model.
         threads: Number of PyTorch threads.
         device: Device for models and data, such as "cpu" or "cuda:0".
+        evaluate_train: Training samples used for `train_loss`; 0 disables it. Default: up to 1024.
+        full_batch: Compute every gradient on the worker's entire shard.
+        delay: Apply each gradient this many optimizer steps late.
+        delay_std: If positive, delays are normally distributed with this standard deviation.
         progress: Callback that receives the metrics of each evaluation.
         directory: If given, the run is saved here.
 
@@ -78,6 +86,10 @@ def simulate(
         evaluator=evaluator,
         threads=threads,
         device=device,
+        evaluate_train=evaluate_train,
+        full_batch=full_batch,
+        delay=delay,
+        delay_std=delay_std,
     )
     return simulate_experiment(experiment, progress, directory)
 
@@ -96,6 +108,10 @@ def run(
     evaluate_on: Literal["validation", "test"] = "test",
     threads: int = 1,
     device: str = "cpu",
+    evaluate_train: int | None = None,
+    full_batch: bool = False,
+    delay: int = 0,
+    delay_std: float = 0.0,
     inject: bool = False,
     progress: Progress | None = None,
     directory: Path | str | None = None,
@@ -128,6 +144,10 @@ def run(
         evaluate_on=evaluate_on,
         threads=threads,
         device=device,
+        evaluate_train=evaluate_train,
+        full_batch=full_batch,
+        delay=delay,
+        delay_std=delay_std,
         inject=inject,
     )
     return run_experiment(experiment, progress, directory)

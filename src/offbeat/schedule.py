@@ -1,76 +1,169 @@
-"""Learning-rate schedules: a factor on every base rate, by samples applied."""
+"""Learning rate schedules, as functions of the number of samples applied."""
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from typing import Self
+
+from .util.fields import OMIT_DEFAULT
 
 
 class Schedule(ABC):
-    """Position is counted in samples applied, so it means the same under every method."""
+    """A learning rate multiplier. Counting samples makes it comparable across methods."""
 
     @abstractmethod
     def factor(self, samples: int) -> float:
-        """What the base learning rates are multiplied by after that many samples."""
+        """Return the multiplier of the base learning rates after `samples` samples."""
+
+    def in_samples(self, epoch_size: int, budget: int | None) -> Self:
+        """Return this schedule with all lengths in samples, given those of an epoch and the run."""
+        return self
 
 
 @dataclass(frozen=True, kw_only=True)
-class Constant(Schedule):
-    """The base rate throughout."""
+class _WithWarmup(Schedule):
+    """A schedule that starts with a linear warm-up from 0.
+
+    Args:
+        warmup: length of the warm-up in samples.
+        warmup_epochs: length of the warm-up in epochs, instead of `warmup`.
+    """
+
+    warmup: int = field(default=0, metadata=OMIT_DEFAULT)
+    warmup_epochs: float = field(default=0.0, metadata=OMIT_DEFAULT)
+
+    def __post_init__(self) -> None:
+        _require_length("warmup", self.warmup)
+        _require_length("warmup_epochs", self.warmup_epochs)
+        if self.warmup and self.warmup_epochs:
+            raise ValueError("schedule: set either warmup or warmup_epochs, not both")
 
     def factor(self, samples: int) -> float:
+        if self.warmup_epochs:
+            raise _unresolved("warmup")
+        return samples / self.warmup if samples < self.warmup else self._after_warmup(samples)
+
+    @abstractmethod
+    def _after_warmup(self, samples: int) -> float: ...
+
+    def in_samples(self, epoch_size: int, budget: int | None) -> Self:
+        if not self.warmup_epochs:
+            return self
+        return replace(self, warmup=round(self.warmup_epochs * epoch_size), warmup_epochs=0.0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Constant(_WithWarmup):
+    """A constant learning rate, after an optional linear warm-up."""
+
+    def _after_warmup(self, samples: int) -> float:
         return 1.0
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cosine(Schedule):
-    """Linear warm-up to 1 over `warmup` samples, then a half cosine down to 0 at `total`."""
+class _Decay(_WithWarmup):
+    """A schedule that decays to 0.
 
-    total: int
+    Args:
+        warmup: length of the warm-up in samples.
+        total: length in samples, including the warm-up. Default: the budget.
+        epochs: length in epochs, instead of `total`.
+    """
+
     warmup: int = 0
+    total: int | None = None
+    epochs: float | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
-        _require_room(self.warmup, self.total)
+        if self.total is not None and not 0 <= self.warmup < self.total:
+            raise ValueError(
+                f"schedule: warmup {self.warmup} must be at least 0 and below total {self.total}"
+            )
+        super().__post_init__()
+        if self.epochs is not None:
+            if self.total is not None:
+                raise ValueError("schedule: set either total or epochs, not both")
+            if not self.warmup_epochs < self.epochs < math.inf:
+                raise ValueError(
+                    f"schedule: epochs is {self.epochs:g}; it must be finite and above "
+                    f"warmup_epochs {self.warmup_epochs:g}"
+                )
 
-    def factor(self, samples: int) -> float:
-        if samples < self.warmup:
-            return samples / self.warmup
-        progress = min(1.0, (samples - self.warmup) / (self.total - self.warmup))
-        return (1 + math.cos(math.pi * progress)) / 2
+    def in_samples(self, epoch_size: int, budget: int | None) -> Self:
+        if self.epochs is not None:
+            total = round(self.epochs * epoch_size)
+        else:
+            total = self.total or _require_budget(budget, "total")
+        return replace(super().in_samples(epoch_size, budget), total=total, epochs=None)
+
+    def _progress(self, samples: int) -> float:
+        if self.total is None:
+            raise _unresolved("total")
+        return min(1.0, (samples - self.warmup) / (self.total - self.warmup))
 
 
 @dataclass(frozen=True, kw_only=True)
-class Polynomial(Schedule):
-    """Linear warm-up to 1 over `warmup` samples, then (1 - progress)^power, 0 at `total`.
+class Cosine(_Decay):
+    """Linear warm-up, then cosine decay to 0 at `total` samples, `epochs` or the budget."""
 
-    LARS has power 2, LAMB power 1 after a warm-up.
+    def _after_warmup(self, samples: int) -> float:
+        return (1 + math.cos(math.pi * self._progress(samples))) / 2
+
+
+@dataclass(frozen=True, kw_only=True)
+class Polynomial(_Decay):
+    """Linear warm-up, then (1 - progress)^power until `total` samples, `epochs` or the budget.
+
+    Args:
+        power: the exponent. LARS uses 2 and LAMB uses 1.
     """
 
-    total: int
-    warmup: int = 0
     power: float = 1.0
 
     def __post_init__(self) -> None:
-        _require_room(self.warmup, self.total)
+        super().__post_init__()
         if not self.power > 0:
             raise ValueError(f"schedule: power is {self.power:g}; it must be positive")
 
-    def factor(self, samples: int) -> float:
-        if samples < self.warmup:
-            return samples / self.warmup
-        progress = min(1.0, (samples - self.warmup) / (self.total - self.warmup))
-        return (1 - progress) ** self.power
+    def _after_warmup(self, samples: int) -> float:
+        return (1 - self._progress(samples)) ** self.power
 
 
 @dataclass(frozen=True, kw_only=True)
-class Steps(Schedule):
-    """Multiply by `gamma` at each of `milestones`, given in samples."""
+class Steps(_WithWarmup):
+    """Multiplies the learning rate by `gamma` at each milestone.
 
-    milestones: tuple[int, ...]
+    Args:
+        milestones: in samples. Default: 50% and 75% of the budget.
+        epochs: the milestones in epochs, instead of `milestones`.
+        gamma: the decay factor.
+    """
+
+    milestones: tuple[int, ...] | None = None
+    epochs: tuple[float, ...] | None = field(default=None, metadata=OMIT_DEFAULT)
     gamma: float = 0.1
 
-    def factor(self, samples: int) -> float:
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.milestones is not None and self.epochs is not None:
+            raise ValueError("schedule: set either milestones or epochs, not both")
+        for epoch in self.epochs or ():
+            _require_length("epochs", epoch)
+
+    def in_samples(self, epoch_size: int, budget: int | None) -> Self:
+        milestones = self.milestones
+        if self.epochs is not None:
+            milestones = tuple(round(epoch * epoch_size) for epoch in self.epochs)
+        elif milestones is None:
+            total = _require_budget(budget, "milestones")
+            milestones = (total // 2, 3 * total // 4)
+        return replace(super().in_samples(epoch_size, budget), milestones=milestones, epochs=None)
+
+    def _after_warmup(self, samples: int) -> float:
+        if self.milestones is None:
+            raise _unresolved("milestones")
         return self.gamma ** sum(samples >= milestone for milestone in self.milestones)
 
 
@@ -78,9 +171,9 @@ class Steps(Schedule):
 class XuSchedule(Schedule):
     """(1 + decay t)^-power after t samples: for averaged SGD, such as `offbeat.optim.polyak`.
 
-    The paper's gamma_t = gamma_0 (1 + a gamma_0 t)^-c takes one sample a step: decay is a gamma_0
-    (divided by the batch size if steps are to count instead), c is `power`. A mean of iterates
-    wants a rate that falls more slowly than 1/t: c between 1/2 and 1.
+    The paper's gamma_t = gamma_0 (1 + a gamma_0 t)^-c takes one sample per step: decay is a gamma_0
+    (divided by the batch size to count steps instead), and c is `power`. Iterate averaging
+    needs a learning rate that decays more slowly than 1/t: c between 1/2 and 1.
 
     Reference: Xu, "Towards optimal one pass large scale learning with averaged stochastic gradient
     descent", 2011.
@@ -100,6 +193,18 @@ class XuSchedule(Schedule):
         return (1 + self.decay * samples) ** -self.power
 
 
-def _require_room(warmup: int, total: int) -> None:
-    if not 0 <= warmup < total:
-        raise ValueError(f"schedule: warmup {warmup} must be at least 0 and below total {total}")
+def _require_length(name: str, value: float) -> None:
+    if not 0 <= value < math.inf:
+        raise ValueError(f"schedule: {name} is {value:g}; it must be finite and not negative")
+
+
+def _require_budget(budget: int | None, name: str) -> int:
+    if budget is None:
+        raise ValueError(
+            f"schedule: a budget in seconds gives no length; set schedule.{name} or schedule.epochs"
+        )
+    return budget
+
+
+def _unresolved(name: str) -> ValueError:
+    return ValueError(f"schedule: outside a run, set {name} in samples or call in_samples() first")

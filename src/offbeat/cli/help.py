@@ -38,6 +38,7 @@ _TRAINING = {
     "--optimizer AdamW": "Optimizer from torch.optim or offbeat.optim.",
     "--optimizer.lr 0.01": "Learning rate.",
     "--budget.samples 60000": "Stop after this many samples over all workers.",
+    "--budget.epochs 5": "Stop after this many passes over the training set.",
     "--config FILE": "Read settings from a YAML file.",
     "--out DIR": "Output directory.",
 }

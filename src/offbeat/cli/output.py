@@ -79,9 +79,8 @@ def progress_bar(label: str, total: float, unit: str) -> Generator[Progress | No
 @contextmanager
 def run_progress(experiment: Experiment) -> Generator[Report | None]:
     """Reports each evaluation of a run on a progress bar."""
-    budget = experiment.budget
-    by_samples = budget.samples is not None
-    total = budget.samples if budget.samples is not None else budget.seconds or 1.0
+    by_samples = experiment.sample_budget is not None
+    total = experiment.sample_budget or experiment.budget.seconds or 1.0
     name, unit = type(experiment.method).__name__, "samples" if by_samples else "seconds"
     with progress_bar(name, total, unit) as bar:
         if bar is None:
@@ -148,7 +147,10 @@ def summary(run: Run) -> list[tuple[str, str]]:
     if run.metrics:
         last = run.metrics[-1]
         accuracy = "" if math.isnan(last.accuracy) else f"accuracy {last.accuracy:.2%}, "
-        lines.append((experiment.evaluate_on, f"{accuracy}loss {last.loss:.4g}"))
+        extra = "".join(f", {name} {value:.4g}" for name, value in last.extra.items())
+        lines.append((experiment.evaluate_on, f"{accuracy}loss {last.loss:.4g}{extra}"))
+        if not math.isnan(last.train_loss):
+            lines.append(("train", f"loss {last.train_loss:.4g} at epoch {last.epoch:.4g}"))
         seconds = "virtual seconds" if run.mode == "simulated" else "seconds"
         lines.append(
             (

@@ -209,7 +209,7 @@ def _at(experiment: Experiment, method: Method, rate: float, seed: int, part: An
 def _try(search: tuple[str, float, int, Experiment]) -> Trial:
     label, rate, seed, experiment = search
     # Only the last evaluation counts here.
-    never = 2 * (experiment.budget.samples or 1 << 60)
+    never = 2 * (experiment.sample_budget or 1 << 60)
     outcome = simulated(dataclasses.replace(experiment, evaluate_every=never))
     if isinstance(outcome, str):
         return Trial(label=label, rate=rate, seed=seed, error=outcome)

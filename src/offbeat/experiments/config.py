@@ -21,6 +21,7 @@ from ..cluster.catalogue import preset_config
 from ..util import yaml12
 from ..util.userfile import found_again, is_reference, reference_to
 from .experiment import DEFAULT_SAMPLES, Experiment, OptimizerClass
+from .optimizer_function import take_function
 from .options import CLASSES, spelled_out, value_of
 from .serialization import Unwritable, in_order, key_of, scalar
 
@@ -116,7 +117,12 @@ def parse(
     limits: Mapping[str, Any] = config.get("budget") or {}
     if not given and all(limits.get(name) is None for name in ("samples", "epochs", "seconds")):
         config["budget"] = {**limits, "samples": DEFAULT_SAMPLES}
+    function, rest = take_function(config.get("optimizer"), rest)
+    if function is not None:
+        config["optimizer"] = DEFAULTS["optimizer"]
     parsed = parser.parse_args(["--config", yaml12.dump(config), *rest])
+    if function is not None:
+        parsed.optimizer = function
     for key in DEFAULTS:
         if parsed[key] is None:
             raise ValueError(f"{key} is null; specify a class, or omit it to use the default")
@@ -125,7 +131,9 @@ def parse(
 
 def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment:
     """Build an experiment from parsed options; `given` supplies fields the parser skips."""
-    fields = parser.instantiate(parsed)
+    others = parsed.clone()
+    others.pop("optimizer")
+    fields = parser.instantiate(others)
     names = inspect.signature(Experiment).parameters
     values = {name: fields[name] for name in names if name in fields} | given
     values["optimizer"] = _optimizer(parsed.optimizer)

@@ -6,21 +6,26 @@ import functools
 import math
 import operator
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
-import torch
 from torch.optim import Optimizer
 
 from ..cluster import Cluster
 from ..core.method import Method
+from ..optim import Delayed
 from ..problems import IID, Partition, Problem
 from ..schedule import Constant, Schedule
 from ..tensors.flat_optimizer import UNUSABLE
 from ..util.arguments import require_made
+from ..util.fields import OMIT_DEFAULT
 
 OptimizerClass = Callable[[Iterable[Any]], Optimizer]
-"""A `torch.optim` class with its settings bound: `functools.partial(torch.optim.SGD, lr=0.1)`."""
+"""A `torch.optim` class with its settings bound: `functools.partial(torch.optim.SGD, lr=0.1)`.
+
+Any function of the parameters also works, and may return a list of optimizers. If its first
+argument is called `named_parameters`, it receives a list of (name, parameter) pairs.
+"""
 
 DEFAULT_SAMPLES = 30_000
 """Budget where none is given."""
@@ -28,24 +33,28 @@ DEFAULT_SAMPLES = 30_000
 
 @dataclass(frozen=True, kw_only=True)
 class Budget:
-    """When a run ends: at whichever comes first.
+    """Limits of a run, which stops at the first one reached.
 
     Args:
-        samples: gradients asked for, times the batch size; synchronous methods share it evenly.
-        seconds: of virtual time, or of wall time in a real run.
-        accuracy: reached at an evaluation.
+        samples: samples processed by all workers; synchronous methods divide them evenly.
+        epochs: passes over the training set by all workers together; may be fractional.
+        seconds: virtual time, or wall-clock time in a real run.
+        accuracy: stop at the first evaluation that reaches this accuracy.
     """
 
     samples: int | None = None
+    epochs: float | None = field(default=None, metadata=OMIT_DEFAULT)
     seconds: float | None = None
     accuracy: float | None = None
 
     def __post_init__(self) -> None:
-        for name in ("samples", "seconds", "accuracy"):
+        for name in ("samples", "epochs", "seconds", "accuracy"):
             value = getattr(self, name)
             if value is not None and not value > 0:
                 raise ValueError(f"budget.{name} is {value:g}; it must be positive")
-        if self.samples is None and self.seconds is None:
+        if self.epochs == math.inf:
+            raise ValueError("budget.epochs is inf; it must be finite")
+        if self.samples is None and self.epochs is None and self.seconds is None:
             raise ValueError(
                 "the budget has no limit: set budget.samples, budget.epochs or budget.seconds"
             )
@@ -64,26 +73,30 @@ _PARTS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """Everything that decides a run.
+    """The complete configuration of a run. Constructing one does not load data.
 
     Args:
-        method: the algorithm, with its own settings.
-        problem: model, loss, data and batch size.
-        cluster: workers, links and faults.
-        optimizer: the inner optimizer, any first-order one of torch.optim or offbeat.optim.
-        schedule: of the learning rate.
-        budget: when the run ends.
-        partition: how the training samples are dealt out to the workers.
-        seed: decides the initial model, the order of the data and every random choice.
-        evaluate_every: samples between evaluations; a thirtieth of the budget if not given.
-        evaluate_on: the part of the data that evaluations use.
-        evaluator: how the simulator computes gradients: one by one, batched, or on a pool of
-            threads; chosen from the model if not given. Bits depend on it.
-        threads: number of threads that PyTorch may use. Bits depend on it.
-        device: where models, data and parameters live, such as cpu or cuda:0. In a real run
-            cuda alone gives each process of a machine a GPU of its own, in turn.
-        inject: whether in a real run gradients take at least as long as the cluster says; the
-            simulator knows no other times.
+        method: The training algorithm.
+        problem: The model, loss, data and batch size.
+        cluster: Workers, links and faults.
+        optimizer: The inner optimizer: any first-order one from torch.optim or offbeat.optim.
+        schedule: The learning rate schedule.
+        budget: When to stop.
+        partition: How the training data is partitioned among workers.
+        seed: Seed for model initialization, data order and all other random choices.
+        evaluate_every: Samples between evaluations. Default: 1/30 of the budget.
+        evaluate_on: The data split to evaluate on.
+        evaluate_train: Training samples used for train_loss and train_accuracy; 0 disables them.
+            Default: the size of the evaluated split, up to 1024.
+        evaluator: The simulator's gradient backend, by default selected based on the model. Affects
+            rounding.
+        threads: Number of PyTorch threads. Affects rounding.
+        device: Device for models and data, such as cpu or cuda:0. In a real run, cuda assigns a
+            machine's GPUs to its processes round-robin.
+        inject: In a real run, make each gradient take at least the cluster's compute time.
+        full_batch: Compute every gradient on the worker's entire shard.
+        delay: Apply each gradient this many optimizer steps late, using offbeat.optim.Delayed.
+        delay_std: If positive, delays are normally distributed with this standard deviation.
     """
 
     method: Method
@@ -100,6 +113,10 @@ class Experiment:
     threads: int = 1
     device: str = "cpu"
     inject: bool = False
+    evaluate_train: int | None = field(default=None, metadata=OMIT_DEFAULT)
+    full_batch: bool = field(default=False, metadata=OMIT_DEFAULT)
+    delay: int = field(default=0, metadata=OMIT_DEFAULT)
+    delay_std: float = field(default=0.0, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
         for part, (kind, example) in _PARTS.items():
@@ -114,18 +131,16 @@ class Experiment:
         object.__setattr__(self, "seed", operator.index(self.seed))
         if self.seed < 0:
             raise ValueError(f"seed is {self.seed}; it must not be negative")
-        try:
-            torch.empty(0, device=self.device)
-        except (RuntimeError, AssertionError) as error:
-            reason = str(error).splitlines()[0]
-            raise ValueError(f"device {self.device!r} cannot be used: {reason}") from error
-        if torch.device(self.device).type == "meta":
-            raise ValueError("device 'meta' cannot be used: its tensors have no data")
+        for name in ("evaluate_train", "delay", "delay_std"):
+            if not 0 <= (value := getattr(self, name) or 0) < math.inf:
+                raise ValueError(f"{name} is {value:g}; it must be finite and not negative")
         if self.threads < 1:
             raise ValueError(f"threads is {self.threads}; it must be at least 1")
         if self.evaluate_every is not None and self.evaluate_every < 1:
             raise ValueError(f"evaluate_every is {self.evaluate_every}; it must be at least 1")
         name = getattr(optimizer_class(self.optimizer), "__name__", "")
+        if optimizer_class(self.optimizer) is Delayed:
+            raise ValueError("Delayed wraps another optimizer; select that one and set --delay")
         if name in UNUSABLE:
             raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE[name]}")
         workers = self.cluster.workers
@@ -144,41 +159,71 @@ class Experiment:
                 )
             if fault.kind == "join" and not self.method.survives_loss:
                 raise ValueError(
-                    f"{type(self.method).__name__} does not support late joins; remove the fault or "
-                    "use a method that tolerates node failure (see `offbeat methods`)"
+                    f"{type(self.method).__name__} does not support late joins; remove the fault "
+                    "or use a method that tolerates node failure (`offbeat methods`)"
                 )
         self.cluster.require_nodes(nodes)
-        quota = self.quota
-        if quota is not None and quota < 1:
+        if self.budget.epochs is None and not self.full_batch:
+            self.check_budget()
+
+    def check_budget(self) -> None:
+        """Raise ValueError if a worker would compute no gradient. May load the data."""
+        if self.quota == 0:
+            name = "samples" if self.sample_budget == self.budget.samples else "epochs"
             raise ValueError(
-                f"budget.samples {self.budget.samples} is less than one minibatch of "
-                f"{self.problem.batch_size} for each of {workers} workers"
+                f"budget.{name} {getattr(self.budget, name)} is less than one minibatch of "
+                f"{self.batch_size} for each of {self.cluster.workers} workers"
             )
+
+    @functools.cached_property
+    def epoch_size(self) -> int:
+        """The samples counted as one epoch. Loads the data."""
+        return self.epoch_size_for(len(self.problem.data().train))
+
+    def epoch_size_for(self, samples: int) -> int:
+        """Return `epoch_size` for a training set with this many samples."""
+        workers = self.cluster.workers
+        return max(1, samples // workers) * workers if self.full_batch else samples
+
+    @property
+    def batch_size(self) -> int:
+        """The samples counted per gradient. Loads the data if `full_batch` is set."""
+        if self.full_batch:
+            return self.epoch_size // self.cluster.workers
+        return self.problem.batch_size
+
+    @property
+    def sample_budget(self) -> int | None:
+        """The budget in samples, if any. Loads the data if the budget has epochs."""
+        if self.budget.epochs is None:
+            return self.budget.samples
+        samples = max(1, round(self.budget.epochs * self.epoch_size))
+        return min(samples, self.budget.samples or samples)
 
     @property
     def quota(self) -> int | None:
-        """Gradients of each worker of a synchronous method."""
-        if self.budget.samples is None or not self.method.synchronous:
+        """The number of gradients per worker, for a synchronous method."""
+        if self.sample_budget is None or not self.method.synchronous:
             return None
-        return self.budget.samples // (self.problem.batch_size * self.cluster.workers)
+        return self.sample_budget // (self.batch_size * self.cluster.workers)
 
     @property
     def gradients(self) -> float:
-        """Gradients of all workers together that the budget allows."""
-        if self.budget.samples is None:
+        """The total number of gradients that the budget allows."""
+        if self.sample_budget is None:
             return math.inf
         quota = self.quota
         if quota is not None:
             return quota * self.cluster.workers
-        return max(1, self.budget.samples // self.problem.batch_size)
+        return max(1, self.sample_budget // self.batch_size)
 
     @property
     def evaluation_interval(self) -> int:
         """Samples between evaluations."""
         if self.evaluate_every is not None:
             return self.evaluate_every
-        samples = self.budget.samples or 100 * self.problem.batch_size * self.cluster.workers
-        return max(self.problem.batch_size, samples // 30)
+        samples = self.sample_budget or 100 * self.batch_size * self.cluster.workers
+        return max(self.batch_size, samples // 30)
 
 
 def optimizer_class(optimizer: OptimizerClass | type[Optimizer]) -> Any:

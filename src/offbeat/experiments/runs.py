@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import dataclasses
 import json
 import platform
 import shutil
@@ -28,30 +27,9 @@ from ..util import yaml12
 from ..util.files import PART, whole
 from ..util.version import __version__
 from .experiment import Experiment
+from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
+from .metrics import Metrics as Metrics
 from .serialization import to_config
-
-
-@dataclass(frozen=True, kw_only=True)
-class Metrics:
-    """One evaluation of the model that the nodes stand for at that moment.
-
-    Args:
-        seconds: since the run began, virtual or wall.
-        samples: in gradients computed so far, by all workers.
-        steps: gradients applied so far, by all nodes.
-        loss: mean over the evaluated part of the data.
-        accuracy: 0..1, NaN where the problem has none.
-        consensus: root mean square distance of the workers' parameters to their mean.
-        bytes: sent so far.
-    """
-
-    seconds: float
-    samples: int
-    steps: int
-    loss: float
-    accuracy: float
-    consensus: float
-    bytes: int
 
 
 @dataclass(kw_only=True, eq=False)
@@ -117,9 +95,10 @@ class Run:
         seconds = self.traced - table["start_ns"].min(initial=np.iinfo(np.int64).max) / 1e9
         return spent / seconds if seconds > 0 else spent
 
-    def reached(self, accuracy: float) -> Metrics | None:
-        """The first evaluation with at least that accuracy."""
-        return next((row for row in self.metrics if row.accuracy >= accuracy), None)
+    def reached(self, accuracy: float, metric: str = "accuracy") -> Metrics | None:
+        """Return the first evaluation at which `metric` is at least as good as the given value."""
+        sign = 1 if higher_is_better(metric) else -1
+        return next((row for row in self.metrics if sign * row[metric] >= sign * accuracy), None)
 
     def save(self, directory: Path) -> None:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
@@ -130,11 +109,15 @@ class Run:
         (directory / "run.json").unlink(missing_ok=True)
         with whole(directory / "experiment.yaml") as path:
             config = to_config(self.experiment) | self.resolved
-            path.write_text(yaml12.dump(config))
-        with whole(directory / "metrics.csv") as path, path.open("w", newline="") as file:
+            path.write_text(yaml12.dump(config), encoding="utf-8")
+        with (
+            whole(directory / "metrics.csv") as path,
+            path.open("w", newline="", encoding="utf-8") as file,
+        ):
             writer = csv.writer(file)
-            writer.writerow(COLUMNS)
-            writer.writerows([[getattr(row, name) for name in COLUMNS] for row in self.metrics])
+            names = [*COLUMNS, *dict.fromkeys(name for row in self.metrics for name in row.extra)]
+            writer.writerow(names)
+            writer.writerows([[row.get(name) for name in names] for row in self.metrics])
         with whole(directory / "trace.npz") as path:
             self.trace.save(path)
         with whole(directory / "model.safetensors") as path:
@@ -152,13 +135,11 @@ class Run:
             "bytes": {name: (directory / name).stat().st_size for name in FILES},
         }
         with whole(directory / "run.json") as path:
-            path.write_text(json.dumps(summary, indent=2) + "\n")
+            path.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
 
 
 FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
 """A run directory has these and run.json, which is written last."""
-COLUMNS = [f.name for f in dataclasses.fields(Metrics)]
-"""Columns of metrics.csv."""
 
 
 def load_run(directory: Path | str) -> Run:
@@ -172,7 +153,7 @@ def load_run(directory: Path | str) -> Run:
     folder = Path(directory)
     require_finished(folder)
     with _readable(folder / "run.json") as path:
-        summary = json.loads(path.read_text())
+        summary = json.loads(path.read_text(encoding="utf-8"))
         names, shapes = summary["layout"]["names"], summary["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
         sizes = summary["bytes"]
@@ -235,22 +216,14 @@ def load_parameters(directory: Path, layout: Layout) -> Tensor:
 
 
 def _read_metrics(path: Path) -> list[Metrics]:
-    with path.open(newline="") as file:
+    with path.open(newline="", encoding="utf-8") as file:
         header, *rows = csv.reader(file)
-    if header != COLUMNS:
-        raise ValueError(f"its columns are {', '.join(header)}, not {', '.join(COLUMNS)}")
-    return [
-        Metrics(
-            seconds=float(seconds),
-            samples=int(samples),
-            steps=int(steps),
-            loss=float(loss),
-            accuracy=float(accuracy),
-            consensus=float(consensus),
-            bytes=int(sent),
-        )
-        for seconds, samples, steps, loss, accuracy, consensus, sent in rows
-    ]
+    if missing := [name for name in REQUIRED_COLUMNS if name not in header]:
+        raise ValueError(f"missing columns {', '.join(missing)}")
+    for line, row in enumerate(rows, 2):
+        if len(row) != len(header):
+            raise ValueError(f"line {line} has {len(row)} values; expected {len(header)}")
+    return [Metrics.from_dict(dict(zip(header, row, strict=True))) for row in rows]
 
 
 @contextmanager

@@ -34,7 +34,7 @@ def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequ
 def course_lenet(channels: int = 3, classes: int = 100, *, padding: int = 0) -> nn.Sequential:
     """The wide LeNet of course projects on CIFAR: (N, channels, p, p) to logits (N, classes).
 
-    Two convolutions with 64 channels and 5x5 kernels, each with ReLU and 2x2 max-pooling, and linear
+    Two 5x5 convolutions with 64 channels, each with ReLU and 2x2 max-pooling, and linear
     layers of 1600-384-192-classes with ReLUs between; p as for `lenet5`. 815,332 parameters for
     CIFAR-100.
     """

@@ -1,13 +1,17 @@
 """Training problems: a model, its data, a loss and evaluation metrics."""
 
+from offbeat.problems.batch import call_model
 from offbeat.problems.cifar import CIFAR10, CIFAR100
 from offbeat.problems.classification import Classification
+from offbeat.problems.datasets import DatasetSplit, StreamSplit
 from offbeat.problems.digits import Digits
+from offbeat.problems.evaluation import evaluate_model
 from offbeat.problems.least_squares import LeastSquares
 from offbeat.problems.libsvm import LIBSVM
 from offbeat.problems.mnist import MNIST, FashionMNIST
 from offbeat.problems.partition import IID, Batches, ByLabel, Dirichlet, Partition, shard, top_up
-from offbeat.problems.problem import Data, DataError, Problem, Split, Summary
+from offbeat.problems.problem import Data, DataError, Problem, Summary
+from offbeat.problems.samples import Samples, Split
 from offbeat.problems.supervised import Supervised
 from offbeat.problems.text import CharacterText
 
@@ -39,15 +43,20 @@ __all__ = [
     "Classification",
     "Data",
     "DataError",
+    "DatasetSplit",
     "Digits",
     "Dirichlet",
     "FashionMNIST",
     "LeastSquares",
     "Partition",
     "Problem",
+    "Samples",
     "Split",
+    "StreamSplit",
     "Summary",
     "Supervised",
+    "call_model",
+    "evaluate_model",
     "shard",
     "top_up",
 ]

@@ -4,10 +4,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from offbeat.problems.batch import IGNORED
 from offbeat.problems.problem import Problem
-
-IGNORED = -100
-"""The target that `F.cross_entropy` leaves out of the loss unless told otherwise."""
 
 
 class Classification(Problem):

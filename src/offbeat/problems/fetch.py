@@ -164,7 +164,7 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
 
 
 def _record(sha256: str, url: str, path: Path) -> None:
-    path.with_name(path.name + RECORDED).write_text(f"{sha256}  {path.name}\n")
+    path.with_name(path.name + RECORDED).write_text(f"{sha256}  {path.name}\n", encoding="utf-8")
     warnings.warn(
         f"{url} has no published checksum, so the download is unverified; its sha256 {sha256} "
         f"is saved in {path.name}{RECORDED} and verified on later reads",
@@ -174,7 +174,7 @@ def _record(sha256: str, url: str, path: Path) -> None:
 
 def _recorded(path: Path) -> str | None:
     beside = path.with_name(path.name + RECORDED)
-    return beside.read_text().split()[0] if beside.is_file() else None
+    return beside.read_text(encoding="utf-8").split()[0] if beside.is_file() else None
 
 
 def _locate(file: PublishedFile, folders: Sequence[Path]) -> tuple[Path, str | None] | None:

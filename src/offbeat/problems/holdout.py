@@ -1,18 +1,23 @@
 """Deterministic, stratified hold-out splits."""
 
+from typing import TypeVar
+
 import torch
 from torch import Tensor
 
-from offbeat.problems.problem import Split
+from offbeat.problems.samples import Samples
+
+S = TypeVar("S", bound=Samples)
 
 
-def hold_out(split: Split, fraction: float) -> tuple[Split, Split]:
+def hold_out(split: S, fraction: float) -> tuple[S, S]:
     """Divide `split` into (kept, held out), the same way every time.
 
     Samples are ordered by class, and by position within a class, and round(fraction * N) evenly
     spaced ones are held out: each class gives its share, to within one sample, and no random
     number is involved. Targets that are not classes, one integer a sample, keep their order.
-    Both parts keep the order of `split`, and both have at least one sample.
+    Both parts keep the order of `split`, and both have at least one sample. A stream holds out
+    its first samples instead.
 
     Raises:
         ValueError: if `fraction` is not between 0 and 1, or there are fewer than two samples.
@@ -22,9 +27,11 @@ def hold_out(split: Split, fraction: float) -> tuple[Split, Split]:
     if samples < 2:
         raise ValueError(f"a hold-out split needs at least two samples, got {samples}")
     order = torch.arange(samples)
-    if is_classes(split.targets):
-        order = split.targets.argsort(stable=True)
     count = min(max(round(fraction * samples), 1), samples - 1)
+    if split.sequential:
+        return split.take(order[count:]), split.take(order[:count])
+    if (labels := split.known_labels()) is not None and is_classes(labels):
+        order = labels.argsort(stable=True)
     # The middle of each of `count` equal stretches.
     places = ((2 * torch.arange(count) + 1) * samples) // (2 * count)
     held = torch.zeros(samples, dtype=torch.bool)

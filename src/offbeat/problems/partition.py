@@ -230,6 +230,26 @@ class Batches:
         self._epoch = epoch
 
 
+class StreamBatches:
+    """The minibatches of one worker from a stream, whose batches go to the workers in turn."""
+
+    def __init__(self, length: int, batch_size: int, workers: int, rank: int) -> None:
+        if length < batch_size * workers:
+            raise ValueError(
+                f"the stream has {length} training samples, fewer than batch_size {batch_size} "
+                f"for each of {workers} workers: use smaller minibatches or fewer workers"
+            )
+        self._length = length
+        self._batch_size = batch_size
+        self._workers = workers
+        self._rank = rank
+
+    def indices(self, step: int) -> Tensor:
+        """Return the indices (b,) into a `StreamSplit` for `step`."""
+        epoch, place = divmod(step * self._workers + self._rank, self._length // self._batch_size)
+        return epoch * self._length + place * self._batch_size + torch.arange(self._batch_size)
+
+
 def _generator(seed: int) -> np.random.Generator:
     return np.random.Generator(np.random.PCG64(seed))
 

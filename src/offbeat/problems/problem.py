@@ -1,98 +1,81 @@
-"""What every problem offers: a model, data in three parts, a loss and an evaluation."""
+"""The interface of a problem: a model, three data splits, a loss and metrics."""
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 from torch import Tensor, nn
 
+from offbeat.problems.batch import IGNORED, Batch
+from offbeat.problems.samples import Samples
+from offbeat.problems.samples import Split as Split
+
 
 class DataError(ValueError):
-    """A data set is missing, corrupt or cannot be downloaded; the text is one line for the user."""
-
-
-@dataclass(frozen=True, eq=False)
-class Split:
-    """Samples and what is to be predicted for them.
-
-    Splits are shared between all users of a problem: read them, never write into them.
-
-    Raises:
-        ValueError: if they are no tensors, or differ in their number of samples.
-    """
-
-    inputs: Tensor  # (N, ...)
-    targets: Tensor  # (N, ...)
-
-    def __post_init__(self) -> None:
-        given: dict[str, object] = {"inputs": self.inputs, "targets": self.targets}
-        for what, value in given.items():
-            if not isinstance(value, Tensor):
-                raise ValueError(
-                    f"{what} of a split are a {type(value).__name__}; make a tensor of them, such "
-                    "as by torch.as_tensor"
-                )
-        if len(self.inputs) != len(self.targets):
-            raise ValueError(
-                f"a split needs one target a sample: {len(self.inputs)} inputs, "
-                f"{len(self.targets)} targets"
-            )
-
-    def __len__(self) -> int:
-        return len(self.inputs)
-
-    def to(self, device: str) -> "Split":
-        """The same samples on that device."""
-        return Split(self.inputs.to(device), self.targets.to(device))
-
-    def take(self, indices: Tensor) -> "Split":
-        """The samples at `indices` (n,), copied."""
-        return Split(self.inputs[indices], self.targets[indices])
+    """A dataset is missing, corrupt or cannot be downloaded."""
 
 
 @dataclass(frozen=True, eq=False)
 class Data:
-    """The parts of a data set: train on the first, choose by the second, report the third."""
+    """The training, validation and test splits of a dataset.
 
-    train: Split
-    validation: Split
-    test: Split
+    Args:
+        augment: maps the inputs and targets of each training batch to new ones. The global random
+            generators are seeded per gradient before it is called.
+    """
+
+    train: Samples
+    validation: Samples
+    test: Samples
+    augment: Callable[[Any, Any], Batch] | None = None
 
     def to(self, device: str) -> "Data":
-        """The same data on that device."""
-        return Data(self.train.to(device), self.validation.to(device), self.test.to(device))
+        """Return the same data on `device`."""
+        splits = (self.train, self.validation, self.test)
+        moved = {id(split): split.to(device) for split in splits}
+        train, validation, test = (moved[id(split)] for split in splits)
+        return Data(train, validation, test, self.augment)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Summary:
-    """What `offbeat problems` says of a problem with its default settings."""
+    """The row that `offbeat problems` prints for a problem with default settings."""
 
     samples: str
-    """How many to train and validate with, and to test with."""
+    """The number of training (including validation) and test samples."""
     inputs: str
-    """Shape and kind of one sample."""
+    """The shape and type of one sample."""
     classes: str
     source: str
     """Where the data comes from."""
 
 
-class Problem(ABC):
-    """Something to train: subclasses are frozen keyword-only dataclasses, pure data.
+class Accumulator(Protocol):
+    """A metric accumulated over batches, such as a `torchmetrics.Metric`."""
 
-    Equal problems share one copy of their data. A subclass that has its own `__post_init__`
-    calls this one.
+    def update(self, outputs: Any, targets: Any, /) -> object: ...
+
+    def compute(self) -> float | Tensor: ...
+
+
+class Problem(ABC):
+    """A model, its data and a loss. Subclasses are frozen keyword-only dataclasses.
+
+    Equal problems should share one copy of their data. A subclass that defines `__post_init__`
+    must call this one.
 
     Raises:
         ValueError: if `batch_size` is below 1.
     """
 
     batch_size: int
-    """Samples of one minibatch; a field of every subclass."""
+    """The batch size per worker; a field of every subclass."""
     summary: ClassVar[Summary | None] = None
     imports: ClassVar[tuple[str, ...]] = ()
-    """Modules that `data` takes long to import: the processes of a run share one import."""
+    """Slow imports that `data` needs, loaded once before worker processes are forked."""
     made_by: Any = None
-    """What a config file says of it, where that is the function that made it, or its own name."""
+    """The config entry of the function or named object that supplied this problem, if any."""
 
     def __post_init__(self) -> None:
         if self.batch_size < 1:
@@ -100,24 +83,47 @@ class Problem(ABC):
 
     @abstractmethod
     def model(self) -> nn.Module:
-        """A fresh model, its random start drawn from torch's global generator."""
+        """Return a new model, initialized from torch's global generator."""
 
     @abstractmethod
     def data(self) -> Data:
-        """The data, loaded at the first call of equal problems.
+        """Return the data, loading it on first use.
 
         Raises:
             DataError: if files are missing, corrupt or cannot be downloaded.
         """
 
     def available(self) -> bool:
-        """Whether the files that `data` needs are on this machine; they may still be damaged."""
+        """Return whether the data files exist on this machine, without verifying them."""
         return True
 
     @abstractmethod
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Mean loss of a minibatch, a scalar; `torch.func` can differentiate and vmap it."""
+    def loss(self, outputs: Any, targets: Any) -> Tensor:
+        """Return the mean loss of a batch as a scalar tensor."""
 
-    @abstractmethod
-    def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        """Mean metrics of a whole split: always "loss", and "accuracy" (0..1) of a classifier."""
+    def evaluate(self, outputs: Any, targets: Any) -> dict[str, float]:
+        """Return the means over a batch of "loss", "accuracy" (0 to 1, optional) and others."""
+        return {"loss": self.loss(outputs, targets).item()}
+
+    def evaluation_weight(self, outputs: Any, targets: Any) -> float | None:
+        """Return the number of terms in a batch's means, or None for one per sample.
+
+        The default counts the integer targets other than -100, so padding has no weight.
+        """
+        if not isinstance(targets, Tensor) or targets.is_floating_point() or targets.is_complex():
+            return None
+        if "CausalLM" in type(outputs).__name__:
+            targets = targets[..., 1:]  # Hugging Face shifts the labels inside the model.
+        return int((targets.long() != IGNORED).sum())
+
+    def accumulators(self) -> Mapping[str, Accumulator]:
+        """Return new accumulators for metrics that are not means, such as F1."""
+        return {}
+
+    def derived_metrics(self, means: Mapping[str, float]) -> dict[str, float]:
+        """Return metrics computed from the means over a whole split, such as perplexity."""
+        return {}
+
+    def model_metrics(self, model: nn.Module, samples: Samples) -> dict[str, float]:
+        """Return metrics that run the model themselves, such as BLEU. It is in eval mode."""
+        return {}

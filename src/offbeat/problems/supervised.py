@@ -1,74 +1,137 @@
-"""A user's own model and tensors as a problem."""
+"""A problem made from your own model and data."""
 
-from collections.abc import Callable
-from dataclasses import dataclass
+import copy
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
+from numbers import Real
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import Dataset
 
+from offbeat.problems.batch import Batch, output_named
 from offbeat.problems.classification import accuracy, class_beyond
+from offbeat.problems.datasets import Collate, as_samples
+from offbeat.problems.evaluation import as_number
 from offbeat.problems.holdout import check_fraction, hold_out, is_classes
-from offbeat.problems.problem import Data, Problem, Split
+from offbeat.problems.problem import Accumulator, Data, Problem
+from offbeat.problems.samples import Samples
+from offbeat.util.fields import OMIT_DEFAULT
+
+Source = Samples | Dataset[Any] | Sequence[Any]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Supervised(Problem):
-    """Any module trained on tensors held in memory; built in Python, not from a file.
+    """Trains any module on a `Dataset`, an `IterableDataset` or a `Split` of tensors.
 
-    "accuracy" is reported where targets are class numbers (N,) and outputs are (N, classes), of two
-    classes or more.
+    Batches may be tuples that end with the target, or dicts; see `call_model`. Accuracy is reported
+    if the targets are class indices (N,) and the output, or its `logits`, is (N, classes).
 
     Args:
-        model_factory: makes a new module at each call, drawing its start from torch's global
-            generator.
-        train: samples to train on, out of which the validation part is taken.
-        test: samples to report on.
-        loss_function: (outputs, targets) to the scalar mean loss, such as `F.cross_entropy`.
+        model_factory: returns a new module, initialized from torch's global generator.
+        train: the training data.
+        test: the test data.
+        loss_function: maps (outputs, targets) to the mean loss, such as `F.cross_entropy`. By
+            default the model returns its own loss: as a scalar, as `loss`, or within a tuple.
         batch_size: batch size per worker.
-        validation: fraction of the training data held out for validation.
+        validation: the validation data, or the fraction of `train` to hold out for it.
+        collate_fn: merges a list of samples from a dataset into a batch, as in `DataLoader`.
+        num_workers: processes that prefetch training batches from a dataset. Default: none.
+        augment: maps the (inputs, targets) of each training batch to new ones.
+        metrics: additional metrics by name. Each is a function from (outputs, targets) to the
+            batch mean, or an object with `update(outputs, targets)` and `compute()`.
 
     Raises:
-        ValueError: if `batch_size` or `validation` is out of range.
+        ValueError: if an argument is out of range or has an unsupported type.
     """
 
     model_factory: Callable[[], nn.Module]
-    train: Split
-    test: Split
-    loss_function: Callable[[Tensor, Tensor], Tensor]
+    train: Source
+    test: Source
+    loss_function: Callable[[Any, Any], Tensor] | None = None
     batch_size: int
-    validation: float = 0.1
+    validation: float | Source = 0.1
+    collate_fn: Collate | None = field(default=None, metadata=OMIT_DEFAULT)
+    num_workers: int | None = field(default=None, metadata=OMIT_DEFAULT)
+    augment: Callable[[Any, Any], Batch] | None = field(default=None, metadata=OMIT_DEFAULT)
+    metrics: Mapping[str, Any] | None = field(default=None, hash=False, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_fraction(self.validation)
+        if isinstance(self.model_factory, nn.Module):
+            raise ValueError("model_factory is a model; pass a function, such as `lambda: model`")
+        for name in ("train", "validation", "test"):
+            given = getattr(self, name)
+            if name == "validation" and isinstance(given, Real):
+                check_fraction(float(given))
+            else:
+                wrapped = as_samples(name, given, self.collate_fn, self.num_workers)
+                object.__setattr__(self, name, wrapped)
+        for name, metric in (self.metrics or {}).items():
+            if not (callable(metric) or _accumulates(metric)):
+                raise ValueError(
+                    f"metric {name!r} must be a function or have update() and compute(), "
+                    f"got {type(metric).__name__}"
+                )
 
     def model(self) -> nn.Module:
         return self.model_factory()
 
     def data(self) -> Data:
-        return _divide(self.train, self.test, self.validation)
+        sources: list[Any] = [self.train, self.test, self.validation]
+        data = _divide(*sources)
+        if self.augment is None:
+            return data
+        return Data(data.train, data.validation, data.test, self.augment)
 
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        return self.loss_function(outputs, targets)
+    def loss(self, outputs: Any, targets: Any) -> Tensor:
+        if self.loss_function is not None:
+            return self.loss_function(outputs, targets)
+        unnamed = outputs if isinstance(outputs, tuple | list) else [outputs]
+        for candidate in (output_named(outputs, "loss"), *unnamed):
+            if isinstance(candidate, Tensor) and candidate.ndim == 0:
+                return candidate
+        raise ValueError(
+            "the model returned no scalar loss; pass loss_function, or add labels to its inputs"
+        )
 
-    def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
-        with torch.no_grad():
-            metrics = {"loss": self.loss(outputs, targets).item()}
-        if self._has_classes(outputs, targets):
-            metrics["accuracy"] = accuracy(outputs, targets)
-        return metrics
+    @torch.no_grad()
+    def evaluate(self, outputs: Any, targets: Any) -> dict[str, float]:
+        means = super().evaluate(outputs, targets)
+        logits = outputs if isinstance(outputs, Tensor) else output_named(outputs, "logits")
+        if _has_classes(logits, targets):
+            means["accuracy"] = accuracy(logits, targets)
+        for name, metric in (self.metrics or {}).items():
+            if not _accumulates(metric):
+                means[name] = as_number(name, metric(outputs, targets))
+        return means
 
-    @staticmethod
-    def _has_classes(outputs: object, targets: Tensor) -> bool:
-        """Whether there is an output for each class that is among the targets, and several."""
-        if not isinstance(outputs, Tensor) or outputs.ndim != 2 or outputs.shape[1] < 2:
-            return False
-        return is_classes(targets) and class_beyond(outputs, targets) is None
+    def accumulators(self) -> Mapping[str, Accumulator]:
+        metrics = (self.metrics or {}).items()
+        copies = {name: copy.deepcopy(metric) for name, metric in metrics if _accumulates(metric)}
+        for metric in copies.values():
+            if hasattr(metric, "reset"):
+                metric.reset()
+        return copies
 
 
-# Small, because what it holds keeps the users' tensors alive.
+def _accumulates(metric: object) -> bool:
+    return hasattr(metric, "update") and hasattr(metric, "compute")
+
+
+def _has_classes(logits: object, targets: object) -> bool:
+    """Return whether there are several logits, including one for every target class."""
+    if not (isinstance(logits, Tensor) and isinstance(targets, Tensor) and is_classes(targets)):
+        return False
+    return logits.ndim == 2 and logits.shape[1] > 1 and class_beyond(logits, targets) is None
+
+
+# Small, because the cache keeps the user's tensors alive.
 @lru_cache(maxsize=2)
-def _divide(train: Split, test: Split, validation: float) -> Data:
-    kept, held = hold_out(train, validation)
-    return Data(train=kept, validation=held, test=test)
+def _divide(train: Samples, test: Samples, validation: float | Samples) -> Data:
+    if not isinstance(validation, Samples):
+        train, validation = hold_out(train, validation)
+    return Data(train=train, validation=validation, test=test)

@@ -58,7 +58,7 @@ def chance_of(experiment: Experiment) -> float:
     Raises:
         ValueError: if the problem is not a classification problem.
     """
-    targets = getattr(experiment.problem.data(), experiment.evaluate_on).targets
+    targets = getattr(experiment.problem.data(), experiment.evaluate_on).labels()
     if targets.is_floating_point():
         raise ValueError(f"--stable: {type(experiment.problem).__name__} has no accuracy")
     return targets.flatten().bincount().max().item() / targets.numel()

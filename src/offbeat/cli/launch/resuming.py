@@ -170,7 +170,7 @@ class Resumption:
         if diverged is not None:
             line = f"the run in {directory} already ended after {had} with an error: {diverged}"
             return Ended(line=line, code=1)
-        larger = "increase --budget.samples or --budget.seconds to continue"
+        larger = "increase --budget.samples, --budget.epochs or --budget.seconds to continue"
         line = f"the run in {directory} already ended after {had}; {larger}"
         return Ended(line=line)
 
@@ -208,7 +208,7 @@ def _has_had_its_samples(checkpoint: Checkpoint, experiment: Experiment) -> bool
     synchronous one have a share each, and a lost one's stays undone.
     """
     if experiment.quota is None:
-        return checkpoint.samples >= experiment.gradients * experiment.problem.batch_size
+        return checkpoint.samples >= experiment.gradients * experiment.batch_size
     left = [rank for rank in checkpoint.nodes if rank < experiment.cluster.workers]
     try:
         states = (read_state(checkpoint.node(rank)) for rank in left)

@@ -297,7 +297,7 @@ class Checkpointing:
             samples=samples,
             seconds=self._course.seconds,
             # Not those that were taken: some lie in store, or were for what nobody computed.
-            tickets=samples // self._world.problem.batch_size,
+            tickets=samples // self._world.batch_size,
             steps=steps,
             bytes=sent,
             metrics=tuple(self._evaluations.metrics),

@@ -55,7 +55,7 @@ class Evaluations:
         self._progress = progress
         self._tell = tell
         self._interval = world.experiment.evaluation_interval
-        self._batch_size = world.problem.batch_size
+        self._batch_size = world.batch_size
         self._due = self._interval
         self._asked = 0
         self._answers: dict[int, tuple[list[Snapshot], Status]] = {}

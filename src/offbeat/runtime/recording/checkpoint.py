@@ -9,7 +9,6 @@ A checkpoint is renamed into place once it is complete and synced. The latest tw
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
 import json
 import math
@@ -34,7 +33,10 @@ from ..engine.status import Status
 FORMAT = 2
 KEPT = 2
 """Checkpoints of a run: if the last one is torn there is the one before."""
-_FIXED = ("method", "problem", "optimizer", "partition", "seed", "device", "cluster.workers")
+_FIXED = (
+    *("method", "problem", "optimizer", "partition", "seed", "device", "cluster.workers"),
+    *("full_batch", "delay", "delay_std"),
+)
 """Settings that a run keeps when it is resumed; its budget, say, may be another."""
 
 _SAID = ("samples", "seconds", "tickets", "steps", "bytes", "nodes", "every", "versions")
@@ -180,7 +182,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
             tickets=int(summary["tickets"]),
             steps=int(summary["steps"]),
             bytes=int(summary["bytes"]),
-            metrics=tuple(_metrics(row) for row in summary["metrics"]),
+            metrics=tuple(Metrics.from_dict(row) for row in summary["metrics"]),
             nodes=tuple(int(rank) for rank in summary["nodes"]),
             every=summary.get("every"),
             versions=dict(summary["versions"]),
@@ -233,7 +235,7 @@ def _summary(checkpoint: Checkpoint, contents: Mapping[str, bytes]) -> bytes:
         "format": FORMAT,
         **{name: getattr(checkpoint, name) for name in _SAID},
         "metrics": [
-            {k: None if math.isnan(v) else v for k, v in dataclasses.asdict(row).items()}
+            {k: None if math.isnan(v) else v for k, v in row.as_dict().items()}
             for row in checkpoint.metrics
         ],
         "files": {
@@ -288,11 +290,6 @@ def _content(path: Path, summary: Mapping[str, Any], name: str) -> bytes:
     if zlib.crc32(content) != expected["crc32"]:
         raise CheckpointError(f"{file} is corrupt: checksum mismatch")
     return content
-
-
-def _metrics(row: Mapping[str, Any]) -> Metrics:
-    values: dict[str, Any] = {k: math.nan if v is None else v for k, v in row.items()}
-    return Metrics(**values)
 
 
 def _line(error: BaseException) -> str:

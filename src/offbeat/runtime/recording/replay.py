@@ -14,7 +14,6 @@ from ...experiments.experiment import Experiment
 from ...experiments.runs import Run
 from ...tensors.parameters import Values
 from ..engine.clock import SECOND
-from ..training.gradient_backends import SerialEvaluator
 from ..training.world import World
 from .journal import JournalError
 from .replay_executor import Follower
@@ -28,7 +27,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             surviving node holds a model.
     """
     world = World(experiment)
-    evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
+    evaluator = world.serial_evaluator()
 
     def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:
         job = world.job(node.rank, request)
@@ -46,7 +45,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             replay.add(world.node(rank, replay, world.initial))
         replay.follow()
         seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
-        samples = replay.computed * experiment.problem.batch_size
+        samples = replay.computed * world.batch_size
         # On the CPU, as those of real runs are.
         held = [replay.snapshot(node) for node in replay.survivors]
         row, vector = world.measure(held, seconds, samples, replay.steps, replay.bytes_sent)
@@ -54,6 +53,7 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         raise JournalError(f"the recorded run ended without a model: {lost}") from lost
     finally:
         replay.scheduler.close()
+        world.close()
         torch.set_num_threads(threads)
     notes = [*world.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
     if replay.restored:

@@ -10,9 +10,6 @@ from ..training.gradient_backends import (
     EvaluatorName,
     Job,
     PoolEvaluator,
-    SerialEvaluator,
-    choose_evaluator,
-    require_suitable,
 )
 from ..training.vmap import VmapEvaluator, programs_of
 from ..training.world import World
@@ -24,11 +21,7 @@ class Gradients:
     def __init__(self, world: World) -> None:
         experiment = world.experiment
         cluster = experiment.cluster
-        name = experiment.evaluator
-        if name == "auto":
-            name = choose_evaluator(world.module, cluster.workers, draws=world.draws)
-        require_suitable(name, world.module, draws=world.draws)
-        self.evaluator: EvaluatorName = name
+        self.evaluator: EvaluatorName = world.evaluator_name()
         self._world = world
         self._computer = self._make_evaluator()
         self._jobs: dict[GradientRequest, Job] = {}
@@ -44,7 +37,7 @@ class Gradients:
             return VmapEvaluator(world.models.make(), loss, train, programs)
         if self.evaluator == "pool":
             return PoolEvaluator(world.models.make, loss, train, cores_here())
-        return SerialEvaluator(world.models.make(), loss, train)
+        return world.serial_evaluator()
 
     def ask(self, rank: int, request: GradientRequest) -> float:
         """Begin a worker's next gradient; how many seconds it takes."""
@@ -77,3 +70,4 @@ class Gradients:
     def close(self) -> None:
         """No more are needed."""
         self._computer.close()
+        self._world.close()

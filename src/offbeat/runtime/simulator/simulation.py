@@ -249,7 +249,7 @@ class Simulation(Executor):
 
     @property
     def _batch(self) -> int:
-        return self.world.problem.batch_size
+        return self.world.batch_size
 
     @property
     def _last_change(self) -> int:

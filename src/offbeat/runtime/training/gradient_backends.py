@@ -13,7 +13,8 @@ from typing import Any, Literal
 import torch
 from torch import Tensor, nn
 
-from ...problems import Split
+from ...problems import Samples, call_model
+from ...problems.batch import Batch
 from ...tensors.fast_paths import gradients
 from ...tensors.parameters import COPIED, Layout, PiecewiseVector, Values, trained_parameters
 from ...util.errors import RunError
@@ -30,12 +31,14 @@ class EvaluatorError(RunError):
 class Job:
     """One gradient to be computed: a pure function of what is fixed when it is asked for."""
 
-    __slots__ = ("indices", "loss", "seed", "snapshot", "vector")
+    __slots__ = ("batch", "indices", "loss", "seed", "snapshot", "vector")
 
     def __init__(self, snapshot: Tensor, indices: Tensor, seed: int) -> None:
         self.snapshot = snapshot  # (d,)
         self.indices = indices  # (b,) training samples
         self.seed = seed
+        self.batch: Batch | None = None
+        """The samples, if they had to be loaded or augmented."""
         self.vector: Values | None = None
         self.loss = float("nan")
 
@@ -145,7 +148,7 @@ class SerialEvaluator(Evaluator):
         self,
         module: nn.Module,
         loss: Loss,
-        train: Split,
+        train: Samples,
         new: Callable[[Tensor], Tensor] | None = None,
     ) -> None:
         self.buffer = EvaluationBuffer(module)
@@ -160,8 +163,8 @@ class SerialEvaluator(Evaluator):
 
     def evaluate_unseeded(self, job: Job) -> None:
         self.buffer.hold(job.snapshot)
-        inputs, targets = self._train.inputs[job.indices], self._train.targets[job.indices]
-        loss = self._loss(self.buffer.module(inputs), targets)
+        inputs, targets = job.batch or self._train.batch(job.indices)
+        loss = self._loss(call_model(self.buffer.module, inputs), targets)
         found = gradients(loss, self.buffer.parameters)
         layout, new = self.buffer.layout, self._new
         if any(map(_is_sparse, found)):
@@ -184,7 +187,7 @@ class PoolEvaluator(Evaluator):
     """
 
     def __init__(
-        self, make_module: Callable[[], nn.Module], loss: Loss, train: Split, threads: int
+        self, make_module: Callable[[], nn.Module], loss: Loss, train: Samples, threads: int
     ) -> None:
         self._free: SimpleQueue[SerialEvaluator] = SimpleQueue()
         for _ in range(threads):

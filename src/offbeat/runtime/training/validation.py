@@ -10,11 +10,23 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from ...problems import Data, Problem, Split
+from ...problems import Data, Problem, Samples, call_model
 from ...problems.classification import class_beyond
 from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.parameters import trained_parameters
 from ...util.errors import place_of
+from .loading import BatchLoader
+
+
+def require_device(device: str) -> None:
+    """Raise ValueError unless this machine can compute on `device`."""
+    try:
+        torch.empty(0, device=device)
+    except (RuntimeError, AssertionError, ImportError) as error:
+        reason = str(error).splitlines()[0]
+        raise ValueError(f"device {device!r} cannot be used: {reason}") from error
+    if torch.device(device).type == "meta":
+        raise ValueError("device 'meta' cannot be used: its tensors have no data")
 
 
 def require_shapes(module: nn.Module, before: str) -> None:
@@ -78,13 +90,13 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> bool:
         require_reestimable(module)
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
-    first = _minibatch(problem, data.train)
-    inputs, targets = data.train.inputs[first], data.train.targets[first]
-    following = data.train.inputs[_minibatch(problem, data.train, start=problem.batch_size)]
-    with _generators_kept(inputs), torch.no_grad():
-        before, at_first = _generators(inputs), _constants(module)
+    loader = BatchLoader(data, str(_device(module)))
+    inputs, targets = loader.read(_minibatch(problem, data.train), seed=0)
+    following, _ = loader.read(_minibatch(problem, data.train, start=problem.batch_size), seed=0)
+    with _generators_kept(module), torch.no_grad():
+        before, at_first = _generators(module), _constants(module)
         outputs = _outputs(problem, module, inputs)
-        draws = not all(map(torch.equal, before, _generators(inputs)))
+        draws = not all(map(torch.equal, before, _generators(module)))
         # What the first minibatch has made, such as a mask, is there from then on.
         by_then = _constants(module)
         _require_kept(name, at_first, by_then)
@@ -97,7 +109,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> bool:
         except Exception as error:
             raise ValueError(
                 f"{name}: the loss cannot compare the model's output{_shape(outputs)} with "
-                f"targets of shape {tuple(targets.shape)}: {_said(error)}"
+                f"targets{_shape(targets)}: {_said(error)}"
             ) from error
     if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
@@ -112,8 +124,8 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
     Raises:
         ValueError: in one line that says what it cannot do.
     """
-    inputs = data.train.inputs[_minibatch(problem, data.train)]
-    with _generators_kept(inputs), torch.no_grad():
+    inputs, _ = next(data.test.batches(problem.batch_size))
+    with _generators_kept(module), torch.no_grad():
         _outputs(problem, module, inputs)
 
 
@@ -125,9 +137,10 @@ def require_own_parameters(problem: Problem, module: nn.Module, data: Data) -> N
     Raises:
         ValueError: in one line that names the first such parameter's shape.
     """
-    first = _minibatch(problem, data.train)
-    with _generators_kept(data.train.inputs):
-        loss = problem.loss(module(data.train.inputs[first]), data.train.targets[first])
+    loader = BatchLoader(data, str(_device(module)))
+    inputs, targets = loader.read(_minibatch(problem, data.train), seed=0)
+    with _generators_kept(module):
+        loss = problem.loss(call_model(module, inputs), targets)
     own = {*map(id, module.parameters())}
     for parameter in _parameters_beneath(loss):
         if id(parameter) not in own:
@@ -151,14 +164,14 @@ def _parameters_beneath(loss: Tensor) -> Iterator[Tensor]:
                 yield node.variable
 
 
-def _outputs(problem: Problem, module: nn.Module, inputs: Tensor) -> Any:
+def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
     mode = "" if module.training else " in eval mode"
     try:
-        return module(inputs)
+        return call_model(module, inputs)
     except Exception as error:
         raise ValueError(
-            f"{type(problem).__name__}: the model cannot take inputs of shape "
-            f"{tuple(inputs.shape)}{mode}: {_said(error)}"
+            f"{type(problem).__name__}: the model cannot take inputs"
+            f"{_shape(inputs)}{mode}: {_said(error)}"
         ) from error
 
 
@@ -167,35 +180,45 @@ def _said(error: Exception) -> str:
     return (str(error) or type(error).__name__) + place_of(error)
 
 
-def _minibatch(problem: Problem, part: Split, start: int = 0) -> Tensor:
+def _minibatch(problem: Problem, part: Samples, start: int = 0) -> Tensor:
     """Indices (b,) of one that begins there: a loss may need as many samples as it will get."""
+    if part.sequential and start + problem.batch_size > len(part):
+        start = 0
     return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
 
 
 def _shape(outputs: object) -> str:
+    if isinstance(outputs, dict):
+        return f" with keys {list(outputs)}"
     return f" of shape {tuple(outputs.shape)}" if isinstance(outputs, Tensor) else ""
 
 
-def _generators_kept(inputs: Tensor) -> AbstractContextManager[None]:
-    return torch.random.fork_rng(devices=[inputs.device] if inputs.is_cuda else [])
+def _device(module: nn.Module) -> torch.device:
+    return next(module.parameters()).device
 
 
-def _generators(inputs: Tensor) -> list[Tensor]:
-    states = [torch.get_rng_state()]
-    return [*states, torch.cuda.get_rng_state(inputs.device)] if inputs.is_cuda else states
+def _generators_kept(module: nn.Module) -> AbstractContextManager[None]:
+    device = _device(module)
+    return torch.random.fork_rng(devices=[device] if device.type == "cuda" else [])
 
 
-def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Split) -> None:
+def _generators(module: nn.Module) -> list[Tensor]:
+    states, device = [torch.get_rng_state()], _device(module)
+    return [*states, torch.cuda.get_rng_state(device)] if device.type == "cuda" else states
+
+
+def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Samples) -> None:
     """Refuse targets that are classes which the model lacks, unless the loss knows what to do."""
-    if not isinstance(outputs, Tensor):
+    labels = part.known_labels()
+    if labels is None or not isinstance(outputs, Tensor):
         return
-    beyond = class_beyond(outputs, part.targets)
+    beyond = class_beyond(outputs, labels)
     if beyond is None:
         return
     sample, wrong = beyond
-    few = _minibatch(problem, part, start=sample)
+    inputs, targets = part.batch(_minibatch(problem, part, start=sample))
     # On the CPU, for on a GPU such an index would end the process.
-    found, targets = module(part.inputs[few]).cpu(), part.targets[few].cpu()
+    found, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:
         problem.loss(found, targets)
     except Exception as error:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad_and_value, replace_all_batch_norm_modules_, vmap
 from torch.fx.experimental.proxy_tensor import make_fx
 
-from ...problems import Split
+from ...problems import Samples
 from ...tensors.parameters import Layout
 from .gradient_backends import Evaluator, EvaluatorError, Job, Loss
 
@@ -48,7 +48,7 @@ class VmapEvaluator(Evaluator):
     SIZES = (4, 8, 16, 32, 64, 96, 128)
 
     def __init__(
-        self, module: nn.Module, loss: Loss, train: Split, programs: Programs | None = None
+        self, module: nn.Module, loss: Loss, train: Samples, programs: Programs | None = None
     ) -> None:
         self.layout = Layout.of(module)
         self._train = train
@@ -88,7 +88,7 @@ class VmapEvaluator(Evaluator):
         k = next(size for size in self.SIZES if size >= len(jobs))
         rows = list(jobs) + [jobs[-1]] * (k - len(jobs))
         indices = torch.stack([job.indices for job in rows])
-        inputs, targets = self._train.inputs[indices], self._train.targets[indices]
+        inputs, targets = self._train.batch(indices)
         snapshots = torch.stack([job.snapshot for job in rows])
         parameters = {
             name: snapshots[:, span].view(k, *shape)

@@ -3,30 +3,38 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import cached_property
-from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map
 
 from ...core.method import Holder
 from ...core.node import Node, Runtime, Shard, SharedParameters
 from ...core.suspensions import GradientRequest
 from ...experiments.experiment import Experiment
-from ...experiments.runs import Metrics
-from ...problems import IID, Batches, Partition, shard, top_up
-from ...tensors.batch_norm import estimation_batches, has_running_statistics, reestimate_statistics
+from ...experiments.metrics import Metrics
+from ...problems import IID, Batches, Partition, Split, StreamSplit, shard, top_up
+from ...problems.evaluation import evaluation_batch_size
+from ...problems.partition import StreamBatches
+from ...problems.seeding import GlobalRandomState
 from ...tensors.parameters import Layout, trained_parameters
 from ...util.errors import RunError
-from .gradient_backends import EvaluationBuffer, Job, seed_generators
+from .evaluation import Evaluation
+from .full_batch import FullBatchEvaluator
+from .gradient_backends import (
+    Evaluator,
+    EvaluatorName,
+    Job,
+    SerialEvaluator,
+    choose_evaluator,
+    require_suitable,
+)
+from .loading import BatchLoader
 from .models import Models
-from .validation import require_evaluable, require_fitting, require_own_parameters
-
-EVALUATED_AT_ONCE = 512
-"""Samples."""
+from .optimizers import make_optimizer
+from .validation import require_device, require_fitting, require_own_parameters
 
 
 class World:
@@ -40,7 +48,13 @@ class World:
         began = time.monotonic()
         self.experiment = experiment
         self.problem = experiment.problem
+        require_device(experiment.device)
         self.data = self.problem.data().to(experiment.device)
+        if isinstance(train := self.data.train, StreamSplit):
+            self.data = replace(self.data, train=train.seeded(experiment.seed))
+        self._loader = BatchLoader(self.data, experiment.device)
+        self._is_indexed = isinstance(train, Split) and self.data.augment is None
+        """Whether gradient backends can index the training data directly."""
         self.models = Models(self.problem, experiment.seed, torch.device(experiment.device))
         self.module = self.models.make()
         self.layout = Layout.of(self.module)
@@ -60,12 +74,14 @@ class World:
             Shard(i, rank, span)
             for i, (rank, span) in enumerate(zip(self.servers, spans, strict=True))
         )
-        batch_size = self.problem.batch_size
-        dealt, short = top_up(self._shards(experiment.partition, cluster.workers), batch_size)
-        self.batches = [
-            Batches(part, batch_size, experiment.seed, rank) for rank, part in enumerate(dealt)
-        ]
-        self.notes = [_topped_up(short, batch_size)] if short else []
+        self.batch_size = experiment.batch_size
+        """The samples counted per gradient."""
+        self.batches, short = self._batches(experiment.partition, cluster.workers)
+        experiment.check_budget()
+        self.epoch_size = experiment.epoch_size_for(len(train))
+        self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
+        least = 1 if experiment.full_batch else self.batch_size
+        self.notes = [_topped_up(short, least)] if short else []
         """What the user should know of this experiment, a line each."""
         self.loading = time.monotonic() - began
         """Seconds that all this took."""
@@ -129,8 +145,8 @@ class World:
             layout=layout,
             runtime=runtime,
             optimizer_factory=self.make_optimizer,
-            schedule=self.experiment.schedule,
-            batch_size=self.problem.batch_size,
+            schedule=self.schedule,
+            batch_size=self.batch_size,
             seed=self.experiment.seed,
             shards=self.shards,
             minibatches=self.minibatch,
@@ -146,59 +162,100 @@ class World:
         return self._all_batches.indices(number)
 
     @cached_property
-    def _all_batches(self) -> Batches:
-        whole = self._shards(IID(), 1)[0]
-        return Batches(whole, self.problem.batch_size, self.experiment.seed, rank=0)
+    def _all_batches(self) -> Batches | StreamBatches:
+        train, seed = self.data.train, self.experiment.seed
+        if train.sequential:
+            return StreamBatches(len(train), self.batch_size, workers=1, rank=0)
+        return Batches(self._shards(IID(), 1)[0], self.batch_size, seed, rank=0)
+
+    def _batches(
+        self, partition: Partition, workers: int
+    ) -> tuple[Sequence[Batches | StreamBatches], list[int]]:
+        """Return each worker's minibatches, and the workers whose shards were topped up."""
+        train, size, full = self.data.train, self.batch_size, self.experiment.full_batch
+        if train.sequential:
+            if type(partition) is not IID:
+                raise ValueError(
+                    f"partition {type(partition).__name__} needs random access, which an "
+                    "IterableDataset lacks; use a map-style Dataset or partition IID"
+                )
+            return [StreamBatches(len(train), size, workers, rank) for rank in range(workers)], []
+        parts, short = top_up(self._shards(partition, workers), 1 if full else size)
+        return [
+            Batches(part, len(part) if full else size, self.experiment.seed, rank)
+            for rank, part in enumerate(parts)
+        ], short
 
     def _shards(self, partition: Partition, workers: int) -> list[Tensor]:
-        return shard(partition, self.data.train.targets.cpu(), workers, self.experiment.seed)
+        train, seed = self.data.train, self.experiment.seed
+        with GlobalRandomState(seed).active():
+            # IID needs only the number of samples, so lazy data stays unread.
+            labels = torch.empty(len(train), 0) if type(partition) is IID else train.labels()
+        return shard(partition, labels.cpu(), workers, seed)
 
     def make_optimizer(self, named: Iterable[tuple[str, nn.Parameter]]) -> torch.optim.Optimizer:
-        return self.experiment.optimizer([parameter for _, parameter in named])
+        return make_optimizer(self.experiment, self.layout, named)
+
+    # Gradients
+
+    def evaluator_name(self) -> EvaluatorName:
+        """Return the simulator's gradient backend, or raise ValueError if it is unsuitable."""
+        name, train = self.experiment.evaluator, self.data.train
+        tensors = self._is_indexed and isinstance(train, Split) and torch.is_tensor(train.inputs)
+        if self.experiment.full_batch or not tensors:
+            if name not in ("auto", "serial"):
+                raise ValueError(
+                    f"evaluator {name} needs minibatches of one in-memory tensor, without "
+                    "augmentation; use serial or auto"
+                )
+            return "serial"
+        if name == "auto":
+            name = choose_evaluator(self.module, len(self.workers), draws=self.draws)
+        require_suitable(name, self.module, draws=self.draws)
+        return name
+
+    def serial_evaluator(self, new: Callable[[Tensor], Tensor] | None = None) -> Evaluator:
+        """Return a backend that computes one job at a time; see `SerialEvaluator` for `new`."""
+        module, problem, train = self.models.make(), self.problem, self.data.train
+        if not self.experiment.full_batch:
+            return SerialEvaluator(module, problem.loss, train, new)
+        size = max(problem.batch_size, evaluation_batch_size(problem, module, train))
+        return FullBatchEvaluator(module, problem, self._loader, size)
 
     def job(self, rank: int, request: GradientRequest) -> Job:
-        indices = request.batch
+        indices, step = request.batch, request.step
         if indices is None:
-            indices = self.batches[rank].indices(request.step)
-        seed = (self.experiment.seed * 1_000_003 + rank) * 1_000_003 + request.step
-        return Job(request.snapshot, indices, seed & 0x7FFF_FFFF_FFFF_FFFF)
+            indices = self.batches[rank].indices(step)
+        job = Job(request.snapshot, indices, self._seed(rank, step))
+        if not (self._is_indexed or self.experiment.full_batch):
+            loader = self._loader
+            if loader.processes and request.batch is None:
+                for ahead in range(step, step + loader.processes + 1):
+                    loader.prefetch(self.batches[rank].indices(ahead), self._seed(rank, ahead))
+            job.batch = loader.read(indices, job.seed)
+        return job
+
+    def _seed(self, rank: int, step: int) -> int:
+        seed = (self.experiment.seed * 1_000_003 + rank) * 1_000_003 + step
+        return seed & 0x7FFF_FFFF_FFFF_FFFF
+
+    def close(self) -> None:
+        """Stop the processes that prefetch batches, if any."""
+        self._loader.close()
 
     # Evaluation
 
     @cached_property
-    def _judge(self) -> EvaluationBuffer:
-        module = self.models.make().eval()
-        require_evaluable(self.problem, module, self.data)
-        return EvaluationBuffer(module)
-
-    @contextmanager
-    def _judged(self, vector: Tensor) -> Generator[nn.Module]:
-        """The model with the parameters (d,) and statistics of its own, in eval mode.
-
-        What is random in it repeats, and leaves torch's generators as they were.
-        """
-        module, seed = self._judge.module, self.experiment.seed
-        self._judge.flat.copy_(vector)
-        devices = [vector.device] if vector.is_cuda else []
-        with torch.random.fork_rng(devices=devices), torch.no_grad():
-            seed_generators(seed, vector.device)
-            if has_running_statistics(module):
-                reestimate_statistics(module, estimation_batches(self.data.train.inputs))
-            yield module
+    def _evaluation(self) -> Evaluation:
+        return Evaluation(self.experiment, self.models.make(), self.data, self.initial)
 
     def evaluate(self, vector: Tensor) -> dict[str, float]:
-        """Loss, and accuracy where there is one, of the parameters (d,)."""
-        split = getattr(self.data, self.experiment.evaluate_on)
-        with self._judged(vector) as module:
-            # In parts whose activations stay in the cache: half the time for a convolutional net.
-            outputs = [module(part) for part in split.inputs.split(EVALUATED_AT_ONCE)]
-            return self.problem.evaluate(_joined(outputs), split.targets)
+        """Return the problem's metrics for the parameters (d,)."""
+        return self._evaluation.held_out(vector)
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
-        """What the state_dict of the model with the parameters (d,) holds beside those."""
-        with self._judged(vector) as module:
-            state = module.state_dict()
-            return {name: state[name].clone() for name in state if name not in self.layout.names}
+        """Return the other state_dict entries of the model with the parameters (d,)."""
+        return self._evaluation.buffers(vector)
 
     def measure(
         self, nodes: Sequence[Holder], seconds: float, samples: int, steps: int, sent: int
@@ -210,20 +267,18 @@ class World:
         """
         method = self.experiment.method
         model = method.model(nodes)
-        judged = self.evaluate(model)
         workers = [node.parameters for node in nodes if not node.is_server]
         if method.shares_parameters:
             workers = workers[:1]  # Copies of one vector, from different moments of a real run.
-        row = Metrics(
-            seconds=seconds,
-            samples=samples,
-            steps=steps,
-            loss=judged["loss"],
-            accuracy=judged.get("accuracy", float("nan")),
-            consensus=consensus_distance(workers),
-            bytes=sent,
-        )
-        return row, model
+        progress = {
+            "seconds": seconds,
+            "samples": samples,
+            "steps": steps,
+            "consensus": consensus_distance(workers),
+            "bytes": sent,
+            "epoch": samples / self.epoch_size,
+        }
+        return Metrics.from_dict(progress | self._evaluation.columns(model)), model
 
 
 def require_same_layout(expected: Layout, found: Layout, expected_at: str, found_at: str) -> None:
@@ -266,11 +321,6 @@ def _topped_up(short: Sequence[int], batch_size: int) -> str:
         f"partition: {who} held fewer than batch_size {batch_size} samples and "
         f"{'was' if len(names) == 1 else 'were'} topped up from the largest shards"
     )
-
-
-def _joined(outputs: Sequence[Any]) -> Any:
-    """Outputs of several parts as one; each may be a tuple or dict of tensors (N, ...)."""
-    return tree_map(lambda *parts: torch.cat(parts), *outputs)
 
 
 Progress = Callable[[Metrics], None]

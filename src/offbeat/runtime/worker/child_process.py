@@ -26,7 +26,6 @@ from ...util.errors import RunError, place_of
 from ..engine.node_state import CaptureError
 from ..engine.status import Status
 from ..training.divergence import require_finite
-from ..training.gradient_backends import SerialEvaluator
 from ..training.world import World
 from . import control
 from .assignment import Assignment
@@ -118,7 +117,8 @@ class Child:
             while not self._orders.empty():
                 # Said since the start, before this thread had come here.
                 self._follow(self._orders.get())
-        self._compute()
+        with contextlib.closing(self.world):
+            self._compute()
         if host.monitor.failure is None:
             host.finish()
         self.tell(
@@ -188,8 +188,7 @@ class Child:
     # Gradients
 
     def _compute(self) -> None:
-        problem, train = self.world.problem, self.world.data.train
-        evaluator = SerialEvaluator(self.world.models.make(), problem.loss, train, self.host.buffer)
+        evaluator = self.world.serial_evaluator(self.host.buffer)
         host, pace, inject = self.host, self.pace, self.experiment.inject
         while (asked := host.serve_request()) is not None:
             task, request = asked
@@ -198,8 +197,8 @@ class Child:
                 continue
             began, rank = host.elapsed, task.node.rank
             injected = pace.injected(rank) if inject else None
-            job = self.world.job(rank, request)
             try:
+                job = self.world.job(rank, request)
                 evaluator.answer(job)
                 require_finite(job, rank, request.step, began / 1e9)
             except Exception as error:

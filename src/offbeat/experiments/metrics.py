@@ -1,0 +1,102 @@
+"""The metrics recorded at each evaluation."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
+from typing import Any
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Metrics:
+    """One evaluation. Read any metric as `row[name]`; unavailable values are NaN.
+
+    Args:
+        seconds: virtual or wall-clock time since the start.
+        samples: samples processed by all workers.
+        steps: gradients applied by all nodes.
+        loss: mean loss on the evaluated split.
+        accuracy: accuracy on the evaluated split, from 0 to 1.
+        consensus: root mean square distance of the workers' parameters from their mean.
+        bytes: bytes sent.
+        epoch: `samples` divided by the size of the training set.
+        train_loss: mean loss on a fixed sample of the training set, in eval mode.
+        train_accuracy: accuracy on that sample.
+        parameter_norm: Euclidean norm of the trainable parameters.
+        distance_from_start: Euclidean distance from the initial parameters.
+        distance_to_optimum: Euclidean distance from `problem.optimum()`, if defined.
+        extra: the problem's own metrics, such as perplexity.
+    """
+
+    seconds: float
+    samples: int
+    steps: int
+    loss: float
+    accuracy: float
+    consensus: float
+    bytes: int
+    epoch: float = math.nan
+    train_loss: float = math.nan
+    train_accuracy: float = math.nan
+    parameter_norm: float = math.nan
+    distance_from_start: float = math.nan
+    distance_to_optimum: float = math.nan
+    extra: Mapping[str, float] = field(default_factory=dict[str, float])
+
+    def as_dict(self) -> dict[str, float]:
+        """Return all metrics, in the column order of metrics.csv."""
+        return {**{name: getattr(self, name) for name in COLUMNS}, **self.extra}
+
+    @classmethod
+    def from_dict(cls, row: Mapping[str, Any]) -> Metrics:
+        """Invert `as_dict`. Values may be strings, and None means NaN."""
+        values: dict[str, Any] = {
+            name: math.nan if value is None else int(value) if name in _COUNTS else float(value)
+            for name, value in row.items()
+        }
+        known = {name: values.pop(name) for name in COLUMNS if name in values}
+        return cls(**known, extra=values)
+
+    def __getitem__(self, name: str) -> float:
+        if name not in self:
+            raise KeyError(f"no metric {name!r}; choose from {', '.join(self.as_dict())}")
+        return self.get(name)
+
+    def __contains__(self, name: str) -> bool:
+        return name in COLUMNS or name in self.extra
+
+    def get(self, name: str, default: float = math.nan) -> float:
+        """Return the metric `name`, or `default` if there is none."""
+        return getattr(self, name) if name in COLUMNS else self.extra.get(name, default)
+
+    def __eq__(self, other: object) -> bool:
+        return self._available() == other._available() if isinstance(other, Metrics) else False
+
+    def __hash__(self) -> int:
+        return hash(self._available())
+
+    def _available(self) -> frozenset[tuple[str, float]]:
+        return frozenset(item for item in self.as_dict().items() if not math.isnan(item[1]))
+
+
+COLUMNS = [f.name for f in fields(Metrics) if f.name != "extra"]
+"""The columns of metrics.csv that precede the problem's own."""
+REQUIRED_COLUMNS = COLUMNS[: COLUMNS.index("epoch")]
+"""The columns that every version has written."""
+_COUNTS = ("samples", "steps", "bytes")
+_MAXIMIZED = re.compile(
+    r"(acc|accuracy|top|bleu|chrf|rougel?|f1|auc|auroc|ap|map|m?iou|dice|precision|recall|r2|psnr"
+    r"|ssim|ndcg|mrr|mcc|correlation|reward|score)\d*"
+)
+
+
+def higher_is_better(name: str) -> bool:
+    """Return whether a metric should be maximized, judging by the words in its name.
+
+    Accuracy, BLEU, F1, AUC, R2, "score" and similar are maximized, unless the name also contains
+    "loss" or "error". All other metrics are minimized.
+    """
+    words = set(re.findall(r"[a-z0-9]+", name.lower()))
+    return not words & {"loss", "error", "err", "brier"} and any(map(_MAXIMIZED.fullmatch, words))

@@ -1,0 +1,87 @@
+"""The structure of a batch, and how it is passed to a model."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any
+
+from torch import Tensor, nn
+
+Batch = tuple[Any, Any]
+"""Inputs and targets."""
+TARGET_KEYS = ("labels", "label", "targets", "target", "y")
+"""The first of these keys in a dict batch holds the targets."""
+IGNORED = -100
+"""The default `ignore_index` of `F.cross_entropy`."""
+
+
+def as_batch(collated: Any) -> Batch:
+    """Split the result of a collate function into inputs and targets.
+
+    The last element of a tuple is the target. A batch without targets serves as both.
+    """
+    if isinstance(collated, Mapping):
+        entries = dict[str, Any](collated)
+        return entries, next((entries[key] for key in TARGET_KEYS if key in entries), entries)
+    if not isinstance(collated, tuple | list) or hasattr(collated, "batch_sizes"):
+        return collated, collated
+    if len(collated) > 2:
+        return tuple(collated[:-1]), collated[-1]
+    return collated[0], collated[-1]
+
+
+def call_model(model: nn.Module, inputs: Any) -> Any:
+    """Run `model` on the inputs of a batch.
+
+    A tuple or list is unpacked if `forward` takes several arguments. A dict supplies the keyword
+    arguments that `forward` accepts. If none of its keys match, the model receives the only entry
+    besides the target, or the whole dict if there are more or the argument is named `batch`.
+    """
+    if isinstance(inputs, Tensor):
+        return model(inputs)
+    # torch.compile hides the signature behind *args and **kwargs.
+    signature = _signature(type(getattr(model, "_orig_mod", model)).forward)
+    names = [*signature.args[1:], *signature.kwonlyargs]
+    if type(inputs) in (tuple, list):
+        return model(*inputs) if signature.varargs or len(signature.args) > 2 else model(inputs)
+    if not isinstance(inputs, Mapping):
+        return model(inputs)
+    if accepted := {key: inputs[key] for key in inputs if signature.varkw or key in names}:
+        return model(**accepted)
+    features = [inputs[key] for key in inputs if key not in TARGET_KEYS]
+    return model(features[0] if len(features) == 1 and "batch" not in names else inputs)
+
+
+@lru_cache(maxsize=32)
+def _signature(forward: Callable[..., Any]) -> inspect.FullArgSpec:
+    return inspect.getfullargspec(inspect.unwrap(forward))
+
+
+def output_named(outputs: Any, name: str) -> Any:
+    """Return an entry or attribute of a model's output, or None."""
+    return outputs.get(name) if isinstance(outputs, Mapping) else getattr(outputs, name, None)
+
+
+def leaves(value: Any) -> list[Any]:
+    """Flatten nested mappings, tuples and lists."""
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, tuple | list):
+        return [leaf for item in value for leaf in leaves(item)]
+    return [value]
+
+
+def map_tensors(function: Callable[[Any], Any], value: Any) -> Any:
+    """Apply `function` to tensors, and other objects with a `to` method, in nested containers."""
+    if isinstance(value, Mapping):
+        return {key: map_tensors(function, item) for key, item in value.items()}
+    if hasattr(value, "to"):
+        return function(value)
+    if isinstance(value, tuple | list):
+        items = [map_tensors(function, item) for item in value]
+        return getattr(value, "_make", type(value))(items)
+    return value
+
+
+def to_device(value: Any, device: str) -> Any:
+    return map_tensors(lambda tensor: tensor.to(device), value)

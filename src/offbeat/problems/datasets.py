@@ -1,0 +1,249 @@
+"""Splits that read a PyTorch `Dataset` or `IterableDataset` on demand."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import suppress
+from itertools import islice
+from os import PathLike
+from typing import Any, ClassVar, Self
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+from offbeat.problems.batch import Batch, as_batch, to_device
+from offbeat.problems.problem import DataError
+from offbeat.problems.samples import Samples
+from offbeat.problems.seeding import GlobalRandomState
+from offbeat.util.errors import place_of
+
+Collate = Callable[[list[Any]], Any]
+MAX_COUNTED = 1_000_000
+"""The longest stream whose length is found by counting."""
+
+
+class _LazySplit(Samples):
+    def __init__(self, dataset: Any, collate_fn: Collate | None, num_workers: int) -> None:
+        _check_workers(num_workers)
+        self.dataset = dataset
+        self.collate_fn = collate_fn
+        self.num_workers = num_workers
+        self._device = "cpu"
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({type(self.dataset).__name__})"
+
+    def to(self, device: str) -> Self:
+        return self._with(_device=device)
+
+    def _with(self, **changes: Any) -> Self:
+        changed = copy.copy(self)
+        vars(changed).update(changes)
+        return changed
+
+    def _collate(self, samples: list[Any]) -> Batch:
+        try:
+            collated = (self.collate_fn or default_collate)(samples)
+        except Exception as error:
+            advice = "" if self.collate_fn else "; pass a collate_fn that pads or converts them"
+            raise self._error("collate samples", error, advice) from error
+        return as_batch(to_device(collated, self._device))
+
+    def _error(self, action: str, error: Exception, advice: str = "") -> DataError:
+        reason = f"{type(error).__name__}: {' '.join(str(error).split())}{place_of(error)}"
+        return DataError(f"cannot {action} of {type(self.dataset).__name__}: {reason}{advice}")
+
+
+class DatasetSplit(_LazySplit):
+    """A map-style dataset, read one batch at a time.
+
+    Args:
+        dataset: any object with `__len__` and `__getitem__`. Its `targets` attribute, if present,
+            is used to stratify and partition by class without reading the samples.
+        collate_fn: merges a list of samples into a batch, as in `DataLoader`.
+        num_workers: the number of processes that prefetch training batches.
+    """
+
+    def __init__(
+        self, dataset: Any, collate_fn: Collate | None = None, num_workers: int = 0
+    ) -> None:
+        super().__init__(dataset, collate_fn, num_workers)
+        self._subset: Tensor | None = None
+
+    def __len__(self) -> int:
+        return len(self.dataset if self._subset is None else self._subset)
+
+    def batch(self, indices: Tensor) -> Batch:
+        keys: list[int] = self._keys(indices).tolist()
+        samples: list[Any] = []
+        read_many = getattr(self.dataset, "__getitems__", None)
+        try:
+            if read_many is not None:
+                samples = read_many(keys)
+            else:
+                samples.extend(self.dataset[key] for key in keys)
+        except DataError:
+            raise
+        except Exception as error:
+            what = "a batch" if read_many else f"sample {keys[len(samples)]}"
+            raise self._error(f"read {what}", error) from error
+        return self._collate(samples)
+
+    def take(self, indices: Tensor) -> Self:
+        return self._with(_subset=self._keys(indices))
+
+    def known_labels(self) -> Tensor | None:
+        if getattr(self.dataset, "target_transform", None) is None:
+            with suppress(AttributeError, TypeError, ValueError, RuntimeError):
+                labels = torch.as_tensor(self.dataset.targets)
+                if len(labels) == len(self.dataset):
+                    return labels if self._subset is None else labels[self._subset]
+        return None
+
+    def _keys(self, indices: Tensor) -> Tensor:
+        return indices if self._subset is None else self._subset[indices]
+
+
+class StreamSplit(_LazySplit):
+    """An iterable dataset, read in its own order and restarted for each epoch.
+
+    Sample `i` of epoch `e` has index `e * len(split) + i`. Each pass has its own random state, so
+    a sample depends only on its index and the seed, and can be read again to resume or replay.
+
+    Args:
+        dataset: an iterable whose `__iter__` starts a new pass. Its `set_epoch` is called, if any.
+        collate_fn: merges a list of samples into a batch, as in `DataLoader`.
+        length: samples per epoch. Default: `len(dataset)`, or else counted in one pass. Required
+            for endless streams.
+        num_workers: if positive, one process prefetches training batches.
+    """
+
+    sequential: ClassVar[bool] = True
+
+    def __init__(
+        self,
+        dataset: Iterable[Any],
+        collate_fn: Collate | None = None,
+        length: int | None = None,
+        num_workers: int = 0,
+    ) -> None:
+        super().__init__(dataset, collate_fn, num_workers)
+        if length is not None and length < 1:
+            raise ValueError(f"length must be at least 1, not {length}")
+        self._length = length
+        self._start = 0
+        self._seed = 0
+        self._passes: list[_Pass] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_passes": []}
+
+    def __len__(self) -> int:
+        if self._length is None:
+            self._length = len(self.dataset) if isinstance(self.dataset, Sized) else self._count()
+        return self._length
+
+    def seeded(self, seed: int) -> Self:
+        """Return the same stream with another seed for its random choices."""
+        return self._with(_seed=seed)
+
+    def batch(self, indices: Tensor) -> Batch:
+        epoch, first = divmod(_first(indices), len(self))
+        first += self._start
+        # Reusing the nearest pass behind the batch leaves at most one open pass per worker.
+        behind = [p for p in self._passes if (p.epoch, p.position) <= (epoch, first)]
+        current = max(behind, key=lambda p: (p.epoch, p.position), default=None)
+        if current is not None:
+            self._passes.remove(current)
+        if current is None or current.epoch != epoch:
+            current = _Pass(self.dataset, self._seed, epoch)
+        skipped = first - current.position
+        try:
+            with current.random.active():
+                samples = list(islice(current.samples, skipped, skipped + len(indices)))
+        except Exception as error:
+            raise self._error(f"read the batch at sample {first}", error) from error
+        current.position = first + len(indices)
+        if len(samples) < len(indices):
+            raise DataError(
+                f"{type(self.dataset).__name__} ended before sample {current.position}; every "
+                f"call of __iter__ must yield at least {self._start + len(self)} samples"
+            )
+        self._passes.append(current)
+        return self._collate(samples)
+
+    def batches(self, size: int) -> Iterator[Batch]:
+        # A copy, whose open pass is released with the iterator.
+        return Samples.batches(self._with(_length=len(self)), size)
+
+    def take(self, indices: Tensor) -> Self:
+        return self._with(_start=self._start + _first(indices), _length=len(indices))
+
+    def _count(self) -> int:
+        whole = _Pass(self.dataset, self._seed, epoch=0)
+        with whole.random.active():
+            count = sum(1 for _ in islice(whole.samples, MAX_COUNTED + 1))
+        if count > MAX_COUNTED:
+            raise DataError(
+                f"{type(self.dataset).__name__} has no __len__ and more than {MAX_COUNTED:,} "
+                "samples; set the epoch length with StreamSplit(dataset, length=...)"
+            )
+        return count
+
+
+class _Pass:
+    """One iteration over a stream."""
+
+    def __init__(self, dataset: Any, seed: int, epoch: int) -> None:
+        self.epoch = epoch
+        self.position = 0
+        self.random = GlobalRandomState(seed, epoch, 1)
+        self.samples = _iterate(dataset, epoch)
+
+
+def _iterate(dataset: Any, epoch: int) -> Iterator[Any]:
+    # Datasets may keep their position in an attribute or shuffle a list in place.
+    dataset = copy.copy(dataset)
+    attributes: dict[str, Any] = getattr(dataset, "__dict__", {})
+    attributes.update({key: held[:] for key, held in attributes.items() if type(held) is list})
+    if hasattr(dataset, "set_epoch"):
+        dataset.set_epoch(epoch)
+    yield from dataset
+
+
+def _first(indices: Tensor) -> int:
+    if not bool((indices.diff() == 1).all()):
+        raise DataError("an IterableDataset can only be read in order; use a map-style Dataset")
+    return int(indices[0])
+
+
+def _check_workers(num_workers: int) -> None:
+    if num_workers < 0:
+        raise ValueError(f"num_workers must not be negative, got {num_workers}")
+
+
+def as_samples(
+    name: str, data: Any, collate_fn: Collate | None = None, num_workers: int | None = None
+) -> Samples:
+    """Wrap the dataset passed as argument `name`, without reading it."""
+    if isinstance(data, DataLoader):
+        raise ValueError(f"{name} is a DataLoader; pass its dataset, batch_size and collate_fn")
+    _check_workers(num_workers or 0)
+    if isinstance(data, _LazySplit):
+        options = {"collate_fn": collate_fn, "num_workers": num_workers}
+        changed = {k: v for k, v in options.items() if v not in (None, getattr(data, k))}
+        return data._with(**changed) if changed else data
+    if isinstance(data, Samples):
+        return data
+    if isinstance(data, IterableDataset):
+        return StreamSplit(data, collate_fn, num_workers=num_workers or 0)
+    ambiguous = isinstance(data, Tensor | np.ndarray | tuple | Mapping | str | PathLike)
+    if ambiguous or not (isinstance(data, Sized) and hasattr(data, "__getitem__")):
+        raise ValueError(
+            f"{name} must be a Dataset with __len__, an IterableDataset or "
+            f"Split(inputs, targets), got {type(data).__name__}"
+        )
+    return DatasetSplit(data, collate_fn, num_workers or 0)

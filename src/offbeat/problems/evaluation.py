@@ -1,0 +1,110 @@
+"""Evaluate a model on a split in bounded memory."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map
+
+from offbeat.problems.batch import call_model
+from offbeat.problems.problem import Accumulator, Problem
+from offbeat.problems.samples import Samples, Split
+
+MAX_BATCH = 512
+"""Samples per forward pass. Activations of this many stay in the cache for small networks."""
+MAX_OUTPUT_BYTES = 32 << 20
+"""Outputs are reduced to metrics whenever they reach this size."""
+
+
+@torch.no_grad()
+def evaluate_model(
+    problem: Problem, model: nn.Module, samples: Samples, batch_size: int | None = None
+) -> dict[str, float]:
+    """Return all metrics of `problem` for `model` on `samples`. Call `model.eval()` first."""
+    size = batch_size or evaluation_batch_size(problem, model, samples)
+    accumulators = problem.accumulators()
+    means = mean_metrics(problem, model, samples, size, accumulators.values())
+    others = {name: accumulator.compute() for name, accumulator in accumulators.items()}
+    others |= problem.derived_metrics(means) | problem.model_metrics(model, samples)
+    return means | {name: as_number(name, value) for name, value in others.items()}
+
+
+@torch.no_grad()
+def evaluation_batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
+    """Return the training batch size, or more for in-memory data with small outputs."""
+    if not isinstance(samples, Split):
+        return problem.batch_size
+    inputs, targets = next(samples.batches(min(problem.batch_size, MAX_BATCH)))
+    size = _concatenable_bytes(call_model(model, inputs))
+    if size is None:
+        return problem.batch_size
+    return min(MAX_BATCH, max(problem.batch_size, MAX_OUTPUT_BYTES * len(targets) // max(size, 1)))
+
+
+def mean_metrics(
+    problem: Problem,
+    model: nn.Module,
+    samples: Samples,
+    batch_size: int,
+    accumulators: Iterable[Accumulator] = (),
+) -> dict[str, float]:
+    """Return the weighted means of `problem.evaluate`, and update the accumulators."""
+    totals = defaultdict[str, float](float)
+    weights = defaultdict[str, float](float)
+    for outputs, targets, count in _outputs(model, samples, batch_size):
+        for accumulator in accumulators:
+            accumulator.update(outputs, targets)
+        # A single part gets weight 1, which leaves its means exact.
+        weight = 1 if count == len(samples) else problem.evaluation_weight(outputs, targets)
+        weight = count if weight is None else weight
+        if weight:
+            for name, value in problem.evaluate(outputs, targets).items():
+                if _is_number(value):
+                    totals[name] += weight * float(value)
+                    weights[name] += weight
+    if "loss" not in totals:
+        raise ValueError(
+            f'{type(problem).__name__}: evaluation produced no "loss"; evaluate() must return '
+            "one, and at least one target must not be ignored"
+        )
+    return {name: totals[name] / weights[name] for name in totals}
+
+
+def as_number(name: str, value: Any) -> float:
+    if not _is_number(value):
+        got = f"shape {tuple(value.shape)}" if hasattr(value, "shape") else type(value).__name__
+        raise ValueError(f"metric {name!r} must be a single number, got {got}")
+    return float(value)
+
+
+def _is_number(value: Any) -> bool:
+    return hasattr(value, "__float__") and all(n == 1 for n in getattr(value, "shape", ()))
+
+
+def _outputs(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
+    """Yield outputs, targets and sample counts; small outputs of a `Split` are concatenated."""
+    pending: list[Any] = []
+    start = stop = held = 0
+    for inputs, targets in samples.batches(size):
+        stop = min(stop + size, len(samples))
+        outputs = call_model(model, inputs)
+        if isinstance(samples, Split) and (nbytes := _concatenable_bytes(outputs)) is not None:
+            pending.append(outputs)
+            held += nbytes
+            if held + nbytes <= MAX_OUTPUT_BYTES and stop < len(samples):
+                continue
+            outputs = tree_map(lambda *parts: torch.cat(parts), *pending)
+            targets = samples.targets[start:stop]
+            pending, held = [], 0
+        yield outputs, targets, stop - start
+        start = stop
+
+
+def _concatenable_bytes(outputs: Any) -> int | None:
+    """Return the size of outputs that consist only of non-scalar tensors, else None."""
+    parts = tree_leaves(outputs)
+    if all(isinstance(part, Tensor) and part.ndim for part in parts):
+        return sum(part.nbytes for part in parts)
+    return None

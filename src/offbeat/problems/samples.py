@@ -1,0 +1,116 @@
+"""The interface of a data split, and its in-memory implementation."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, ClassVar, Self
+
+import torch
+from torch import Tensor
+
+from offbeat.problems.batch import Batch, leaves, map_tensors, to_device
+
+
+class Samples(ABC):
+    """A data split that produces `(inputs, targets)` batches from sample indices."""
+
+    num_workers: int = 0
+    """The number of processes that prefetch training batches."""
+    sequential: ClassVar[bool] = False
+    """Whether only consecutive indices can be read."""
+
+    @abstractmethod
+    def __len__(self) -> int: ...
+
+    @abstractmethod
+    def batch(self, indices: Tensor) -> Batch:
+        """Return the inputs and targets of the samples at `indices` (n,)."""
+
+    @abstractmethod
+    def take(self, indices: Tensor) -> Self:
+        """Return the split that consists of the samples at `indices` (n,)."""
+
+    @abstractmethod
+    def to(self, device: str) -> Self:
+        """Return a split that produces the same batches on `device`."""
+
+    def known_labels(self) -> Tensor | None:
+        """Return all targets (N, ...) if they are available without reading the samples."""
+        return None
+
+    def labels(self) -> Tensor:
+        """Return all targets (N, ...), reading every sample if necessary."""
+        if (known := self.known_labels()) is not None:
+            return known
+        parts = [targets for _, targets in self.batches(64)]
+        if not all(isinstance(t, Tensor) and t.shape[1:] == parts[0].shape[1:] for t in parts):
+            raise ValueError("this setting needs one class label per sample, but the data has none")
+        return torch.cat(parts)
+
+    def batches(self, size: int) -> Iterator[Batch]:
+        """Iterate over all samples in order. The last batch may be smaller."""
+        for start in range(0, len(self), size):
+            yield self.batch(torch.arange(start, min(start + size, len(self))))
+
+    def sample(self, count: int) -> Self:
+        """Return a subset of at most `count` samples, the same on every call."""
+        if count >= len(self):
+            return self
+        if self.sequential:
+            return self.take(torch.arange(count))
+        order = torch.randperm(len(self), generator=torch.Generator().manual_seed(0))
+        return self.take(order[:count].sort().values)
+
+
+@dataclass(frozen=True, eq=False)
+class Split(Samples):
+    """Inputs and targets held in memory. Splits are shared, so do not modify the tensors.
+
+    Args:
+        inputs: a tensor (N, ...), or a tuple or dict of such tensors.
+        targets: a tensor (N, ...).
+
+    Raises:
+        ValueError: if they are not tensors or differ in length.
+    """
+
+    inputs: Any
+    targets: Tensor
+
+    def __post_init__(self) -> None:
+        inputs = [self.inputs] if isinstance(self.inputs, list) else leaves(self.inputs)
+        given: dict[str, list[Any]] = {"targets": [self.targets], "inputs": inputs}
+        for what, values in given.items():
+            for value in values:
+                if not isinstance(value, Tensor):
+                    raise ValueError(
+                        f"{what} of a split must be tensors, got {type(value).__name__}; "
+                        "convert them with torch.as_tensor"
+                    )
+                if len(value) != len(self.targets):
+                    raise ValueError(
+                        f"a split needs one target per sample: {len(value)} inputs, "
+                        f"{len(self.targets)} targets"
+                    )
+
+    def __len__(self) -> int:
+        return len(self.targets)
+
+    def batch(self, indices: Tensor | slice) -> Batch:
+        if isinstance(self.inputs, Tensor):
+            return self.inputs[indices], self.targets[indices]
+        return map_tensors(lambda rows: rows[indices], self.inputs), self.targets[indices]
+
+    def batches(self, size: int) -> Iterator[Batch]:
+        return (self.batch(slice(start, start + size)) for start in range(0, len(self), size))
+
+    def take(self, indices: Tensor) -> Split:
+        return Split(*self.batch(indices))
+
+    def to(self, device: str) -> Split:
+        return Split(to_device(self.inputs, device), self.targets.to(device))
+
+    def known_labels(self) -> Tensor:
+        return self.targets

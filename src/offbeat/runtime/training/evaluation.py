@@ -1,0 +1,139 @@
+"""Evaluate flat parameter vectors on a run's data."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim.swa_utils import update_bn
+
+from ...experiments.experiment import Experiment
+from ...experiments.metrics import COLUMNS
+from ...problems import Data, Samples, Split, call_model
+from ...problems.batch import Batch
+from ...problems.evaluation import evaluate_model, evaluation_batch_size, mean_metrics
+from ...problems.seeding import GlobalRandomState
+from ...tensors.batch_norm import SAMPLES, estimation_batches, has_running_statistics
+from .gradient_backends import EvaluationBuffer, seed_generators
+from .validation import require_evaluable
+
+TRAIN_SAMPLE = 1024
+"""The default limit on the samples used for the training loss."""
+_NORM_BLOCK = 1 << 18
+
+
+class Evaluation:
+    """Computes metrics with its own copy of the model, without affecting training."""
+
+    def __init__(
+        self, experiment: Experiment, module: nn.Module, data: Data, initial: Tensor
+    ) -> None:
+        self._problem = problem = experiment.problem
+        self._seed = experiment.seed
+        self._initial = initial
+        self._train = data.train
+        self._split: Samples = getattr(data, experiment.evaluate_on)
+        if not len(self._split):
+            raise ValueError(
+                f"{type(problem).__name__}: the {experiment.evaluate_on} split is empty"
+            )
+        with self._seeded():
+            require_evaluable(problem, module.eval(), data)
+            self._batch_size = evaluation_batch_size(problem, module, self._split)
+        self._buffer = EvaluationBuffer(module)
+        count = experiment.evaluate_train
+        if count is None:
+            count = len(self._split)
+            if self._split is not data.train:
+                count = max(min(count, TRAIN_SAMPLE), problem.batch_size)
+        self._train_sample = data.train.sample(count) if count else None
+        optimum = getattr(problem, "optimum", None)
+        optimum = optimum() if callable(optimum) else optimum
+        self._optimum = None
+        if isinstance(optimum, Tensor) and optimum.numel() == initial.numel():
+            self._optimum = optimum.flatten().to(initial.device)
+
+    def held_out(self, vector: Tensor) -> dict[str, float]:
+        """Return the problem's metrics on the evaluated split."""
+        with self._model(vector) as module:
+            return evaluate_model(self._problem, module, self._split, self._batch_size)
+
+    def columns(self, vector: Tensor) -> dict[str, float]:
+        """Return every column of a metrics row that depends only on the parameters (d,)."""
+        problem, sample = self._problem, self._train_sample
+        with self._model(vector) as module:
+            own = evaluate_model(problem, module, self._split, self._batch_size)
+            train = own if sample is self._split else {}
+            if sample is not None and not train:
+                size = self._batch_size if isinstance(sample, Split) else problem.batch_size
+                train = mean_metrics(problem, module, sample, size)
+        optimum = self._optimum
+        columns = {
+            "train_loss": train.get("loss", math.nan),
+            "train_accuracy": train.get("accuracy", math.nan),
+            "loss": own.pop("loss"),
+            "accuracy": own.pop("accuracy", math.nan),
+            "parameter_norm": _distance(vector, vector.new_zeros(()).expand_as(vector)),
+            "distance_from_start": _distance(vector, self._initial),
+            "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
+        }
+        return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in own.items()}
+
+    def buffers(self, vector: Tensor) -> dict[str, Tensor]:
+        """Return the state_dict entries other than the trainable parameters."""
+        with self._model(vector) as module:
+            state, trained = module.state_dict(), self._buffer.layout.names
+            return {name: state[name].clone() for name in state if name not in trained}
+
+    @contextmanager
+    def _seeded(self) -> Generator[None]:
+        device = self._initial.device
+        with (
+            torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
+            GlobalRandomState(self._seed).active(),
+            torch.no_grad(),
+        ):
+            seed_generators(self._seed, device)
+            yield
+
+    @contextmanager
+    def _model(self, vector: Tensor) -> Generator[nn.Module]:
+        """Yield the model in eval mode, with these parameters and matching batch norm buffers."""
+        module = self._buffer.module
+        self._buffer.flat.copy_(vector)
+        with self._seeded():
+            if has_running_statistics(module):
+                update_bn(self._statistics_batches(), _AnyInputs(module).eval())
+            yield module
+
+    def _statistics_batches(self) -> Iterator[Batch]:
+        train, size = self._train, self._problem.batch_size
+        if isinstance(train, Split):
+            return map(train.batch, estimation_batches(torch.arange(len(train))))
+        count = max(1, min(SAMPLES, len(train)) // size)
+        if train.sequential:
+            return islice(train.batches(size), count)
+        return map(train.batch, torch.randperm(len(train))[: count * size].split(size))
+
+
+class _AnyInputs(nn.Module):
+    """Lets `update_bn` run a model on tuple and dict inputs."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.module = module
+
+    def forward(self, inputs: Any) -> Any:
+        return call_model(self.module, inputs)
+
+
+def _distance(one: Tensor, other: Tensor) -> float:
+    """Return the Euclidean distance, computed in blocks to avoid a model-sized temporary."""
+    dtype = torch.promote_types(one.dtype, torch.float32)
+    blocks = zip(one.split(_NORM_BLOCK), other.split(_NORM_BLOCK), strict=True)
+    return math.hypot(*(torch.dist(a.to(dtype), b.to(dtype)).item() for a, b in blocks))
