@@ -137,9 +137,9 @@ def test_transformer_alone_and_what_it_refuses(tmp_path: Path, capsys):
     text = ["--text", str(tmp_path / "text")]
     run(tmp_path, "transformer.py", *text, "--steps", "2", "--length", "16", "--method", "SGD")
     assert "1 ranks, last loss" in capsys.readouterr().out
-    with pytest.raises(SystemExit, match="there is no file nowhere; name a text by --text"):
+    with pytest.raises(SystemExit, match="file nowhere not found; pass a text file to --text"):
         run(tmp_path, "transformer.py", "--text", "nowhere")
-    with pytest.raises(SystemExit, match="2520 characters; give a longer text"):
+    with pytest.raises(SystemExit, match="2520 characters; use a longer text"):
         run(tmp_path, "transformer.py", *text, "--length", "400")
 
 
