@@ -459,7 +459,9 @@ def test_an_acceptor_without_the_secret_is_not_believed(tmp_path: Path) -> None:
                 sock.recv(1)
 
         def dialer() -> None:
-            with pytest.raises(ConnectionError, match=r"process 0 .* process 1 .* the wrong secret"):
+            with pytest.raises(
+                ConnectionError, match=r"process 0 .* process 1 .* the wrong secret"
+            ):
                 dial(address, host=0, to=1, secret=SECRET, timeout=PATIENCE)
 
         join_all([impostor, dialer])
