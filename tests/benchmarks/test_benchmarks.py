@@ -461,8 +461,8 @@ def test_what_was_measured_while_cores_were_far_apart_does_not_count(
     assert trials.values("one") == [1.0, 3.0]
     assert trials.medians() == {"one": 2.0}
     assert (trials.transfer, trials.aside) == (65.0, 1)
-    assert "took 65 ns" in str(trials)
-    assert "1 of 3 figures" in str(trials)
+    assert "latency was 65 ns" in str(trials)
+    assert "1 of 3 measurements" in str(trials)
     monkeypatch.setattr(cores, "transfer", lambda: 300.0)
     trials.take("far", lambda: 7.0)
     assert trials.values("far") == [7.0]

@@ -155,7 +155,7 @@ def test_a_gradient_that_is_not_finite_ends_the_run_though_its_loss_is(evaluator
         SGD(), rooted(), cluster=Cluster(workers=1), budget=Budget(samples=40), evaluator=evaluator
     )
     assert run.error is not None
-    text = "diverged: worker 0 had loss 0 and a gradient that is not finite at gradient 0, "
+    text = "diverged: worker 0 had loss 0 and a non-finite gradient at gradient 0, "
     assert run.error.startswith(text)
     assert run.error.endswith("; check the model, the loss and the data")
     assert run.stop == "error"
@@ -174,7 +174,7 @@ def test_numbers_that_are_large_are_finite():
     for values in ([float("inf"), float("-inf")], [float("nan"), 1.0]):
         held = torch.tensor(values)
         for vector in (held, SparseVector(size=5, indices=indices, values=held)):
-            with pytest.raises(Diverged, match="worker 3 had loss 0 and a gradient that is not"):
+            with pytest.raises(Diverged, match="worker 3 had loss 0 and a non-finite gradient"):
                 require_finite(job(vector), 3, 0, 0.0)
     with pytest.raises(Diverged, match=r"worker 3 had loss nan at gradient 7, 0\.5 s into"):
         require_finite(job(torch.zeros(2), float("nan")), 3, 7, 0.5)
