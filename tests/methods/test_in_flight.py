@@ -1,5 +1,6 @@
 """The final model accounts for messages that are in flight when training ends."""
 
+import time
 from dataclasses import dataclass, replace
 
 import pytest
@@ -117,6 +118,9 @@ def train_with_overlap(out):
     update = -0.1 * STARTS[:2].mean(dim=0)
     with distribute(model, sgd, method=LATE, record=out / "record", timeout=60) as optimizer:
         for step in range(1, 10):
+            # Rank 0 finishes first, which must not affect the last steps of rank 1.
+            while (rank, step) == (1, 8) and 0 not in optimizer.node.departed:
+                time.sleep(0.005)
             model(STARTS[rank]).sum().backward()
             optimizer.step()
             optimizer.zero_grad()

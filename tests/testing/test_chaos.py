@@ -334,7 +334,9 @@ def test_what_is_wrong_with_a_recovery_is_said(whole: KilledRun):
     joined = RejoinedRun(**fields | {"run": dataclasses.replace(whole.run, notes=notes)})
     assert joined.wrong() == []
     mute = dataclasses.replace(joined.run, trace=type(joined.run.trace)())
-    assert "the rejoined worker computed no gradients" in dataclasses.replace(joined, run=mute).wrong()
+    assert (
+        "the rejoined worker computed no gradients" in dataclasses.replace(joined, run=mute).wrong()
+    )
 
 
 # Who is stopped for moments

@@ -98,10 +98,12 @@ class StochasticGradientPush(Method):
         push_sum = node.state(PushSum)
         z = node.parameters if push_sum.weight == 1.0 else node.parameters / push_sum.weight
         gradient = await node.gradient(at=z)
-        lr_scale = 1.0 if node.has_all else min(1.0, push_sum.weight)
+        # A rank that has finished its training loop still took part in this round.
+        has_all = not node.first_round and all(map(node.is_live, node.departed))
+        lr_scale = 1.0 if has_all else min(1.0, push_sum.weight)
         node.apply(gradient, lr_scale=lr_scale)
         peers = node.peers(self.topology)
-        drained = not node.has_all and push_sum.weight < LEAST
+        drained = not has_all and push_sum.weight < LEAST
         for peer, weight in peers.out.items():
             share = 0.0 if drained else weight
             node.send(peer, Share(node.scaled(share), push_sum.weight * share))
