@@ -415,7 +415,7 @@ def test_ranks_of_torchrun_go_on_to_the_bit_when_one_is_killed(parts: ModuleType
 def test_where_a_run_resumed_from_is_read(parts: ModuleType):
     from faults.jobs import wrong_origin
 
-    said = "note       resumed from /tmp/run/checkpoints/640, 0.31 s after the beginning\n"
+    said = "note       resumed from /tmp/run/checkpoints/640 at 0.31 s\n"
     assert wrong_origin(said, 640) == wrong_origin(said, 320) == []
     assert wrong_origin(said, 656) == ["resumed from 640 samples, but the last checkpoint had 656"]
     assert wrong_origin("saved in run\n", 0) == ["the output does not report resuming"]

@@ -119,5 +119,5 @@ def test_where_gradients_are_returned_every_worker_is_needed():
         "does not tolerate node failure"
     )
     cluster = Cluster(workers=3, faults=(Fault(kind="join", rank=1, at=0.1),))
-    with pytest.raises(ValueError, match="SyncSGD lets no worker join late"):
+    with pytest.raises(ValueError, match="SyncSGD does not support late joins"):
         small_experiment(method, workers=3, cluster=cluster)
