@@ -173,7 +173,7 @@ def wrong_origin(output: str, last: int) -> list[str]:
     lines = [line for line in output.splitlines() if "resumed from" in line]
     if not lines:
         return ["the output does not report resuming"]
-    origin = int(lines[-1].partition("/checkpoints/")[2].partition(",")[0])
+    origin = int(lines[-1].partition("/checkpoints/")[2].split()[0])
     return (
         [f"resumed from {origin} samples, but the last checkpoint had {last}"]
         if origin < last
