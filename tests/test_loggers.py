@@ -35,7 +35,10 @@ def test_tensorboard_has_every_evaluation_against_samples_and_virtual_seconds(tm
 def test_what_is_no_number_is_not_logged(tmp_path):
     with TensorBoard(tmp_path) as progress:
         simulate(SGD(), LeastSquares(), progress=progress, **SMALL)
-    assert set(events_of(tmp_path).Tags()["scalars"]) == {"loss", "consensus", "bytes"}
+    assert set(events_of(tmp_path).Tags()["scalars"]) == {
+        *("loss", "consensus", "bytes", "epoch", "train_loss"),
+        *("parameter_norm", "distance_from_start", "distance_to_optimum"),
+    }
 
 
 def test_settings_are_logged_by_their_names():

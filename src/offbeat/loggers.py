@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any, Literal, Self
 
 from .experiments.experiment import Experiment
-from .experiments.runs import Metrics
+from .experiments.metrics import COLUMNS, Metrics
 from .experiments.serialization import to_config
 
-LOGGED = ("accuracy", "loss", "consensus", "bytes")
-"""The metrics that are logged, against samples and seconds."""
+LOGGED = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
+"""The metrics that are logged against samples and seconds, along with the problem's own."""
 
 
 class Logger(ABC):
@@ -112,8 +112,7 @@ class WeightsAndBiases(Logger):
         )
         self._run.define_metric("samples")
         self._run.define_metric("seconds")
-        for name in LOGGED:
-            self._run.define_metric(name, step_metric="samples")
+        self._run.define_metric("*", step_metric="samples")
 
     def __call__(self, row: Metrics) -> None:
         self._run.log({"samples": row.samples, "seconds": row.seconds, **_finite(row)})
@@ -138,7 +137,7 @@ def _flat(config: Any, path: str) -> dict[str, Any]:
 
 
 def _finite(row: Metrics) -> dict[str, float]:
-    values = {name: getattr(row, name) for name in LOGGED}
+    values = {name: row[name] for name in (*LOGGED, *row.extra)}
     return {name: value for name, value in values.items() if math.isfinite(value)}
 
 

@@ -53,7 +53,7 @@ def test_rows_that_are_not_finite_are_kept(run: Run, tmp_path: Path):
     run.save(tmp_path)
     path = tmp_path / "metrics.csv"
     header, *rows = path.read_text().splitlines()
-    rows.append("1.5,10,1,nan,nan,inf,3")
+    rows.append("1.5,10,1,nan,nan,inf,3" + 6 * ",nan")
     path.write_text("\n".join([header, *rows]) + "\n")
     resize(tmp_path, "metrics.csv")
     last = load_run(tmp_path).metrics[-1]
@@ -76,7 +76,7 @@ def test_a_file_that_is_missing_is_named(name: str, run: Run, tmp_path: Path):
     (tmp_path / name).unlink()
     expected = f"{tmp_path / name} is missing"
     if name == "run.json":
-        expected = f"{tmp_path} has no run.json: it is no run directory, or its run did not finish"
+        expected = f"{tmp_path} has no run.json: not a run directory, or the run did not finish"
     with pytest.raises(ValueError) as caught:  # noqa: PT011
         load_run(tmp_path)
     assert str(caught.value) == expected
@@ -94,7 +94,7 @@ def test_a_file_that_is_truncated_is_named(name: str, kept: float, run: Run, tmp
     assert text.startswith(f"{tmp_path / name} cannot be read: ")
     assert "\n" not in text
     if name != "run.json":
-        assert f"it has {int(kept * len(whole)):,} bytes, and had {len(whole):,} when" in text
+        assert f"it has {int(kept * len(whole)):,} bytes, but had {len(whole):,} when" in text
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -112,14 +112,14 @@ def test_a_file_that_holds_something_else_is_named(name: str, run: Run, tmp_path
 def test_a_summary_that_lacks_something_is_damaged(run: Run, tmp_path: Path):
     run.save(tmp_path)
     (tmp_path / "run.json").write_text("{}")
-    with pytest.raises(ValueError, match=r"run\.json is damaged: it lacks 'layout'"):
+    with pytest.raises(ValueError, match=r"run\.json is corrupt: missing 'layout'"):
         load_run(tmp_path)
 
 
 def test_a_damaged_model_is_named_and_one_of_other_parameters_too(run: Run, tmp_path: Path):
     run.save(tmp_path)
     assert torch.equal(load_parameters(tmp_path, run.layout), run.vector)
-    with pytest.raises(ValueError, match=r"model\.safetensors is damaged: it lacks 'w'"):
+    with pytest.raises(ValueError, match=r"model\.safetensors is corrupt: missing 'w'"):
         load_parameters(tmp_path, Layout(("w",), ((1,),)))
     path = tmp_path / "model.safetensors"
     path.write_bytes(path.read_bytes()[:100])

@@ -108,14 +108,14 @@ def test_too_few_batches_are_used_only_if_that_was_asked_for(tmp_path):
     with pytest.raises(DataError) as caught:
         read(TEN, tmp_path)
     assert one_line(caught) == (
-        f"cifar-10 in {tmp_path} lacks data_batch_2.bin, data_batch_3.bin, data_batch_4.bin, "
+        f"cifar-10 in {tmp_path} is missing data_batch_2.bin, data_batch_3.bin, data_batch_4.bin, "
         "data_batch_5.bin: set batches to 1, or get cifar-10-binary.tar.gz (sha256 "
         "c4a38c50a1bc5f3a1c5537f2155ab9d68f9f25eb1ed8d9ddda3db29a59bca1dd) from "
         "https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz"
     )
     assert len(read(TEN, tmp_path, batches=1).train) == 6
     (tmp_path / "test_batch.bin").unlink()
-    with pytest.raises(DataError, match=r"lacks test_batch.bin: get cifar-10-binary.tar.gz \("):
+    with pytest.raises(DataError, match=r"missing test_batch.bin: get cifar-10-binary.tar.gz \("):
         read(TEN, tmp_path, batches=1)
 
 
@@ -146,15 +146,15 @@ def test_truncated_and_overlong_files_are_named_with_both_sizes(tmp_path):
 def test_a_label_outside_the_classes_is_named(tmp_path):
     text = damaged(tmp_path, TEN, "test_batch.bin", records([0, 1, 2, 10, 4, 11, 6, 7]))
     assert text == (
-        f"{tmp_path}/test_batch.bin: record 3, counted from 0, has label 10; there are 10 "
+        f"{tmp_path}/test_batch.bin: record 3 (zero-based) has label 10; there are 10 "
         "classes, 0 to 9"
     )
     coarse = records([[0, 0]] * 5 + [[20, 0]] + [[0, 0]] * 2)
     text = damaged(tmp_path / "coarse", HUNDRED, "train.bin", coarse)
-    assert text.endswith("record 5, counted from 0, has label 20; there are 20 classes, 0 to 19")
+    assert text.endswith("record 5 (zero-based) has label 20; there are 20 classes, 0 to 19")
     fine = records([[0, 100]] + [[0, 0]] * 7)
     text = damaged(tmp_path / "fine", HUNDRED, "train.bin", fine)
-    assert text.endswith("record 0, counted from 0, has label 100; there are 100 classes, 0 to 99")
+    assert text.endswith("record 0 (zero-based) has label 100; there are 100 classes, 0 to 99")
 
 
 def test_an_archive_is_read_without_unpacking_it(tmp_path, home):
@@ -178,8 +178,8 @@ def test_a_damaged_archive_is_named_and_never_used(tmp_path):
         with pytest.raises(DataError) as caught:
             read(published, tmp_path)
         assert one_line(caught) == (
-            f"{path} is truncated, corrupt or another file: {len(damaged)} bytes of sha256 "
-            f"{sha256(damaged)}, expected {sha256(content)}; delete it and get it again from "
+            f"{path} failed checksum verification: {len(damaged)} bytes with sha256 "
+            f"{sha256(damaged)}, expected {sha256(content)}; delete it and download it from "
             f"{published.archive.urls[0]}"
         )
 
@@ -189,7 +189,7 @@ def test_an_archive_without_a_file_is_named(tmp_path):
     del files["data_batch_4.bin"]
     published, content = packed(TEN, files)
     (tmp_path / published.archive.name).write_bytes(content)
-    with pytest.raises(DataError, match=r"has no cifar-10-batches-bin/data_batch_4.bin"):
+    with pytest.raises(DataError, match=r"does not contain cifar-10-batches-bin/data_batch_4.bin"):
         read(published, tmp_path)
 
 
@@ -199,7 +199,7 @@ def test_members_of_an_archive_that_are_links_are_not_followed(tmp_path):
         link = tarfile.TarInfo("f")
         link.type, link.linkname = tarfile.SYMTYPE, "/etc/hostname"
         tar.addfile(link)
-    with pytest.raises(DataError, match=r"a.tar: f is no regular file"):
+    with pytest.raises(DataError, match=r"a.tar: f is not a regular file"):
         cifar.read_member(path, "f")
     path.write_bytes(b"no archive")
     with pytest.raises(DataError, match=r"a.tar cannot be read: "):

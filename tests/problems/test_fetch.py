@@ -22,9 +22,9 @@ def test_a_damaged_file_is_named_and_never_used(tmp_path, packed, damage):
     with pytest.raises(DataError) as caught:
         obtain("tiny", [file], data_dir=str(tmp_path))
     assert one_line(caught) == (
-        f"{path} is truncated, corrupt or another file: {len(damage(content))} bytes of sha256 "
+        f"{path} failed checksum verification: {len(damage(content))} bytes with sha256 "
         f"{sha256(damage(content))}, expected {expected}; "
-        "delete it and get it again from http://127.0.0.1:9/labels.gz"
+        "delete it and download it from http://127.0.0.1:9/labels.gz"
     )
 
 
@@ -36,7 +36,9 @@ def test_a_given_folder_is_never_downloaded_to(tmp_path, site):
     with pytest.raises(DataError, match=f"^tiny is incomplete in {tmp_path}/given: get labels.gz"):
         obtain("tiny", [file], data_dir=str(tmp_path / "given"))
     assert not list((tmp_path / "given").iterdir())
-    with pytest.raises(DataError, match=f"incomplete in {tmp_path}/none, which is no folder: get"):
+    with pytest.raises(
+        DataError, match=f"incomplete in {tmp_path}/none, which is not a directory: get"
+    ):
         obtain("tiny", [file], data_dir=str(tmp_path / "none"))
 
 
@@ -86,9 +88,10 @@ def test_the_next_address_is_tried_and_a_bad_answer_leaves_nothing_behind(tmp_pa
     with pytest.raises(DataError) as caught:
         download(replace(file, urls=urls[:2]), target)
     assert one_line(caught) == (
-        f"cannot fetch labels.gz into {target} ({base}absent: HTTP Error 404: File not found; "
-        f"{base}bad: sent {len(packed) - 1} bytes of sha256 {sha256(packed[:-1])}): get it by "
-        f"other means (sha256 {file.sha256}) and name its folder with data_dir or OFFBEAT_DATA"
+        f"cannot download labels.gz into {target} ({base}absent: HTTP Error 404: File not found; "
+        f"{base}bad: received {len(packed) - 1} bytes with sha256 {sha256(packed[:-1])}): "
+        f"download it manually (sha256 {file.sha256}) "
+        "and set data_dir or OFFBEAT_DATA to its directory"
     )
     assert list(target.iterdir()) == []
 
@@ -99,14 +102,14 @@ def test_a_failed_download_names_the_folders_that_were_looked_in(tmp_path, home,
     with pytest.raises(DataError) as caught:
         obtain("tiny", [file])
     assert one_line(caught).startswith(
-        f"labels.gz is missing in {tmp_path}, {home}/.cache/offbeat/tiny; cannot fetch labels.gz"
+        f"labels.gz is missing in {tmp_path}, {home}/.cache/offbeat/tiny; cannot download labels.gz"
     )
 
 
 def test_a_cache_that_cannot_be_written_is_a_data_error(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     file, _ = published("labels.gz", idx([1]))
-    with pytest.raises(DataError, match=r"cannot fetch labels.gz into .*file/cache"):
+    with pytest.raises(DataError, match=r"cannot download labels.gz into .*file/cache"):
         download(file, tmp_path / "file" / "cache")
 
 
@@ -118,11 +121,11 @@ def test_what_has_no_published_sum_is_checked_against_its_first_download(site, h
     folder, base = site
     (folder / "plain").write_bytes(b"1 2:3")
     file, cache = unchecked(base), home / ".cache" / "offbeat" / "tiny"
-    with pytest.warns(UserWarning, match="no checksum") as caught:
+    with pytest.warns(UserWarning, match="no published checksum") as caught:
         [path] = obtain("tiny", [file])
     assert str(caught[0].message) == (
-        f"no checksum of {base}plain is published: what came is used as it is, and its sha256 "
-        f"{sha256(b'1 2:3')} is kept in plain.sha256 and checked from now on"
+        f"{base}plain has no published checksum, so the download is unverified; its sha256 "
+        f"{sha256(b'1 2:3')} is saved in plain.sha256 and verified on later reads"
     )
     assert path == cache / "plain"
     assert sorted(p.name for p in cache.iterdir()) == ["plain", "plain.sha256"]
@@ -159,7 +162,7 @@ def test_a_download_that_ends_early_is_not_kept(tmp_path, home):
         thread = threading.Thread(target=server.handle_request)
         thread.start()
         file = unchecked(f"http://127.0.0.1:{server.server_address[1]}/")
-        with pytest.raises(DataError, match="plain: sent 5 bytes of 10"):
+        with pytest.raises(DataError, match="plain: received 5 of 10 bytes"):
             download(file, tmp_path / "target")
         thread.join()
     assert list((tmp_path / "target").iterdir()) == []

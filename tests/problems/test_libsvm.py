@@ -46,16 +46,16 @@ def test_samples_without_any_feature_can_be_packed(tmp_path):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("1 1:1\n-1 x\n", "line 2: 'x' is no index:value"),
-        ("1 1:1\n-1 1:x\n", "line 2: '1:x' is no index:value"),
+        ("1 1:1\n-1 x\n", "line 2: 'x' is not an index:value pair"),
+        ("1 1:1\n-1 1:x\n", "line 2: '1:x' is not an index:value pair"),
         ("1 1:1\n\n# note\n-1 1:1 1:2\n", "line 4: index 1 is repeated: indices must increase"),
         ("1 2:1 1:2\n-1 1:1\n", "line 1: index 1 comes after 2: indices must increase"),
         ("1 0:1\n-1 1:1\n", "line 1: index 0 is below 1"),
-        ("1 1:1\n-1 6:1\n", "line 2: index 6 is beyond the 5 features"),
-        ("1 1:1\n-1 1:nan\n", "line 2: '1:nan' has no finite value"),
-        ("1 1:1\nyes 1:1\n", "line 2: 'yes' is no label: a line starts with a number"),
+        ("1 1:1\n-1 6:1\n", "line 2: index 6 exceeds the 5 features"),
+        ("1 1:1\n-1 1:nan\n", "line 2: '1:nan' has a non-finite value"),
+        ("1 1:1\nyes 1:1\n", "line 2: 'yes' is not a label: a line must start with a number"),
         ("nan 1:1\n-1 1:1\n", "line 1: label nan is not finite"),
-        ("1 1:1\n-1 1:1\n3 1:1\n", "line 3: label 3 is neither 1 nor -1: two classes are wanted"),
+        ("1 1:1\n-1 1:1\n3 1:1\n", "line 3: label 3 is neither 1 nor -1: expected two classes"),
     ],
 )
 def test_faults_are_named_with_their_line(tmp_path, content, text):
@@ -67,15 +67,15 @@ def test_faults_are_named_with_their_line(tmp_path, content, text):
 
 def test_an_index_that_a_float_cannot_hold_is_refused(tmp_path):
     path = written(tmp_path, "1 1:1\n-1 16777217:1\n")
-    with pytest.raises(DataError, match=r"line 2: index 16777217 is beyond the 16777216 features"):
+    with pytest.raises(DataError, match=r"line 2: index 16777217 exceeds the 16777216 features"):
         read_svmlight(path)
 
 
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("", "f has no samples, and two classes are wanted"),
-        ("1 1:1\n1 2:1\n", "f has one label only, 1, and two classes are wanted"),
+        ("", "f has no samples; expected two classes"),
+        ("1 1:1\n1 2:1\n", "f has only one label, 1; expected two classes"),
     ],
 )
 def test_files_of_fewer_than_two_classes_are_named(tmp_path, content, text):
@@ -87,7 +87,7 @@ def test_a_truncated_packed_file_and_a_missing_one_are_named(tmp_path):
     path = written(tmp_path, gzip.compress(LINES.encode())[:-9], "f.gz")
     with pytest.raises(DataError, match=r"f.gz cannot be read: Compressed file ended"):
         read_svmlight(path)
-    with pytest.raises(DataError, match=r"there is no file .*/none"):
+    with pytest.raises(DataError, match=r"file .*/none does not exist"):
         read_svmlight(tmp_path / "none")
 
 
@@ -100,7 +100,7 @@ def test_the_test_file_has_the_classes_and_features_of_the_training_file(tmp_pat
     assert data.test.targets.tolist() == [1]
     assert problem.model().weights.weight.shape == (7, 1)
     assert problem.available()
-    with pytest.raises(DataError, match=r"test, line 1: index 7 is beyond the 4 features"):
+    with pytest.raises(DataError, match=r"test, line 1: index 7 exceeds the 4 features"):
         LIBSVM(train=str(train), test=str(test), features=4).data()
     other = written(tmp_path, "+1 1:1\n0 1:1\n", "other")
     with pytest.raises(DataError, match=r"other, line 2: label 0 is neither -1 nor 1"):
@@ -145,7 +145,7 @@ def test_a_file_of_a_known_data_set_is_named_where_it_is_missing(tmp_path, home)
     with pytest.raises(DataError) as caught:
         LIBSVM(data_dir=str(tmp_path)).data()
     assert one_line(caught) == (
-        f"libsvm is incomplete in {tmp_path} (nor in {tmp_path}/libsvm): get a9a.t from "
+        f"libsvm is incomplete in {tmp_path} (also searched {tmp_path}/libsvm): get a9a.t from "
         "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/a9a.t"
     )
     (tmp_path / "a9a.t").write_text(LINES)

@@ -58,7 +58,8 @@ def test_a_missing_file_of_mnist_is_named_with_its_address_and_sum(tmp_path):
     with pytest.raises(DataError) as caught:
         MNIST(data_dir=str(tmp_path)).data()
     assert one_line(caught) == (
-        f"mnist is incomplete in {tmp_path} (nor in {tmp_path}/mnist, {tmp_path}/MNIST/raw): get "
+        f"mnist is incomplete in {tmp_path} (also searched {tmp_path}/mnist, "
+        f"{tmp_path}/MNIST/raw): get "
         "t10k-labels-idx1-ubyte.gz "
         "(sha256 f7ae60f92e00ec6debd23a6088c31dbd2371eca3ffa0defaefb259924204aec6) from "
         "https://ossci-datasets.s3.amazonaws.com/mnist/t10k-labels-idx1-ubyte.gz or "
@@ -84,7 +85,7 @@ def test_idx_round_trip(tmp_path):
         (b"<html>", "f is not an IDX file: it starts with '3c 68 74 6d'"),
         (b"\0\0\x0d\x01", "f is not an IDX file of unsigned bytes: type 0x0d, 1 dimensions"),
         (b"\0\0\x08\x00", "f is not an IDX file of unsigned bytes: type 0x08, 0 dimensions"),
-        (idx([[1, 2]])[:11], "f is truncated: 11 bytes of an IDX header of 12"),
+        (idx([[1, 2]])[:11], "f is truncated: 11 bytes, the IDX header needs 12"),
         (idx([[1, 2]])[:-1], "f is truncated: 13 bytes, 14 expected for (1, 2)"),
         (idx([[1, 2]]) + b"x", "f is too long: 15 bytes, 14 expected for (1, 2)"),
     ],
@@ -108,7 +109,7 @@ def test_damaged_gzip_is_named(tmp_path, content):
     path.write_bytes(content)
     with pytest.raises(DataError) as caught:
         read_idx(path)
-    assert one_line(caught).startswith(f"{path} is not a whole gzip file: ")
+    assert one_line(caught).startswith(f"{path} is not a valid gzip file: ")
 
 
 LABELS, WHITE = np.arange(10) % 5, np.full((10, 28, 28), 255)
@@ -151,7 +152,7 @@ def test_a_label_outside_the_classes_is_named(site, tmp_path):
     with pytest.raises(DataError) as caught:
         read(files, data_dir=str(tmp_path / "site"))
     assert one_line(caught) == (
-        f"{tmp_path}/site/train-labels-idx1-ubyte.gz: record 6, counted from 0, has label 10; "
+        f"{tmp_path}/site/train-labels-idx1-ubyte.gz: record 6 (zero-based) has label 10; "
         "there are 10 classes, 0 to 9"
     )
 
@@ -159,7 +160,9 @@ def test_a_label_outside_the_classes_is_named(site, tmp_path):
 @pytest.mark.parametrize("images", [np.zeros((9, 28, 28)), np.zeros((10, 28))])
 def test_images_without_their_labels_are_named(site, tmp_path, images):
     files = tiny_set(*site, images=images)
-    with pytest.raises(DataError, match=r"images-idx3-ubyte.gz of shape .* are not images and"):
+    with pytest.raises(
+        DataError, match=r"images-idx3-ubyte.gz of shape .* are not matching image and"
+    ):
         read(files, data_dir=str(tmp_path / "site"))
 
 
@@ -193,5 +196,5 @@ def test_files_of_one_data_set_are_not_taken_for_the_other(problem, tmp_path, ho
     labels = gzip.compress(idx(np.zeros(4)))
     for name in mnist.NAMES:
         (tmp_path / name).write_bytes(labels)
-    with pytest.raises(DataError, match="is truncated, corrupt or another file"):
+    with pytest.raises(DataError, match="failed checksum verification"):
         problem(data_dir=str(tmp_path)).data()

@@ -147,8 +147,8 @@ def test_what_is_missing_comes_from_the_end_of_the_largest_shard_of_the_moment()
         (
             Dirichlet(),
             torch.zeros(8),
-            r"^partition Dirichlet deals samples out by class, and these targets are float32 of "
-            r"shape \(8,\), not one class number a sample: use partition IID$",
+            r"^partition Dirichlet splits by class, but the targets are float32 of "
+            r"shape \(8,\), not one class index per sample: use partition IID$",
         ),
         (
             ByLabel(),
@@ -158,18 +158,18 @@ def test_what_is_missing_comes_from_the_end_of_the_largest_shard_of_the_moment()
         (
             ByLabel(classes_per_worker=3),
             torch.arange(8) % 2,
-            r"^classes_per_worker is 3, and there are 2 classes only$",
+            r"^classes_per_worker is 3, but there are only 2 classes$",
         ),
         (
             ByLabel(classes_per_worker=1),
             torch.arange(8) % 5,
-            r"^2 workers with 1 classes each leave some of the 5 classes to nobody: "
+            r"^2 workers with 1 classes each cannot cover all 5 classes: "
             r"classes_per_worker must be at least 3$",
         ),
         (
             ByLabel(classes_per_worker=2),
             torch.tensor([0, 0, 1]),
-            r"^a class has 1 samples, too few for the 2 workers that are to hold it: use fewer",
+            r"^a class has 1 samples, too few for the 2 workers assigned to it: use fewer",
         ),
     ],
 )
@@ -238,7 +238,9 @@ def test_too_few_samples_altogether_are_an_error_of_one_line():
 
 @pytest.mark.parametrize("workers", [0, 6, -1])
 def test_every_worker_needs_a_sample(workers):
-    with pytest.raises(ValueError, match=f"^5 samples cannot be dealt out to {workers} workers: "):
+    with pytest.raises(
+        ValueError, match=f"^5 samples cannot be partitioned among {workers} workers: "
+    ):
         shard(IID(), torch.zeros(5), workers)
 
 

@@ -62,9 +62,12 @@ def test_loss_and_accuracy_are_those_of_a_character():
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("", "has 0 characters, 0 of them in its smallest part, too few for a sample of 9"),
-        ("ab" * 40, "has 80 characters, 7 of them in its smallest part, too few for a sample of 9"),
-        (b"ab\xff", "is no UTF-8 text: invalid start byte at byte 2"),
+        ("", "has 0 characters, 0 of them in its smallest split, too few for a sequence of 9"),
+        (
+            "ab" * 40,
+            "has 80 characters, 7 of them in its smallest split, too few for a sequence of 9",
+        ),
+        (b"ab\xff", "is not UTF-8: invalid start byte at byte 2"),
     ],
 )
 def test_texts_that_cannot_be_used_are_named(tmp_path, content, text):
@@ -83,7 +86,7 @@ def test_a_text_that_is_not_tiny_shakespeare_is_not_taken_for_it(tmp_path, home)
     assert not CharacterText(data_dir=str(tmp_path)).available()
     (tmp_path / "input.txt").write_text("First Citizen:\n")
     assert CharacterText(data_dir=str(tmp_path)).available()
-    with pytest.raises(DataError, match=r"input.txt is truncated, corrupt or another file: 15 by"):
+    with pytest.raises(DataError, match=r"input.txt failed checksum verification: 15 by"):
         CharacterText(data_dir=str(tmp_path)).data()
 
 

@@ -302,11 +302,11 @@ class Masking(nn.Module):
 def test_statistics_that_could_not_be_made_right_are_refused_by_name():
     with pytest.raises(ValueError, match=r"Supervised: 2 \(BatchNorm1d\) is frozen in eval mode"):
         simulated(nn.BatchNorm1d(8).eval())
-    text = r"2\.average of the model changes in training without being trained, and only trained"
+    text = r"2\.average changes during training but is not trainable, and only trainable"
     with pytest.raises(ValueError, match=text):
         simulated(Averaging())
     unflat = [nn.Unflatten(1, (2, 4)), nn.InstanceNorm1d(2, track_running_stats=True), nn.Flatten()]
-    text = r"3 \(InstanceNorm1d\) keeps running statistics, which only batch norm may"
+    text = r"3 \(InstanceNorm1d\) tracks running statistics, which is supported only for batch"
     with pytest.raises(ValueError, match=text):
         simulated(*unflat)
     with pytest.raises(ValueError, match="Expected more than 1 value per channel"):

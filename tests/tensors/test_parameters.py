@@ -313,7 +313,7 @@ def test_the_gradient_given_is_left_alone():
     ("make", "text"),
     [
         (torch.optim.LBFGS, "LBFGS cannot be used: it evaluates the loss several times"),
-        (torch.optim.SparseAdam, "SparseAdam cannot be used: it needs sparse gradients"),
+        (torch.optim.SparseAdam, "SparseAdam cannot be used: it requires sparse gradients"),
     ],
 )
 def test_optimizers_that_cannot_work_are_refused_by_name(make, text):
@@ -420,5 +420,5 @@ def test_a_vector_is_applied_with_its_version_only():
             gradient = await node.gradient()
             node.apply(gradient.vector)
 
-    with pytest.raises(AssertionError, match=r"node\.apply\(vector\) needs taken_at"):
+    with pytest.raises(AssertionError, match=r"node\.apply\(vector\) requires taken_at"):
         simulated(small_experiment(Forgetful(), workers=1, steps=1))

@@ -29,7 +29,7 @@ class Combined(Optimizer):
 
     def __init__(self, optimizers: Iterable[Optimizer]) -> None:
         self.optimizers = tuple(optimizers)
-        given: Sequence[object] = self.optimizers
+        given = list[object](self.optimizers)
         if not given or not all(isinstance(item, Optimizer) for item in given):
             kinds = ", ".join(type(item).__name__ for item in given)
             raise ValueError(f"Combined needs a list of one or more optimizers, got [{kinds}]")

@@ -27,7 +27,8 @@ def as_batch(collated: Any) -> Batch:
         return collated, collated
     if len(collated) > 2:
         return tuple(collated[:-1]), collated[-1]
-    return collated[0], collated[-1]
+    parts = list(collated)
+    return parts[0], parts[-1]
 
 
 def call_model(model: nn.Module, inputs: Any) -> Any:

@@ -205,5 +205,5 @@ def _missing(data_set: str, files: Sequence[PublishedFile], folders: Sequence[Pa
     wanted = "; ".join(f"{file.wanted} from {' or '.join(file.urls)}" for file in files)
     first, *others = folders
     where = f"{first}" if first.is_dir() else f"{first}, which is not a directory"
-    also = f" (also searched{', '.join(map(str, others))})" if others and first.is_dir() else ""
+    also = f" (also searched {', '.join(map(str, others))})" if others and first.is_dir() else ""
     return f"{data_set} is incomplete in {where}{also}: get {wanted}"

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
 
 from torch import Tensor, nn
 
@@ -11,13 +11,15 @@ from offbeat.problems.batch import IGNORED, Batch
 from offbeat.problems.samples import Samples
 from offbeat.problems.samples import Split as Split
 
+S = TypeVar("S", bound=Samples, covariant=True)
+
 
 class DataError(ValueError):
     """A dataset is missing, corrupt or cannot be downloaded."""
 
 
 @dataclass(frozen=True, eq=False)
-class Data:
+class Data(Generic[S]):
     """The training, validation and test splits of a dataset.
 
     Args:
@@ -25,9 +27,9 @@ class Data:
             generators are seeded per gradient before it is called.
     """
 
-    train: Samples
-    validation: Samples
-    test: Samples
+    train: S
+    validation: S
+    test: S
     augment: Callable[[Any, Any], Batch] | None = None
 
     def to(self, device: str) -> "Data":

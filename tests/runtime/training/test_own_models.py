@@ -183,7 +183,7 @@ def test_what_cannot_be_computed_together_is_computed_one_by_one():
     run = trained(problem(make))
     assert run.resolved["evaluator"] == "serial"
     assert torch.equal(run.vector, trained(problem(make), evaluator="serial").vector)
-    with pytest.raises(AssertionError, match=r"cannot be computed together .*; choose --evaluato"):
+    with pytest.raises(AssertionError, match=r"cannot be batched with vmap .*; use --evaluato"):
         trained(problem(make), evaluator="vmap")
 
 
@@ -204,7 +204,7 @@ def test_what_the_factory_keeps_stays_as_it_is():
 def test_a_model_that_is_always_the_same_and_cannot_be_copied_is_refused():
     kept = nn.Linear(8, 3)
     kept.lock = threading.Lock()  # pyright: ignore[reportAttributeAccessIssue]
-    with pytest.raises(ValueError, match="parts of the model are the same objects in ever"):
+    with pytest.raises(ValueError, match="the model factory reuses modules or parameters"):
         trained(problem(lambda: kept))
 
 
@@ -236,9 +236,7 @@ def test_functions_may_name_the_layers_they_are_in_if_these_are_new():
     kept = Named()
     with pytest.raises(ValueError, match="Supervised: the loss cannot compare the model's output"):
         trained(problem(lambda: kept, targets=INPUTS))
-    with pytest.raises(
-        ValueError, match=r"computes with a parameter of shape \(3, 8\) that is not"
-    ):
+    with pytest.raises(ValueError, match=r"uses a parameter of shape \(3, 8\) from the original"):
         trained(problem(lambda: kept))
 
 
@@ -268,7 +266,7 @@ def test_a_loss_may_leave_out_any_class():
     loss = functools.partial(F.cross_entropy, ignore_index=255)
     run = trained(problem(functools.partial(nn.Conv2d, 1, 2, 1), IMAGES, mask, loss))
     assert run.metrics[-1].loss < run.metrics[0].loss
-    with pytest.raises(ValueError, match="targets hold class 255 but the model has 2 outputs"):
+    with pytest.raises(ValueError, match="targets contain class 255 but the model has 2 outputs"):
         trained(problem(functools.partial(nn.Conv2d, 1, 2, 1), IMAGES, mask))
 
 
@@ -297,12 +295,12 @@ def test_a_model_may_return_several_tensors():
 
 
 def test_data_that_is_none_is_named():
-    with pytest.raises(ValueError, match="inputs of a split are a list; make a tensor of them"):
+    with pytest.raises(ValueError, match="inputs of a split must be tensors, got list; convert"):
         Split([[1.0]], torch.ones(1))  # pyright: ignore[reportArgumentType]
     nothing = dataclasses.replace(
         problem(functools.partial(nn.Linear, 8, 3)), test=Split(INPUTS[:0], CLASSES[:0])
     )
-    with pytest.raises(ValueError, match="Supervised: there are no samples to test on"):
+    with pytest.raises(ValueError, match="Supervised: the test split is empty"):
         trained(nothing)
 
 
@@ -362,7 +360,7 @@ class Trailing(nn.Linear):
 @pytest.mark.parametrize("what", ["target", "mean"])
 def test_what_changes_in_training_without_being_trained_is_refused(what: str):
     trained(problem(functools.partial(Trailing, "nothing")))
-    with pytest.raises(ValueError, match=f"Supervised: {what} of the model changes in training"):
+    with pytest.raises(ValueError, match=f"Supervised: {what} changes during training"):
         trained(problem(functools.partial(Trailing, what)))
 
 
@@ -422,9 +420,9 @@ def mixed() -> nn.Module:
 @pytest.mark.parametrize(
     ("make", "said"),
     [
-        (functools.partial(nn.LazyLinear, 3), "weight has no shape yet: let the model compute a b"),
+        (functools.partial(nn.LazyLinear, 3), "weight is uninitialized: run a forward pass"),
         (mixed, "parameters differ in dtype: 0.weight has torch.float32, 1.weight has torch.float"),
-        (tied_by_memory, "parameters 0.weight and 1.weight share their memory but are two; assign"),
+        (tied_by_memory, "parameters 0.weight and 1.weight are distinct but share memory; assign"),
         (lambda: nn.Linear(8, 3).requires_grad_(False), "the model has no parameter that requires"),
     ],
 )

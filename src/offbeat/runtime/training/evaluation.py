@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
@@ -53,7 +54,8 @@ class Evaluation:
                 count = max(min(count, TRAIN_SAMPLE), problem.batch_size)
         self._train_sample = data.train.sample(count) if count else None
         optimum = getattr(problem, "optimum", None)
-        optimum = optimum() if callable(optimum) else optimum
+        if callable(optimum) and not inspect.signature(optimum).parameters:
+            optimum = optimum()
         self._optimum = None
         if isinstance(optimum, Tensor) and optimum.numel() == initial.numel():
             self._optimum = optimum.flatten().to(initial.device)
