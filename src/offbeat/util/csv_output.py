@@ -1,0 +1,46 @@
+"""Write CSV files in which a spreadsheet cannot mistake text for a formula, and read them back."""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from .files import whole
+from .tables import read_table
+
+# Leading apostrophes are matched so that escaping can be undone exactly.
+_FORMULA = re.compile(r"'*(\s*[-+=@]|[\t\r])")
+_SIGNED_NUMBER = re.compile(r"[-+](\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|-inf")
+
+
+def write_rows(path: Path, names: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
+    """Write a CSV file atomically. Text that starts like a formula gets a leading apostrophe."""
+    with whole(path) as part, part.open("w", newline="", encoding="utf-8") as file:
+        writer = csv.writer(file)
+        writer.writerow(map(_escape, names))
+        writer.writerows(map(_escape, row) for row in rows)
+
+
+def read_rows(path: Path) -> list[dict[str, str]]:
+    """Read a file that `write_rows` wrote, with the original text of each cell.
+
+    Raises:
+        DataError: if the file is missing or malformed.
+    """
+    table = read_table(path, header=True)
+    names = [_unescape(name) for name in table.names]
+    rows = zip(*(table.text(k) for k in range(len(names))), strict=True)
+    return [dict(zip(names, map(_unescape, row), strict=True)) for row in rows]
+
+
+def _escape(cell: object) -> object:
+    if cell is None or isinstance(cell, int | float):
+        return cell
+    text = str(cell)
+    return f"'{text}" if _FORMULA.match(text) and not _SIGNED_NUMBER.fullmatch(text) else text
+
+
+def _unescape(cell: str) -> str:
+    return cell.removeprefix("'") if _FORMULA.match(cell) else cell
