@@ -11,11 +11,12 @@ from jsonargparse import Namespace
 from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
 from ...runtime.launch import torchrun
+from ...runtime.training.validation import require_device
 from ...system.forks import fork_server_of_forks
 from ...util.errors import NotResumed
 from ...util.notices import say
 from ..directories import claimed, existing_directory, output_directory
-from ..errors import one_line
+from ..errors import UsageError, one_line
 from ..launch import machines, resuming
 from ..launch.joining import Elsewhere
 from ..main import is_alone
@@ -36,6 +37,10 @@ def run(options: Sequence[str]) -> int:
     resuming.add_options(parser)
     resumed, options = resuming.resumption(options)
     parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
+    try:
+        require_device(experiment.device)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
     over = resumed.over(parsed.resume or parsed.out, experiment)
     if over is not None and not machines.are_to_come(parsed):
         say(over.line)
