@@ -78,7 +78,7 @@ def run_cells(
     (directory / CELLS).mkdir(parents=True, exist_ok=True)
     claim(directory, cells, light)
     with _alone(directory):
-        _drop_parts(directory)
+        drop_partial_cells(directory)
         missing = [cell for cell in cells if not is_done(directory, cell)]
         for cell in cells:
             if progress is not None and cell not in missing:
@@ -89,7 +89,7 @@ def run_cells(
                     if progress is not None:
                         progress(name)
         finally:
-            _drop_parts(directory)
+            drop_partial_cells(directory)
         rows = read_rows(directory, cells)
         write_csv(rows, directory / "sweep.csv")
     return rows
@@ -197,19 +197,25 @@ def read_rows(directory: Path | str, cells: Sequence[Cell]) -> list[Row]:
 
 def _run_cell(directory: Path, light: bool, cell: Cell) -> str:
     outcome = simulated(cell.experiment)
-    part = directory / CELLS / f"{PART}{cell.name}"
-    part.mkdir()
-    if isinstance(outcome, Run):
-        outcome.save(part)
-        if light:
-            (part / "trace.npz").unlink()
-    else:
-        (part / "experiment.yaml").write_text(yaml12.dump(cell.config), encoding="utf-8")
-    (part / RESULT).write_text(json.dumps(_stored(outcome), indent=2) + "\n", encoding="utf-8")
-    # A cell that has its name is whole; what has it and is not done was damaged.
-    shutil.rmtree(directory / CELLS / cell.name, ignore_errors=True)
-    os.replace(part, directory / CELLS / cell.name)
+    with saving_cell(directory, cell.name) as part:
+        if isinstance(outcome, Run):
+            outcome.save(part)
+            if light:
+                (part / "trace.npz").unlink()
+        else:
+            (part / "experiment.yaml").write_text(yaml12.dump(cell.config), encoding="utf-8")
+        (part / RESULT).write_text(json.dumps(_stored(outcome), indent=2) + "\n", encoding="utf-8")
     return cell.name
+
+
+@contextmanager
+def saving_cell(directory: Path, name: str) -> Generator[Path]:
+    """Yield a temporary folder that replaces the cell's folder if the block succeeds."""
+    part = directory / CELLS / f"{PART}{name}"
+    part.mkdir()
+    yield part
+    shutil.rmtree(directory / CELLS / name, ignore_errors=True)
+    os.replace(part, directory / CELLS / name)
 
 
 def _stored(outcome: Run | str) -> dict[str, Any]:
@@ -229,8 +235,8 @@ def _stored(outcome: Run | str) -> dict[str, Any]:
     return {"measured": finite, "error": outcome.error}
 
 
-def _drop_parts(directory: Path) -> None:
-    """What an end in the middle of saving has left."""
+def drop_partial_cells(directory: Path) -> None:
+    """Delete the cells that were interrupted while being saved."""
     for part in (directory / CELLS).glob(f"{PART}*"):
         shutil.rmtree(part)
 

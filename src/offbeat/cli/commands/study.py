@@ -1,0 +1,126 @@
+"""`offbeat study list | NAME | FILE`"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import shutil
+import sys
+import textwrap
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from ...studies import SCALES, Study, StudyError, check_study, load_study, run_study, study_names
+from ...studies.runners.base import SettingsError
+from ...system.cores import cores_here
+from ...system.parallel import WorkerKilled
+from ...util.notices import say
+from ..errors import UsageError, explain, one_line
+from ..main import INTERRUPTED
+from ..output import progress_bar
+from ..parsers import command_parser
+
+
+def study(options: Sequence[str]) -> int:
+    """Run `offbeat study` and return its exit code."""
+    if "--help" in options or "-h" in options:
+        _add_options(command_parser("study")).parse_args(["--help"])
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    try:
+        own, rest = _add_options(parser).parse_known_args(list(options))
+    except argparse.ArgumentError as error:
+        raise UsageError(f"{error.argument_name}: {error.message}") from error
+    if not options or rest == ["list"]:
+        _list()
+        return 0
+    if not rest or rest[0].startswith("-"):
+        raise UsageError("specify a study name or file first; see `offbeat study list`")
+    try:
+        chosen = load_study(rest[0], own.scale, overrides=_overrides(rest[1:]), seeds=own.seeds)
+        if own.print:
+            sys.stdout.buffer.write(chosen.path.read_bytes())
+            return 0
+        counts = check_study(chosen)
+        for name, (tuning, reported) in counts.items():
+            print(f"{name}: {reported:,} runs" + f" after {tuning:,} tuning runs" * bool(tuning))
+        if own.check:
+            return 0
+        directory = Path(own.out or f"runs/{chosen.name}-{chosen.scale}")
+        return _run(chosen, directory, own.jobs, sum(map(sum, counts.values())))
+    except StudyError as error:
+        text, cause = str(error), error.__cause__
+        if isinstance(cause, SettingsError) and isinstance(cause.__cause__, Exception):
+            text = text.removesuffix(str(cause)) + explain(cause.__cause__, cause.parser)
+        raise UsageError(text) from error
+
+
+def _add_options(parser: Any) -> Any:
+    add = parser.add_argument
+    add(
+        "--scale",
+        choices=SCALES,
+        default="laptop",
+        help="smoke takes seconds and gives no verdict, laptop takes minutes, and paper uses the "
+        "original settings, which can take days.",
+    )
+    add("--out", type=str, help="Output directory, resumed if it exists. Default: runs/NAME-SCALE.")
+    add("--jobs", type=int, default=cores_here(), help="Number of parallel processes.")
+    add("--seeds", type=int, help="Number of seeds. A verdict needs at least 3.")
+    add("--check", action="store_true", help="Validate the study and count its runs, then exit.")
+    add("--print", action="store_true", help="Print the study file, to copy and edit.")
+    return parser
+
+
+def _overrides(options: list[str]) -> dict[str, str]:
+    """Parse `--name value`, `--name=value` and `--flag`."""
+    found: dict[str, str] = {}
+    while options:
+        option = options.pop(0)
+        if not option.startswith("--"):
+            raise UsageError(f"unexpected argument {option}; run one study at a time")
+        name, equals, value = option[2:].partition("=")
+        if not equals:
+            value = options.pop(0) if options and not options[0].startswith("--") else "true"
+        found[name] = value
+    return found
+
+
+def _list() -> None:
+    names = study_names()
+    indent = max(map(len, names), default=0) + 2
+    width = max(60, shutil.get_terminal_size().columns)
+    for name in names:
+        line = f"{name:{indent}}{load_study(name).question}"
+        print(textwrap.fill(line, width, subsequent_indent=" " * indent))
+    print("\nRun one with `offbeat study NAME`; add `--scale smoke` for a quick check.")
+
+
+def _run(chosen: Study, directory: Path, jobs: int, total: int) -> int:
+    counter = itertools.count(1)
+    try:
+        with progress_bar(chosen.name, total, "runs") as bar:
+
+            def advance(name: str) -> None:
+                done = next(counter)
+                # Extending a tuning grid adds runs.
+                planned = max(done, total)
+                if bar is not None:
+                    bar.update(bar.task_ids[0], completed=done, total=planned, now=name[:40])
+                elif chosen.scale != "smoke":
+                    print(f"[{done}/{planned}] {name}", file=sys.stderr, flush=True)
+
+            result = run_study(chosen, directory, jobs=jobs, progress=advance)
+    except WorkerKilled as error:
+        say(one_line(error))
+        return 1
+    except KeyboardInterrupt:
+        say(f"interrupted: finished runs are saved in {directory}; rerun the command to resume")
+        return INTERRUPTED
+    print(f"\n{chosen.question}\n{result.answer}")
+    for finding in result.findings[1:]:
+        print(f"- {finding.sentence}")
+    print(f"\nsaved in {directory}; open {directory / 'report.html'}")
+    if failures := result.failures:
+        say(f"{len(failures)} runs failed; rerun to retry them. First error: {failures[0]}")
+    return 1 if failures else 0

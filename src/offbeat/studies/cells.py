@@ -1,0 +1,151 @@
+"""Combine the layers of a study's settings into the settings of one run."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import json
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ..experiments.runs import versions
+from ..util.call_syntax import config_of, is_call
+from .expressions import substitute
+from .grid import select_one, short
+from .runners import runner_named
+from .schema import Point, Settings, Study, StudyError
+
+_USER_FILE = re.compile(r"^[^()]+\.py(?=:\w)")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cell:
+    """One run of a study."""
+
+    part: str
+    point: Point
+    seed: int
+    runner: str
+    settings: Settings
+    variables: dict[str, Any]
+
+    @functools.cached_property
+    def key(self) -> str:
+        """A digest of everything that determines the result. Labels are not included."""
+        settings = {name: file_digest(value) for name, value in self.settings.items()}
+        release = [versions()[name] for name in ("offbeat", "torch")]
+        text = json.dumps([self.runner, self.seed, sorted(settings.items()), release], default=str)
+        return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def file_digest(value: Any) -> Any:
+    """Replace the path in `file.py:name` by a digest of the file."""
+    if isinstance(value, str) and (match := _USER_FILE.match(value)) and Path(match[0]).is_file():
+        return hashlib.sha256(Path(match[0]).read_bytes()).hexdigest() + value[match.end() :]
+    return value
+
+
+def beside(study: Study, value: Any) -> Any:
+    """Resolve `file.py:name` relative to the study file, if the file is there."""
+    if isinstance(value, str) and (match := _USER_FILE.match(value)):
+        path = study.path.parent / match[0]
+        if path.is_file():
+            return f"{path.resolve()}{value[match.end() :]}"
+    return value
+
+
+def canonical(name: str) -> str:
+    """Return one spelling for settings that have two."""
+    return "workers" if name == "cluster.workers" else name
+
+
+class Planner:
+    """Builds cells from a study and the values tuned so far."""
+
+    def __init__(self, study: Study) -> None:
+        self.study = study
+        self.used_variables = set[str]()
+        self._tuned: dict[tuple[Any, ...], Settings] = {}
+
+    def tuned(self, part: str, point: Point) -> Settings:
+        """Return the values selected for a point."""
+        return self._tuned[part, *point.values()]
+
+    def set_tuned(self, part: str, point: Point, values: Settings) -> None:
+        """Record the values selected for a point."""
+        self._tuned[part, *point.values()] = values
+
+    def layers(self, name: str, point: Point) -> list[Settings]:
+        """Return the settings of the part and of each axis, in increasing priority."""
+        part = self.study.parts[name]
+        return [part.settings] + [
+            values[point[axis]]
+            if isinstance(values, dict)
+            else self._settings_in(name, {axis: point[axis]})
+            for axis, values in part.axes.items()
+        ]
+
+    def cell(self, name: str, point: Point, seed: int, trial: Settings | None = None) -> Cell:
+        """Return a reported run, or a validation run with the values of `trial`."""
+        study, part = self.study, self.study.parts[name]
+        runner = runner_named(part.runner)
+        own = self.layers(name, point)
+        reused = self._reused(name, point, own)
+        tuned = self.tuned(name, point) if trial is None else trial
+        layers = [study.settings, self._settings_in(name, reused), *own]
+        layers.append(self._settings_in(name, tuned))
+        if trial is not None:
+            layers += [part.tune.settings, runner.validation]
+        overrides = self._settings_in(name, study.overrides)
+        variables: dict[str, Any] = {"seed": seed}
+        for layer in (study.settings, *own):
+            variables |= mapping_in(layer, "let")
+        variables |= {short(key): value for key, value in (reused | point | tuned).items()}
+        settings: Settings = {}
+        for layer in (*layers, overrides):
+            for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
+                value = beside(study, substitute(layer[key], variables, self.used_variables))
+                if isinstance(value, str) and is_call(value):
+                    for argument in config_of(value).get("init_args", {}):
+                        settings.pop(f"{key}.{argument}", None)
+                settings[canonical(key)] = value
+        if "seed" in settings:
+            raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
+        settings = {key: value for key, value in settings.items() if value is not None}
+        if replaced := tuple(f"{key}." for key in overrides):
+            fixed = settings.keys() - overrides.keys() - point.keys() - tuned.keys()
+            settings = runner.without_unsupported(
+                settings, {key for key in fixed if key.startswith(replaced)}
+            )
+        return Cell(
+            part=name,
+            point=point,
+            seed=seed,
+            runner=part.runner,
+            settings=settings,
+            variables=variables,
+        )
+
+    def _settings_in(self, name: str, values: Settings) -> Settings:
+        """Drop the entries that are only variables."""
+        runner = runner_named(self.study.parts[name].runner)
+        return {key: value for key, value in values.items() if runner.accepts(key)}
+
+    def _reused(self, name: str, point: Point, layers: list[Settings]) -> Settings:
+        selector = {k: v for layer in layers for k, v in mapping_in(layer, "reuse").items()}
+        if not selector:
+            return {}
+        source, order = self.study.part_of(selector), list(self.study.parts)
+        if order.index(source) >= order.index(name):
+            raise StudyError(f"reuse must name an earlier part, got {source!r}")
+        return self.tuned(source, select_one(self.study, selector, point))
+
+
+def mapping_in(layer: Settings, key: str) -> Settings:
+    """Return the `tune`, `reuse` or `let` entry of some settings."""
+    value = layer.get(key, {})
+    if not isinstance(value, dict):
+        raise StudyError(f"{key} must be a mapping, got {value!r}")
+    return {str(name): item for name, item in value.items()}

@@ -1,0 +1,76 @@
+"""Functions of a run's learning curve that measures can call."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..experiments.metrics import higher_is_better
+from .runners.base import Record
+from .schema import unknown
+
+_COSTS = ("seconds", "samples", "steps", "epoch", "bytes")
+
+
+def after_failure(record: Record, metric: str) -> float:
+    """Return a metric of an unfinished run: the worst quality if it diverged, otherwise NaN."""
+    if record.status != "diverged":
+        return math.nan
+    if higher_is_better(metric):
+        return -math.inf
+    return math.inf if {"loss", "error", "perplexity"} & set(metric.split("_")) else math.nan
+
+
+def column(record: Record, metric: str) -> NDArray[np.float64]:
+    """Return a metric at every evaluation."""
+    if record.status == "ok" and not any(metric in row for row in record.history):
+        raise unknown("metric", metric, (name for row in record.history for name in row))
+    return np.array([row.get(metric, math.nan) for row in record.history])
+
+
+def at(record: Record, metric: str, when: str, reaches: float) -> float:
+    """Return `metric` where `when` first reaches a value, interpolating between evaluations.
+
+    If it never does, a cost such as seconds is infinite and any other metric is NaN.
+    """
+    never = math.inf if metric in _COSTS else math.nan
+    if record.status == "failed" or not math.isfinite(reaches):
+        return math.nan
+    if record.status == "diverged":
+        return after_failure(record, metric) if when in _COSTS else never
+    x, y = column(record, when), column(record, metric)
+    x, y = x[~np.isnan(x)], y[~np.isnan(x)]
+    reached = x >= reaches if when in _COSTS or higher_is_better(when) else x <= reaches
+    if not reached.any():
+        return never if len(x) else math.nan
+    k = int(reached.argmax())
+    if k == 0:
+        return y[0]
+    return y[k - 1] + (y[k] - y[k - 1]) * (reaches - x[k - 1]) / (x[k] - x[k - 1])
+
+
+def time_to(record: Record, metric: str, target: float) -> float:
+    """Return the seconds until a metric reaches a target, or infinity."""
+    return at(record, "seconds", metric, target)
+
+
+def best(record: Record, metric: str) -> float:
+    """Return the best value of a metric over all evaluations."""
+    if record.status != "ok":
+        return after_failure(record, metric)
+    return (np.fmax if higher_is_better(metric) else np.fmin).reduce(column(record, metric))
+
+
+def tail(record: Record, metric: str, count: int = 3) -> float:
+    """Return the mean of a metric over the last evaluations."""
+    if record.status != "ok":
+        return after_failure(record, metric)
+    return float(column(record, metric)[-count:].mean())
+
+
+CURVE_FUNCTIONS: dict[str, Callable[..., float]] = {
+    function.__name__: function for function in (at, time_to, best, tail)
+}

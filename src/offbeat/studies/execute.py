@@ -1,0 +1,95 @@
+"""Run a study: tune and run each part, decide the claims and write the report."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from pathlib import Path
+
+from ..util.progress import count_runs
+from .cells import Cell, Planner
+from .claims import Finding, decide
+from .grid import points
+from .loading import load_study
+from .measures import Measurements, Observation
+from .report import write_report
+from .results import StudyResult, reported_measures
+from .schema import Settings, Study, StudyError
+from .store import Store, open_store
+from .tuning import Search, searches
+from .validation import check_study, located
+
+
+def run_study(
+    study: Study | str | Path,
+    directory: Path | str,
+    *,
+    jobs: int = 1,
+    progress: Callable[[str], None] | bool | None = None,
+) -> StudyResult:
+    """Run a study, and write results.csv, report.html and the figures.
+
+    Args:
+        study: The result of `load_study`, or a name or path to load at the laptop scale.
+        directory: Output directory. Runs already saved there with the same settings are reused.
+        jobs: Number of parallel processes. More than one, or a study with real processes,
+            requires an `if __name__ == "__main__"` guard in scripts.
+        progress: True for a progress bar, or a callback given the name of each finished run.
+
+    Raises:
+        StudyError: If the study or the directory is invalid, or data is unavailable.
+    """
+    if jobs < 1:
+        raise StudyError(f"jobs is {jobs}; it must be at least 1")
+    study = study if isinstance(study, Study) else load_study(study)
+    total = sum(map(sum, check_study(study, load_data=True).values()))
+    planner, data = Planner(study), Measurements(study)
+    tuned: list[Search] = []
+    with (
+        count_runs(progress, study.name, total) as advance,
+        open_store(Path(directory), jobs, advance) as store,
+    ):
+        for name in study.parts:
+            with located(study, f"parts.{name}"):
+                tuned += _run_part(planner, store, data, name)
+        for run in data.all_runs():
+            with located(study, f"measures of part {run.cell.part}"):
+                for measure in reported_measures(study, run.cell.part):
+                    data.value(run, measure)
+        findings: list[Finding] = []
+        for index, claim in enumerate(study.claims if study.scale != "smoke" else ()):
+            with located(study, f"claims[{index}]"):
+                findings.append(decide(data, claim))
+        result = StudyResult(
+            study=study,
+            directory=store.directory,
+            data=data,
+            findings=findings,
+            searches=tuned,
+            computed=store.computed,
+            cpu_seconds=sum(record.cpu_seconds for record in store.records.values()),
+        )
+        write_report(result)
+    return result
+
+
+def _run_part(planner: Planner, store: Store, data: Measurements, name: str) -> list[Search]:
+    def observe(cells: list[Cell]) -> list[Observation]:
+        store.run(cells)
+        return [Observation(cell, store.records[cell.key], store.folder(cell)) for cell in cells]
+
+    def score(search: Search, trials: list[Settings]) -> list[float]:
+        cells = [planner.cell(name, search.point, s, t) for t in trials for s in search.seeds]
+        values = [float(data.value(run, search.tuning.by)) for run in observe(cells)]
+        count = len(search.seeds)
+        return [sum(values[k : k + count]) / count for k in range(0, len(values), count)]
+
+    found = searches(planner, name)
+    for search in found:
+        search.run(functools.partial(score, search))
+        for point in search.targets:
+            planner.set_tuned(name, point, search.best[0])
+    grid, seeds = points(planner.study.parts[name]), planner.study.seeds_of(name)
+    for run in observe([planner.cell(name, point, seed) for seed in seeds for point in grid]):
+        data.add(run)
+    return [search for search in found if search.trials]

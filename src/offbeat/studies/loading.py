@@ -1,0 +1,93 @@
+"""Find and read study files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import yaml
+from pydantic import ValidationError
+
+from ..util import yaml12
+from .schema import SCALES, Settings, Study, StudyError, StudyFile, unknown
+
+CATALOG = Path(__file__).with_name("catalog")
+_OMITTED = object()
+
+
+def study_names() -> list[str]:
+    """Return the names of the built-in studies."""
+    return sorted(path.stem for path in CATALOG.glob("*.yaml"))
+
+
+def load_study(
+    source: str | Path,
+    scale: str = "laptop",
+    *,
+    overrides: Settings | None = None,
+    seeds: int | None = None,
+) -> Study:
+    """Read a study without running it.
+
+    Args:
+        source: The name of a built-in study, or the path of a study file.
+        scale: "smoke", "laptop" or "paper".
+        overrides: Settings that replace the study's, such as `{"problem": "FashionMNIST"}`.
+        seeds: The number of seeds for every part. Default: as in the file.
+
+    Raises:
+        StudyError: If the file is missing or invalid.
+    """
+    if scale not in SCALES:
+        raise unknown("scale", scale, SCALES)
+    path = CATALOG / f"{source}.yaml" if source in study_names() else Path(source)
+    if not path.suffix and not path.is_file():
+        raise unknown("study", str(source), study_names())
+    try:
+        content = StudyFile.model_validate(_at_scale(yaml12.load(path.read_bytes()), scale))
+        fields = dict(content)
+        if scale == "smoke" and "seeds" not in content.model_fields_set:
+            fields["seeds"] = 1
+        if seeds is not None:
+            parts = content.parts.items()
+            fields["parts"] = {name: p.model_copy(update={"seeds": None}) for name, p in parts}
+            fields["seeds"] = seeds
+        return Study(**fields, path=path, scale=scale, overrides=overrides or {})
+    except OSError as error:
+        raise StudyError(f"cannot read study file {path}: {error.strerror}") from error
+    except ValidationError as error:
+        raise StudyError(f"{path}: {_first_problem(error)}") from error
+    except StudyError as error:
+        raise StudyError(f"{path}: {error}") from error
+    except (yaml.YAMLError, ValueError) as error:
+        mark = getattr(error, "problem_mark", None)
+        where = f", line {mark.line + 1}" if mark else ""
+        problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
+        hint = '; put quotes around "{{ ... }}"' if "unhashable" in problem else ""
+        raise StudyError(f"{path}{where} is not valid YAML: {problem}{hint}") from error
+    except RecursionError:
+        raise StudyError(f"{path} contains a circular reference") from None
+
+
+def _at_scale(value: Any, scale: str) -> Any:
+    """Replace each mapping such as `{smoke: 1, default: 5}` by its value at `scale`."""
+    if isinstance(value, list):
+        return [item for v in value if (item := _at_scale(v, scale)) is not _OMITTED]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() & SCALES:
+        for key in value.keys() - {*SCALES, "default"}:
+            raise unknown("scale", key, [*SCALES, "default"])
+        return _at_scale(value.get(scale, value.get("default", _OMITTED)), scale)
+    return {k: item for k, v in value.items() if (item := _at_scale(v, scale)) is not _OMITTED}
+
+
+def _first_problem(error: ValidationError) -> str:
+    first = error.errors()[0]
+    where = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in first["loc"])[1:]
+    if first["type"] == "missing":
+        return f"{where} is required"
+    text = first["msg"].removeprefix("Value error, ")
+    if first["type"] != "value_error":
+        text = f"{text[0].lower()}{text[1:]}, got {first['input']!r:.40}"
+    return f"{where}: {text}" if where else text

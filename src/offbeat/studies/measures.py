@@ -1,0 +1,151 @@
+"""Evaluate measures on finished runs."""
+
+from __future__ import annotations
+
+import functools
+import math
+import pkgutil
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..experiments.runs import load_run
+from ..util.userfile import import_path, is_reference
+from .cells import Cell, beside, file_digest
+from .curves import CURVE_FUNCTIONS, after_failure
+from .expressions import evaluate
+from .grid import require_axis, select, select_one
+from .probes import PROBES
+from .runners.base import Record
+from .schema import Point, Study, StudyError, unknown
+from .store import save_record
+
+
+@dataclass
+class Observation:
+    """A finished run, with the measures evaluated so far."""
+
+    cell: Cell
+    record: Record
+    folder: Path
+    values: dict[str, float] = field(default_factory=dict[str, float])
+    pending: list[str] = field(default_factory=list[str])
+
+
+class _Unavailable(float):
+    """The NaN that a probe returns for an unfinished run. Its entries are NaN too."""
+
+    def __getitem__(self, key: object) -> float:
+        return self
+
+
+class Measurements:
+    """The reported runs of a study, and the values of measures on them."""
+
+    def __init__(self, study: Study) -> None:
+        self.study = study
+        self._runs: dict[tuple[Any, ...], list[Observation]] = {}
+
+    def add(self, run: Observation) -> None:
+        """Add a run. The runs of a point must be added in seed order."""
+        self._runs.setdefault((run.cell.part, *run.cell.point.values()), []).append(run)
+
+    def runs(self, part: str, point: Point) -> list[Observation]:
+        """Return the runs of a point, one per seed."""
+        if (part, *point.values()) not in self._runs:
+            raise StudyError(f"part {part} has not run yet; tuning can only use earlier parts")
+        return self._runs[part, *point.values()]
+
+    def all_runs(self) -> list[Observation]:
+        """Return the runs of all parts."""
+        return [run for runs in self._runs.values() for run in runs]
+
+    def values(self, part: str, point: Point, measure: str) -> NDArray[np.float64]:
+        """Return a measure at a point, one value per seed."""
+        return np.array([self.value(run, measure) for run in self.runs(part, point)])
+
+    def value(self, run: Observation, measure: str) -> float:
+        """Evaluate a named measure, a metric or an expression."""
+        if measure not in run.values:
+            if measure in run.pending:
+                raise StudyError(f"measure {measure} is defined in terms of itself")
+            expression = self.study.measure(run.cell.part, measure).value
+            run.pending.append(measure)
+            try:
+                result = evaluate(expression, functools.partial(self._lookup, run))
+            finally:
+                run.pending.pop()
+            if not isinstance(result, int | float):
+                raise StudyError(f"measure {expression!r} is not a number: {result!r:.60}")
+            run.values[measure] = np.float64(result)
+        return run.values[measure]
+
+    def _lookup(self, run: Observation, name: str) -> Any:
+        record, defined = run.record, self.study.measures_of(run.cell.part)
+        # In its own definition, a name refers to the metric or function that it shadows.
+        if name in defined and name != run.pending[-1]:
+            return self.value(run, name)
+        bound = functools.partial
+        names: dict[str, Any] = {
+            **{key: bound(function, record) for key, function in CURVE_FUNCTIONS.items()},
+            **{key: bound(self._probe, run, key) for key in PROBES},
+            "probe": bound(self._probe, run),
+            "ref": bound(self._ref, run),
+            "across": bound(self._across, run),
+            "largest": bound(self._largest, run),
+            "diverged": record.status == "diverged",
+            **run.cell.variables,
+        }
+        if name in names:
+            return names[name]
+        if record.status != "ok":
+            return np.float64(after_failure(record, name))
+        final = (record.history[-1] if record.history else {}) | record.summary
+        if name not in final:
+            raise unknown("measure", name, [*defined, *final, *names])
+        return np.float64(final[name])
+
+    def _paired(self, run: Observation, part: str, point: Point, measure: str) -> float:
+        """Evaluate a measure at another point with the same seed, or else average its seeds."""
+        runs = self.runs(part, point)
+        if run.cell.seed < len(runs):
+            return self.value(runs[run.cell.seed], measure)
+        return self.values(part, point, measure).mean()
+
+    def _ref(self, run: Observation, measure: str, /, **selector: Any) -> float:
+        selector = {"part": run.cell.part} | selector
+        point = select_one(self.study, selector, run.cell.point)
+        return self._paired(run, selector["part"], point, measure)
+
+    def _neighbors(self, run: Observation, *axes: str) -> list[Point]:
+        free = [require_axis(self.study.parts[run.cell.part], axis) for axis in axes]
+        fixed = {axis: value for axis, value in run.cell.point.items() if axis not in free}
+        return select(self.study, {"part": run.cell.part}, fixed)
+
+    def _across(self, run: Observation, measure: str, *axes: str) -> list[float]:
+        return [self._paired(run, run.cell.part, p, measure) for p in self._neighbors(run, *axes)]
+
+    def _largest(self, run: Observation, axis: str, condition: str, default: float = 0) -> float:
+        axis = require_axis(self.study.parts[run.cell.part], axis)
+        pairs = zip(self._neighbors(run, axis), self._across(run, condition, axis), strict=True)
+        return np.float64(max((point[axis] for point, met in pairs if met > 0), default=default))
+
+    def _probe(self, run: Observation, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        record = run.record
+        if record.status != "ok":
+            return _Unavailable(math.nan)
+        name = beside(self.study, name)
+        key = repr((file_digest(name), args, sorted(kwargs.items())))
+        if key not in record.probes:
+            if name not in PROBES and not is_reference(name):
+                raise unknown("probe", name, [*PROBES, "my_file.py:function"])
+            function = PROBES.get(name) or pkgutil.resolve_name(import_path(name))
+            start = time.process_time()
+            record.probes[key] = function(load_run(run.folder), *args, **kwargs)
+            record.cpu_seconds += time.process_time() - start
+            save_record(record, run.folder)
+        return record.probes[key]

@@ -1,0 +1,75 @@
+"""Write report.html, report.md, the CSV files and the figures."""
+
+from __future__ import annotations
+
+import base64
+import shlex
+from collections import Counter
+from pathlib import Path
+
+import jinja2
+import pandas as pd
+
+from ...experiments.runs import versions
+from ...util.files import whole
+from ..loading import CATALOG
+from ..results import StudyResult
+from ..schema import Figure
+from ..validation import located, optional_at_smoke
+from .figures import draw
+from .panels import panels_of
+from .tables import part_table, published_table, tuning_table
+
+_TEMPLATES = jinja2.Environment(
+    loader=jinja2.FileSystemLoader(Path(__file__).with_name("assets")),
+    autoescape=jinja2.select_autoescape(),
+    undefined=jinja2.StrictUndefined,
+    trim_blocks=True,
+    lstrip_blocks=True,
+)
+
+
+def write_report(result: StudyResult) -> None:
+    """Write every file that is derived from a study's runs."""
+    study = result.study
+
+    def write(name: str, content: bytes) -> None:
+        with whole(result.directory / name) as path:
+            path.write_bytes(content)
+
+    write("results.csv", result.to_pandas().to_csv(index=False).encode())
+    trials = [
+        {"part": search.part, **search.point, **values, "score": score}
+        for search in result.searches
+        for values, score in search.trials
+    ]
+    if trials:
+        write("tuning.csv", pd.DataFrame(trials).to_csv(index=False).encode())
+    figures: list[tuple[str, Figure, str]] = []
+    for name, figure in study.figures.items():
+        with located(study, f"figures.{name}"), optional_at_smoke(study):
+            if panels := panels_of(result.data, figure):
+                image = draw(study, figure, panels)
+                write(f"{name}.png", image)
+                figures.append((name, figure, base64.b64encode(image).decode()))
+    built_in = study.path.parent == CATALOG
+    overrides = [f"--{name}={value}" for name, value in study.overrides.items()]
+    source = study.name if built_in else study.path.name
+    with located(study, "published"):
+        published = [published_table(result, table) for table in study.published]
+    tables = [part_table(result, name) for name in study.parts]
+    context = {
+        "study": study,
+        "result": result,
+        "built_in": built_in,
+        "overrides": shlex.join(overrides),
+        "command": shlex.join(["offbeat", "study", source, "--scale", study.scale, *overrides]),
+        "statuses": Counter(run.record.status for run in result.data.all_runs()),
+        "warnings": sum(bool(search.warning) for search in result.searches),
+        "figures": figures,
+        "published": published,
+        "tables": [*tables, tuning_table(result)] if trials else tables,
+        "versions": versions(),
+    }
+    for name in ("report.md", "report.html"):
+        write(name, _TEMPLATES.get_template(name).render(context).encode())

@@ -1,0 +1,119 @@
+"""Arrange measured and published values into the panels of a figure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from numpy.typing import NDArray
+
+from ..curves import column
+from ..grid import axis_of, describe, select, varying
+from ..measures import Measurements
+from ..schema import Figure, Point, PublishedData, Study, StudyError, as_list, unknown
+
+
+@dataclass(frozen=True)
+class Mark:
+    """The values of all seeds at one position. `note` names the point or its failure."""
+
+    x: Any
+    values: NDArray[np.float64]
+    note: str = ""
+
+
+@dataclass
+class Panel:
+    """One chart. A series is a line, a set of bars, or a row of a heat map."""
+
+    title: str
+    measure: str
+    published: bool
+    series: dict[Any, list[Mark]] = field(default_factory=dict[Any, list[Mark]])
+
+
+def panels_of(data: Measurements, figure: Figure) -> list[Panel]:
+    """Return our panels, followed by the published ones."""
+    study, part = data.study, data.study.part_of(figure.of)
+    x_axis = None if figure.kind == "curve" else axis_of(study.parts[part], figure.x)
+    x_scale = _scale(study, part, figure.x)
+    measures = [figure.value] if figure.value else figure.y
+    marks: list[tuple[str, Point, Mark]] = []
+    for measure in measures:
+        scale = _scale(study, part, measure)
+        for point in select(study, figure.of):
+            records = [run.record for run in data.runs(part, point)]
+            if figure.kind == "curve":
+                # The curve ends with the shortest run.
+                xs = zip(*(column(record, figure.x) for record in records), strict=False)
+                ys = zip(*(column(record, measure) for record in records), strict=False)
+                for x, y in zip(xs, ys, strict=True):
+                    marks.append((measure, point, Mark(np.mean(x) * x_scale, np.array(y) * scale)))
+            else:
+                x = point[x_axis] if x_axis else data.values(part, point, figure.x).mean() * x_scale
+                note = "div." if any(record.status == "diverged" for record in records) else "n/a"
+                values = data.values(part, point, measure) * scale
+                marks.append((measure, point, Mark(x, values, note)))
+    panels = _arrange(study, figure, marks, published=False)
+    if figure.published:
+        marks = _read_published(study, figure, figure.published, measures)
+        panels += _arrange(study, figure, marks, published=True)
+    return panels
+
+
+def _scale(study: Study, part: str, measure: str) -> int:
+    return 100 if study.measure(part, measure).unit == "%" else 1
+
+
+def _full_name(study: Study, figure: Figure, name: str) -> str:
+    return axis_of(study.parts[study.part_of(figure.of)], name) or name
+
+
+def _arrange(
+    study: Study, figure: Figure, marks: list[tuple[str, Point, Mark]], *, published: bool
+) -> list[Panel]:
+    """Split marks by every axis that varies, so that only seeds are ever averaged."""
+    if not marks:
+        return []
+    x, y, *split = (_full_name(study, figure, n) for n in (figure.x, figure.y[0], *figure.panels))
+    split = [axis for axis in split if axis in marks[0][1]]
+    rest = [axis for axis in varying([point for _, point, _ in marks]) if axis not in (x, *split)]
+    if figure.kind == "heatmap":
+        split += [axis for axis in rest if axis != y]
+    elif figure.kind == "line" and x not in marks[0][1]:
+        rest = rest[1:]
+    origin = "Published" if published else "offbeat" if figure.published else ""
+    panels: dict[tuple[str, str], Panel] = {}
+    for measure, point, mark in marks:
+        title = ": ".join(filter(None, [origin, describe(study, point, split)]))
+        panel = panels.setdefault((measure, title), Panel(title, measure, published))
+        series = point[y] if figure.kind == "heatmap" else describe(study, point, rest)
+        panel.series.setdefault(series, []).append(mark)
+    return list(panels.values())
+
+
+def _read_published(
+    study: Study, figure: Figure, source: PublishedData, measures: list[str]
+) -> list[tuple[str, Point, Mark]]:
+    table = pd.read_csv(study.path.parent / source.file, comment="#", float_precision="round_trip")
+    table.columns = [_full_name(study, figure, name) for name in table.columns]
+    for name in (figure.x, *figure.y, *measures, *source.of):
+        if _full_name(study, figure, name) not in table.columns:
+            raise unknown(f"column of {source.file}", name, table.columns)
+    wanted = {_full_name(study, figure, name): as_list(v) for name, v in source.of.items()}
+    rows: list[Any] = table.to_dict("records")
+    rows = [row for row in rows if all(row[name] in values for name, values in wanted.items())]
+    if not rows:
+        raise StudyError(f"no row of {source.file} matches {source.of}")
+    x, part = _full_name(study, figure, figure.x), study.part_of(figure.of)
+    return [
+        (
+            measure,
+            {name: value for name, value in row.items() if name not in measures},
+            Mark(row[x], np.array([float(row[measure]) * _scale(study, part, measure)])),
+        )
+        for measure in measures
+        for row in rows
+    ]

@@ -1,0 +1,74 @@
+"""The tables of a study's report."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ...experiments.labels import label
+from ..formatting import number, summarize
+from ..grid import NoMatch, describe, points, select_one
+from ..results import StudyResult, reported_measures
+from ..schema import Published
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table of text with a title and a note."""
+
+    title: str
+    head: list[str]
+    rows: list[list[str]]
+    note: str = ""
+
+
+def published_table(result: StudyResult, source: Published) -> Table:
+    """Return published numbers beside ours."""
+    rows: list[list[str]] = []
+    for row in source.rows:
+        ours, selector = "", source.of | row.of
+        if measure := row.measure or source.measure:
+            try:
+                point = select_one(result.study, selector)
+                ours = summarize(result.data, result.study.part_of(selector), point, measure)
+            except NoMatch:
+                ours = "not run at this scale"
+        rows.append([row.label, row.value, ours])
+    return Table(source.source, ["", "Published", "offbeat"], rows, source.note)
+
+
+def part_table(result: StudyResult, name: str) -> Table:
+    """Return the measures at every point of a part."""
+    study, part = result.study, result.study.parts[name]
+    measures = reported_measures(study, name)
+    rows = [
+        [*map(label, point.values()), *(summarize(result.data, name, point, m) for m in measures)]
+        for point in points(part)
+    ]
+    first, *rest = (run.cell.settings for run in result.data.all_runs() if run.cell.part == name)
+    common = [f"{k}={label(v)}" for k, v in first.items() if all(s.get(k) == v for s in rest)]
+    note = f"Runner: {part.runner}. Seeds: {len(study.seeds_of(name))}."
+    if common:
+        note += f" Common settings: {', '.join(common)}."
+    head = [study.measure(name, column).label for column in (*part.axes, *measures)]
+    return Table(part.title or name, head, rows, note)
+
+
+def tuning_table(result: StudyResult) -> Table:
+    """Return the values that each search selected."""
+    rows: list[list[str]] = []
+    for search in result.searches:
+        values, score = search.best
+        measure = result.study.measure(search.part, search.tuning.by)
+        rows.append(
+            [
+                search.part,
+                describe(result.study, search.point),
+                ", ".join(f"{name}={label(value)}" for name, value in values.items()),
+                f"{measure.label.removeprefix('test ')} {number(score, measure.unit)}",
+                str(len(search.trials)),
+                search.warning,
+            ]
+        )
+    head = ["Part", "Tuned for", "Selected", "Validation score", "Trials", "Warning"]
+    note = "Selected on the validation split with separate seeds. tuning.csv lists every trial."
+    return Table("Tuning", head, rows, note)

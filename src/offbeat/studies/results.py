@@ -1,0 +1,87 @@
+"""The outcome of a study."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import Path
+
+import pandas as pd
+
+from .claims import Finding, Verdict
+from .grid import axis_of
+from .measures import Measurements
+from .schema import Study
+from .tuning import Search
+
+
+def reported_measures(study: Study, part: str) -> list[str]:
+    """Return a part's own measures, and those that claims and figures use on it."""
+    names: list[str] = []
+    for claim in study.claims:
+        other = claim.than.get("part") if isinstance(claim.than, dict) else None
+        if part in (claim.of.get("part", study.part_of({})), other):
+            names.append(claim.measure)
+    for figure in study.figures.values():
+        if study.part_of(figure.of) == part and figure.kind != "curve":
+            names += [figure.value] if figure.value else [figure.x, *figure.y]
+    names = [*names, *study.parts[part].measures] or [*study.measures] or ["loss"]
+    return [name for name in dict.fromkeys(names) if not axis_of(study.parts[part], name)]
+
+
+@dataclass(frozen=True, kw_only=True)
+class StudyResult:
+    """The results of `run_study`.
+
+    Args:
+        findings: The verdict on each claim. Empty at the smoke scale.
+        searches: The tuning trials.
+        computed: The number of runs that were not already saved in `directory`.
+        cpu_seconds: CPU time of all runs, saved ones included, but not of real worker processes.
+    """
+
+    study: Study
+    directory: Path
+    data: Measurements
+    findings: list[Finding]
+    searches: list[Search]
+    computed: int
+    cpu_seconds: float
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """The verdict on the first claim, which answers the study's question."""
+        return self.findings[0].verdict if self.findings else None
+
+    @property
+    def answer(self) -> str:
+        """The opening of the report."""
+        if self.study.scale == "smoke":
+            return "No verdict: the smoke scale only checks that the study runs."
+        if not self.findings:
+            return "No verdict: the study makes no claims."
+        first, *others = self.findings
+        counts = Counter(finding.verdict for finding in others)
+        tally = ", ".join(f"{counts[v]} {v}" for v in reversed(Verdict) if counts[v])
+        return f"{first.sentence} Other claims: {tally}." if others else first.sentence
+
+    @property
+    def failures(self) -> list[str]:
+        """The errors of reported runs that failed for a reason other than divergence."""
+        failed = (run for run in self.data.all_runs() if run.record.status == "failed")
+        return [f"{run.folder.name}: {run.record.error}" for run in failed]
+
+    def to_pandas(self) -> pd.DataFrame:
+        """Return the table in results.csv, with one row per reported run."""
+        tuned = {(s.part, repr(p)): s.best[0] for s in self.searches for p in s.targets}
+        rows: list[dict[str, object]] = []
+        for run in self.data.all_runs():
+            cell, record = run.cell, run.record
+            row: dict[str, object] = {"part": cell.part, **cell.point, "seed": cell.seed}
+            row |= {"status": record.status, **tuned.get((cell.part, repr(cell.point)), {})}
+            row |= {m: self.data.value(run, m) for m in reported_measures(self.study, cell.part)}
+            if record.status == "ok":
+                final = (record.history[-1] if record.history else {}) | record.summary
+                row |= {name: value for name, value in final.items() if name not in row}
+            rows.append(row | {"failure": record.error, "cell": run.folder.name})
+        return pd.DataFrame(rows)

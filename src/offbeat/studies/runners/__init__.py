@@ -1,0 +1,25 @@
+"""The ways to execute a cell, selected by a part's `runner` key."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+
+from ..schema import unknown
+from .base import Runner
+
+RUNNERS = {
+    "simulation": "training:SimulationRunner",
+    "processes": "training:ProcessRunner",
+    "hogwild": "hogwild:HogwildRunner",
+}
+"""The module and class of each runner. They are imported on demand."""
+
+
+@functools.cache
+def runner_named(name: str) -> Runner:
+    """Return the runner with this name."""
+    if name not in RUNNERS:
+        raise unknown("runner", name, RUNNERS)
+    module, _, kind = RUNNERS[name].partition(":")
+    return getattr(importlib.import_module(f".{module}", __package__), kind)()

@@ -1,0 +1,106 @@
+"""The interface of a runner, and the record that it returns."""
+
+from __future__ import annotations
+
+import json
+import re
+from abc import ABC, abstractmethod
+from pathlib import Path
+from typing import Any, ClassVar
+
+from jsonargparse import ArgumentError, ArgumentParser
+from pydantic import BaseModel
+
+from ..schema import Settings, StudyError, unknown
+
+
+class Record(BaseModel):
+    """The saved result of a cell.
+
+    Args:
+        history: The metrics of each evaluation.
+        summary: Numbers that describe the whole run.
+        error: Why the run failed. Starts with "diverged" if training diverged.
+        probes: Cached measurements of the final model.
+        cpu_seconds: CPU time of the process that ran the cell, excluding its children.
+    """
+
+    history: list[dict[str, float]] = []
+    summary: dict[str, float] = {}
+    error: str | None = None
+    probes: dict[str, Any] = {}
+    cpu_seconds: float = 0
+
+    @property
+    def status(self) -> str:
+        """One of "ok", "diverged" and "failed"."""
+        if self.error is None:
+            return "ok"
+        return "diverged" if self.error.startswith("diverged") else "failed"
+
+
+class SettingsError(StudyError):
+    """Raised when a runner's parser rejects settings. The parser's error is the cause."""
+
+    parser: ArgumentParser
+
+
+class Runner(ABC):
+    """Builds and runs cells from settings in command-line form."""
+
+    fields: ClassVar[tuple[str, ...]]
+    """The first components of valid setting names."""
+    validation: ClassVar[Settings] = {}
+    """Settings that select the validation split. Empty if tuning is not supported."""
+    exclusive: ClassVar[bool] = False
+    """Whether cells measure the machine, and so must run one at a time."""
+
+    def __init__(self, parser: ArgumentParser) -> None:
+        self.parser = parser
+        self._built: dict[tuple[str, ...], Any] = {}
+
+    @abstractmethod
+    def parse(self, options: list[str]) -> Any:
+        """Return the configuration that options describe, without loading data."""
+
+    @abstractmethod
+    def run(self, settings: Settings, seed: int, folder: Path) -> Record:
+        """Run a cell, saving any files in `folder`."""
+
+    def load_data(self, settings: Settings) -> None:
+        """Raise ValueError if the data of a cell is unavailable."""
+
+    def accepts(self, name: str) -> bool:
+        """Return whether `name` is a setting rather than a variable."""
+        return name.partition(".")[0] in self.fields
+
+    def build(self, settings: Settings) -> Any:
+        """Return the cached result of `parse`, which is slower than a small run."""
+        for name in settings:
+            if not self.accepts(name):
+                raise unknown("setting", name.partition(".")[0], self.fields)
+        # Sorting puts a class before its own settings.
+        options = tuple(
+            f"--{name}={value if isinstance(value, str) else json.dumps(value, default=str)}"
+            for name, value in sorted(settings.items())
+        )
+        if options not in self._built:
+            try:
+                self._built[options] = self.parse(list(options))
+            except (ArgumentError, TypeError, ValueError) as error:
+                failure = SettingsError(" ".join(str(error).split()))
+                failure.parser = self.parser
+                raise failure from error
+        return self._built[options]
+
+    def without_unsupported(self, settings: Settings, optional: set[str]) -> Settings:
+        """Drop the `optional` settings that the selected classes do not have."""
+        try:
+            if optional:
+                self.build(settings)
+        except SettingsError as error:
+            names = re.findall(r"Option '([^']+)' is not accepted", str(error))
+            if rejected := {key for key in optional if key.partition(".")[2] in names}:
+                rest = {key: value for key, value in settings.items() if key not in rejected}
+                return self.without_unsupported(rest, optional - rejected)
+        return settings

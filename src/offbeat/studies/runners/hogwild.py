@@ -1,0 +1,58 @@
+"""Run a cell as `offbeat hogwild --workers` would, counting collisions exactly."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+from jsonargparse import ArgumentParser
+
+from ... import hogwild
+from ...experiments.options import spelled_out
+from ..schema import Settings
+from .base import Record, Runner
+
+_TRAINING = tuple(field.name for field in dataclasses.fields(hogwild.Settings))
+
+
+class HogwildRunner(Runner):
+    """Trains a sparse problem with simulated lock-free workers."""
+
+    fields = ("problem", *_TRAINING)
+
+    def __init__(self) -> None:
+        parser = ArgumentParser(exit_on_error=False, allow_abbrev=False)
+        parser.add_argument("--problem", type=hogwild.SparseProblem, required=True)
+        parser.add_class_arguments(hogwild.Settings, None)
+        super().__init__(parser)
+
+    def parse(self, options: list[str]) -> tuple[hogwild.SparseProblem, hogwild.Settings]:
+        # Here --workers is not short for --cluster.workers.
+        problem = [option for option in options if option.startswith("--problem")]
+        rest = [option for option in options if option not in problem]
+        parsed = self.parser.instantiate(self.parser.parse_args([*spelled_out(problem), *rest]))
+        return parsed.problem, hogwild.Settings(**{name: parsed[name] for name in _TRAINING})
+
+    def load_data(self, settings: Settings) -> None:
+        self.build(settings)[0].instance()
+
+    def run(self, settings: Settings, seed: int, folder: Path) -> Record:
+        problem, training = self.build(settings)
+        try:
+            outcome = hogwild.simulate(problem, dataclasses.replace(training, seed=seed))
+        except hogwild.Diverged as error:
+            return Record(error=f"diverged: {error}")
+        hogwild.save([outcome], folder)
+        history = [
+            {"epoch": index, "seconds": epoch.seconds, "loss": epoch.objective}
+            | {name.replace(" ", "_"): value for name, value in epoch.errors.items()}
+            for index, epoch in enumerate(outcome.epochs)
+        ]
+        summary = {name: getattr(outcome.sparsity, name) for name in ("omega", "delta", "rho")}
+        summary["parameters"] = outcome.x.size
+        if (collisions := outcome.collisions) is not None:
+            summary["collision_rate"] = collisions.collision_rate
+            summary["lost_rate"] = collisions.loss_rate
+            summary["staleness_mean"] = collisions.mean_lag
+            summary["staleness_max"] = collisions.max_lag
+        return Record(history=history, summary=summary)

@@ -1,0 +1,62 @@
+"""Run a cell as `offbeat simulate` or `offbeat run` would."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+from typing import ClassVar
+
+from ...api import run_experiment, simulate_experiment
+from ...experiments.config import build, experiment_parser, parse
+from ...experiments.experiment import Experiment
+from ...experiments.runs import Run
+from ...util.errors import RunError
+from ..schema import Settings
+from .base import Record, Runner
+
+
+class SimulationRunner(Runner):
+    """Trains in the simulator."""
+
+    fields = ("workers", *(field.name for field in dataclasses.fields(Experiment)))
+    validation: ClassVar[Settings] = {"evaluate_on": "validation"}
+
+    def __init__(self) -> None:
+        super().__init__(experiment_parser("offbeat study"))
+
+    def parse(self, options: list[str]) -> Experiment:
+        return build(self.parser, parse(self.parser, options))
+
+    def load_data(self, settings: Settings) -> None:
+        self.build(settings).problem.data()
+
+    def train(self, experiment: Experiment, folder: Path) -> Run:
+        """Run an experiment and save it in `folder`."""
+        return simulate_experiment(experiment, directory=folder)
+
+    def run(self, settings: Settings, seed: int, folder: Path) -> Record:
+        try:
+            run = self.train(dataclasses.replace(self.build(settings), seed=seed), folder)
+        except RunError as error:
+            return Record(error=str(error))
+        if run.stop == "interrupted":
+            raise KeyboardInterrupt
+        staleness = run.staleness
+        summary = {
+            "seconds": run.seconds,
+            "staleness_mean": float(staleness.mean()) if len(staleness) else 0,
+            "staleness_max": float(staleness.max(initial=0)),
+            "utilization": float(run.busy.mean()),
+            "parameters": run.vector.numel(),
+        }
+        history = [row.as_dict() for row in run.metrics]
+        return Record(history=history, summary=summary, error=run.error)
+
+
+class ProcessRunner(SimulationRunner):
+    """Trains with one real process per node."""
+
+    exclusive = True
+
+    def train(self, experiment: Experiment, folder: Path) -> Run:
+        return run_experiment(experiment, directory=folder)

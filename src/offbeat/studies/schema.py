@@ -1,0 +1,254 @@
+"""The structure of a study file. docs/reference/studies.md describes every key."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+
+SCALES = ("smoke", "laptop", "paper")
+
+Settings = dict[str, Any]
+"""Values keyed by command-line option name, such as "optimizer.lr"."""
+Point = dict[str, Any]
+"""One value per axis of a part."""
+Selector = dict[str, Any]
+"""A value, a list of values, "min" or "max" for some axes, and optionally the "part"."""
+
+
+class StudyError(ValueError):
+    """Raised when a study is invalid or cannot run. The message is a single line."""
+
+
+def unknown(kind: str, name: object, choices: Iterable[object]) -> StudyError:
+    """Return the error for a name that is not among `choices`."""
+    names = list(dict.fromkeys(map(str, choices)))
+    close = difflib.get_close_matches(name, names, 1, 0.75) if isinstance(name, str) else []
+    hint = f"did you mean {close[0]}?" if close else f"choose from {', '.join(names) or '(none)'}"
+    return StudyError(f"unknown {kind} {name!r}; {hint}")
+
+
+def as_list(value: Any) -> list[Any]:
+    """Wrap a single value in a list."""
+    return value if isinstance(value, list) else [value]
+
+
+Names = Annotated[list[str], BeforeValidator(as_list)]
+FileName = Annotated[str, Field(pattern=r"^\w[\w-]*$", max_length=60)]
+Seeds = Annotated[int, Field(ge=1, le=1000)]
+
+
+class Section(BaseModel):
+    """A mapping in a study file. Unknown keys are errors."""
+
+    model_config = ConfigDict(frozen=True, coerce_numbers_to_str=True, allow_inf_nan=False)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _check_keys(cls, data: Any) -> Any:
+        keys = [field.alias or name for name, field in cls.model_fields.items()]
+        if not isinstance(data, dict):
+            raise ValueError(f"expected a mapping with keys such as {keys[0]}, got {data!r:.40}")
+        for key in data:
+            if key not in keys:
+                raise unknown("key", key, keys)
+        return data
+
+
+class Tuning(Section):
+    """A search on the validation split."""
+
+    over: dict[str, Any] = {}
+    by: str = "loss"
+    goal: Literal["min", "max"] | None = None
+    at: Point = {}
+    seeds: Seeds = 1
+    trials: int | None = Field(default=None, ge=1)
+    extend: int = Field(default=0, ge=0)
+    settings: Settings = {}
+
+
+class Measure(Section):
+    """A number computed for each run."""
+
+    value: str
+    label: str = ""
+    unit: str = ""
+
+
+def _long_form(value: Any) -> Any:
+    return {"value": value} if isinstance(value, str) else value
+
+
+Measures = dict[str, Annotated[Measure, BeforeValidator(_long_form)]]
+
+
+class Part(Section):
+    """A grid of runs."""
+
+    title: str = ""
+    runner: str = "simulation"
+    seeds: Seeds | None = None
+    settings: Settings = {}
+    arms: dict[str, Settings] = {}
+    over: dict[str, Any] = {}
+    exclude: list[Selector] = []
+    tune: Tuning = Tuning()
+    measures: Measures = {}
+
+    @model_validator(mode="after")
+    def _check_axes(self) -> Self:
+        for name, values in self.over.items():
+            if name in ("arm", "part", "seed"):
+                raise ValueError(f"over.{name} is reserved; use the key `{name}s`")
+            if isinstance(values, dict):
+                valid = all(isinstance(value, dict) for value in values.values())
+            else:
+                valid = isinstance(values, list) and all(
+                    isinstance(value, str | int | float) for value in values
+                )
+            if not valid or not values:
+                raise ValueError(
+                    f"over.{name} must list numbers or strings, or map labels to settings"
+                )
+            if len(set(values)) < len(values):
+                raise ValueError(f"over.{name} lists a value twice")
+        return self
+
+    @property
+    def axes(self) -> dict[str, Any]:
+        """The values of each axis, starting with "arm" if the part has arms."""
+        return ({"arm": self.arms} if self.arms else {}) | self.over
+
+
+class Claim(Section):
+    """A statement and the criterion that decides it."""
+
+    claim: str
+    measure: str
+    of: Selector = {}
+    relation: Literal["lower", "higher", "close", "increasing", "decreasing"] = Field(alias="is")
+    than: Selector | float | None = None
+    along: str | None = None
+    factor: float = Field(default=1, gt=0)
+    margin: float = 0
+
+    @model_validator(mode="after")
+    def _check_criterion(self) -> Self:
+        trend = self.relation in ("increasing", "decreasing")
+        needed, unused = ("along", ("than", "factor")) if trend else ("than", ("along",))
+        if getattr(self, needed) is None:
+            raise ValueError(f"`is: {self.relation}` requires `{needed}`")
+        if extra := self.model_fields_set.intersection(unused):
+            raise ValueError(f"`is: {self.relation}` does not take `{min(extra)}`")
+        if self.relation == "close" and self.margin <= 0:
+            raise ValueError("`is: close` requires a positive `margin`")
+        return self
+
+
+class PublishedData(Section):
+    """A CSV file of published values, with columns named after a figure's axes and measures."""
+
+    source: str
+    file: str
+    of: Selector = {}
+
+
+class Figure(Section):
+    """A chart of one part."""
+
+    kind: Literal["line", "bar", "scatter", "heatmap", "curve"] = "line"
+    title: str = ""
+    caption: str = ""
+    of: Selector = {}
+    x: str
+    y: Annotated[Names, Field(min_length=1)]
+    value: str | None = None
+    panels: Names = []
+    log: Names = []
+    limits: tuple[float, float] | None = None
+    published: PublishedData | None = None
+
+    @model_validator(mode="after")
+    def _check_kind(self) -> Self:
+        if (self.kind == "heatmap") != (self.value is not None):
+            raise ValueError("`value` is required for a heatmap, and not allowed otherwise")
+        for name in set(self.log) - {"x", "y", *self.y}:
+            raise unknown("log axis", name, ["x", "y", *self.y])
+        return self
+
+
+class PublishedRow(Section):
+    """A published number, and the runs to compare it with."""
+
+    label: str
+    value: str
+    measure: str | None = None
+    of: Selector = {}
+
+
+class Published(Section):
+    """Numbers from one source. `measure` and `of` are defaults for the rows."""
+
+    source: str
+    note: str = ""
+    measure: str | None = None
+    of: Selector = {}
+    rows: list[PublishedRow] = []
+
+
+class StudyFile(Section):
+    """The contents of a study file at one scale."""
+
+    question: str
+    description: str = ""
+    notes: Names = []
+    seeds: Seeds = 3
+    settings: Settings = {}
+    measures: Measures = {}
+    labels: dict[str, str] = {}
+    parts: dict[FileName, Part] = Field(min_length=1)
+    claims: list[Claim] = []
+    figures: dict[FileName, Figure] = {}
+    published: list[Published] = []
+
+
+class Study(StudyFile):
+    """A study at one scale, as returned by `load_study`."""
+
+    path: Path
+    scale: str
+    overrides: Settings = {}
+
+    @property
+    def name(self) -> str:
+        return self.path.stem
+
+    def seeds_of(self, part: str) -> range:
+        """Return the seeds of a part's reported runs."""
+        return range(self.parts[part].seeds or self.seeds)
+
+    def part_of(self, selector: Selector) -> str:
+        """Return the part that a selector names, by default the first."""
+        name = str(selector.get("part", next(iter(self.parts))))
+        if name not in self.parts:
+            raise unknown("part", name, self.parts)
+        return name
+
+    def measures_of(self, part: str) -> dict[str, Measure]:
+        """Return the measures that are defined for a part."""
+        return self.measures | self.parts[part].measures
+
+    def measure(self, part: str, name: str) -> Measure:
+        """Return a measure, metric or axis with its label and unit filled in."""
+        percent = name in ("accuracy", "train_accuracy")
+        found = self.measures_of(part).get(name) or Measure(value=name, unit="%" * percent)
+        return found.model_copy(update={"label": found.label or self.label(name)})
+
+    def label(self, name: str) -> str:
+        """Return the display name of an axis, setting or metric."""
+        short = name.rpartition(".")[2] if name.replace(".", "").isidentifier() else name
+        return self.labels.get(name, "learning rate" if short == "lr" else short.replace("_", " "))

@@ -1,0 +1,131 @@
+"""Find the mistakes in a study before anything runs."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+
+from .cells import Cell, Planner, canonical
+from .claims import comparisons
+from .expressions import names_in
+from .grid import NoMatch, describe, require_axis, select, select_one, short
+from .runners import runner_named
+from .schema import Study, StudyError, unknown
+from .tuning import searches
+
+
+@contextmanager
+def located(study: Study, where: str) -> Generator[None]:
+    """Prefix errors with their place in the study file."""
+    try:
+        yield
+    except ValueError as error:
+        raise StudyError(f"{study.path.name}: {where}: {error}") from error
+
+
+def optional_at_smoke(study: Study) -> suppress:
+    """Skip a block that selects values that the reduced grid of the smoke scale lacks."""
+    return suppress(NoMatch) if study.scale == "smoke" else suppress()
+
+
+def check_study(study: Study, *, load_data: bool = False) -> dict[str, tuple[int, int]]:
+    """Validate a study, and return each part's number of tuning runs and of reported runs.
+
+    Raises:
+        StudyError: If the study is invalid, or if `load_data` is set and data is unavailable.
+    """
+    planner = Planner(study)
+    counts: dict[str, tuple[int, int]] = {}
+    samples: list[Cell] = []
+    for name in study.parts:
+        with located(study, f"parts.{name}"):
+            counts[name], cells = _check_part(planner, name)
+        samples += cells
+    runners = [runner_named(part.runner) for part in study.parts.values()]
+    for key in study.overrides:
+        if not any(runner.accepts(key) for runner in runners):
+            raise unknown("option", f"--{key}", (f"--{f}" for r in runners for f in r.fields))
+    _check_references(study)
+    for cell in samples:
+        point = f" ({describe(study, cell.point)})" if cell.point else ""
+        with located(study, f"parts.{cell.part}{point}"):
+            runner_named(cell.runner).build(cell.settings)
+    for cell in samples if load_data else ():
+        try:
+            runner_named(cell.runner).load_data(cell.settings)
+        except ValueError as error:
+            raise StudyError(str(error)) from error
+    return counts
+
+
+def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell]]:
+    """Return a part's run counts, and a few cells that cover every value of every axis."""
+    study, part = planner.study, planner.study.parts[name]
+    runner = runner_named(part.runner)
+    found = searches(planner, name)
+    if not found:
+        raise StudyError("every point is excluded")
+    if not runner.validation and any(search.space for search in found):
+        raise StudyError(f"the {part.runner} runner has no validation split to tune on")
+    if part.tune.goal is None and not part.tune.by.isidentifier():
+        raise StudyError("tune.by is an expression, so tune.goal must be set to min or max")
+    planner.used_variables.clear()
+    cells: list[Cell] = []
+    for search in found:
+        for point in search.targets:
+            planner.set_tuned(name, point, search.example)
+            cells.append(planner.cell(name, point, 0))
+    used = planner.used_variables.union(
+        *(names_in(measure.value) for measure in study.measures_of(name).values())
+    )
+    listed = [axis for axis, values in part.over.items() if isinstance(values, list)]
+    for key in (*listed, *(key for search in found for key in search.space)):
+        if not runner.accepts(key) and short(key) not in used:
+            raise StudyError(f"{key} is not a setting, and no setting uses {{{{ {short(key)} }}}}")
+    _check_overrides(study, name, cells)
+    covered = set[tuple[str, object]]()
+    samples: list[Cell] = []
+    while not samples or any(cell.point.items() - covered for cell in cells):
+        samples.append(max(cells, key=lambda cell: len(cell.point.items() - covered)))
+        covered.update(samples[-1].point.items())
+    tuning = sum(search.size * len(search.seeds) for search in found)
+    return (tuning, len(cells) * len(study.seeds_of(name))), samples
+
+
+def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
+    """Reject overrides that would make the labels of an axis false."""
+    planner = Planner(study)
+    for key in study.overrides:
+        values = {
+            repr(value)
+            for cell in cells
+            for layer in planner.layers(name, cell.point)[1:]
+            for setting, value in layer.items()
+            if canonical(setting) == canonical(key)
+        }
+        if values:
+            raise StudyError(
+                f"--{key} cannot be overridden because this part varies it; edit a copy of the "
+                "study instead (see --print)"
+            )
+
+
+def _check_references(study: Study) -> None:
+    for index, claim in enumerate(study.claims if study.scale != "smoke" else ()):
+        with located(study, f"claims[{index}]"):
+            names_in(claim.measure)
+            comparisons(study, claim)
+    for name, figure in study.figures.items():
+        with located(study, f"figures.{name}"), optional_at_smoke(study):
+            axes = {"heatmap": [figure.x, *figure.y], "bar": [figure.x]}.get(figure.kind, [])
+            for axis in (*axes, *figure.panels):
+                require_axis(study.parts[study.part_of(figure.of)], axis)
+            if figure.published and not (study.path.parent / figure.published.file).is_file():
+                raise StudyError(f"{study.path.parent / figure.published.file} does not exist")
+            select(study, figure.of)
+    for index, source in enumerate(study.published):
+        for row in source.rows:
+            # A smaller scale may lack the published setting.
+            with located(study, f"published[{index}]"), suppress(NoMatch):
+                if row.measure or source.measure:
+                    select_one(study, source.of | row.of)
