@@ -11,6 +11,7 @@ import torch
 from .cluster import Cluster
 from .core.method import Method
 from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
+from .experiments.progress import with_progress
 from .experiments.runs import Run
 from .problems import IID, Digits, Partition, Problem
 from .runtime.simulator.simulation import Simulation
@@ -39,7 +40,7 @@ def simulate(
     full_batch: bool = False,
     delay: int = 0,
     delay_std: float = 0.0,
-    progress: Progress | None = None,
+    progress: Progress | bool | None = None,
     directory: Path | str | None = None,
 ) -> Run:
     """Train with a method on a simulated cluster, in virtual time.
@@ -63,7 +64,8 @@ def simulate(
         full_batch: Compute every gradient on the worker's entire shard.
         delay: Apply each gradient this many optimizer steps late.
         delay_std: If positive, delays are normally distributed with this standard deviation.
-        progress: Callback that receives the metrics of each evaluation.
+        progress: True for a progress bar with the time remaining, or a callback that receives
+            the metrics of each evaluation.
         directory: If given, the run is saved here.
 
     Returns:
@@ -113,7 +115,7 @@ def run(
     delay: int = 0,
     delay_std: float = 0.0,
     inject: bool = False,
-    progress: Progress | None = None,
+    progress: Progress | bool | None = None,
     directory: Path | str | None = None,
 ) -> Run:
     """Train with a method on this machine, with one process per node. Requires Linux.
@@ -167,24 +169,32 @@ def replay(directory: Path | str) -> Run:
 
 
 def simulate_experiment(
-    experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
+    experiment: Experiment,
+    progress: Progress | bool | None = None,
+    directory: Path | str | None = None,
 ) -> Run:
     """Like `simulate`, but takes an `Experiment`."""
-    result = Simulation(experiment, progress).run()
+    result = with_progress(
+        lambda report: Simulation(experiment, report).run(), experiment, progress
+    )
     if directory is not None:
         result.save(Path(directory))
     return result
 
 
 def run_experiment(
-    experiment: Experiment, progress: Progress | None = None, directory: Path | str | None = None
+    experiment: Experiment,
+    progress: Progress | bool | None = None,
+    directory: Path | str | None = None,
 ) -> Run:
     """Like `run`, but takes an `Experiment`."""
     require_linux("offbeat.run")
     from .runtime.coordination.processes import run_processes
 
     where = None if directory is None else Path(directory)
-    result = run_processes(experiment, where, progress)
+    result = with_progress(
+        functools.partial(run_processes, experiment, where), experiment, progress
+    )
     if result.error is not None and not result.metrics:
         raise RunError(result.error)
     if where is not None:

@@ -167,7 +167,7 @@ def test_what_misses_the_target_is_marked():
     result = compare({"async": AsyncSGD()}, BRIEF, rates=(0.1,), target=1.0)
     assert result.entries[0].reached == 0
     assert math.isnan(result.entries[0].mean()["seconds_to_target"])
-    assert "not reached: async did not get to 100% test accuracy" in footnotes(result)[0]
+    assert "not reached: async did not reach 100% test accuracy" in footnotes(result)[0]
     assert "not reached" in cells(result)[0][4]
 
 
@@ -199,7 +199,7 @@ def test_at_equal_time_each_run_is_read_when_the_fastest_ended():
     late = compare(methods, BASE, rates=(0.1,), seconds=slow.metrics[-1].seconds)
     assert cells(late)[1][3] == f"{fast.metrics[-1].accuracy:.1%}†"
     assert "†" not in cells(late)[0][3]
-    assert any(note.startswith("† ended before") for note in footnotes(late))
+    assert any(note.startswith("† finished before") for note in footnotes(late))
 
 
 def test_tables_are_as_wide_as_they_may_be():
@@ -232,7 +232,7 @@ def test_optuna_tries_the_same_whatever_the_jobs_and_keeps_to_its_range():
     assert [t.rate for t in first.trials] != [t.rate for t in second.trials]
     assert first.rate == best_rate(first.trials)
     assert raising.rate is None
-    assert "failed at every rate" in raising.error
+    assert "failed at every learning rate" in raising.error
 
 
 def test_without_tuning_the_rate_is_the_experiment_s_own():
@@ -283,12 +283,12 @@ def test_saved_runs_give_the_table_of_the_comparison(saved, tmp_path):
         ({"problem": LeastSquares()}, "problem is Digits in {0} and LeastSquares in {1}"),
         ({"evaluate_on": "validation"}, "evaluate_on is test in {0} and validation in {1}"),
         ({"schedule": Cosine(total=640)}, "schedule is Constant in {0} and Cosine in {1}"),
-        ({"seed": 1}, "seeds 0 of the experiment in {0} and 1 of that in {1}"),
+        ({"seed": 1}, "in {0} has seeds 0 and the one in {1} has seeds 1"),
     ],
 )
 def test_what_is_not_like_with_like_is_refused_with_both_values(saved, settings, told):
     one, other = saved("one"), saved("other", **({"method": AsyncSGD()} | settings))
-    with pytest.raises(ValueError, match="not like with like") as refused:
+    with pytest.raises(ValueError, match="not comparable") as refused:
         compare_runs([one, other])
     assert told.format(one, other) in str(refused.value)
     field = str(refused.value).rpartition("--varying ")[2].rstrip(")")
@@ -310,7 +310,7 @@ def test_what_varies_on_purpose_is_a_column(saved):
 def test_rates_may_differ_and_threads_are_noted(saved):
     result = compare_runs([saved("one"), saved("other", rate=0.3, threads=2)])
     assert [entry.rate for entry in result.entries] == [0.1, 0.3]
-    assert "threads is not the same for all runs" in footnotes(result)
+    assert "threads differs between runs" in footnotes(result)
 
 
 def test_an_interrupted_run_is_marked_and_does_not_set_the_common_time(saved):
@@ -336,7 +336,7 @@ def test_a_saved_comparison_keeps_its_marks_and_the_methods_that_failed(
     printed = capsys.readouterr().out.splitlines()
     assert main(["compare", "out"]) == 0
     assert capsys.readouterr().out.splitlines() == printed[:-2]
-    assert any("Raising: failed at every rate" in line for line in printed)
+    assert any("Raising: failed at every learning rate" in line for line in printed)
     assert any(line.startswith("* at the edge") for line in printed)
     # A part of it says nothing of the others.
     assert main(["compare", "out/AsyncSGD-seed-0"]) == 0
@@ -347,7 +347,7 @@ def test_a_run_twice_is_refused(saved, tmp_path):
     one = saved("one")
     with pytest.raises(ValueError, match="is given twice"):
         compare_runs([one, tmp_path])
-    with pytest.raises(ValueError, match="are of one experiment and one seed"):
+    with pytest.raises(ValueError, match="have the same experiment and seed"):
         compare_runs([one, saved("same")])
 
 
@@ -358,15 +358,15 @@ def test_the_command_tells_methods_from_directories(saved, tmp_path, monkeypatch
     assert "SGD" in capsys.readouterr().out
     assert [path.name for path in Path("table").iterdir()] == ["comparison.csv"]
     for options, told in {
-        ("one", "AsyncSGD"): "AsyncSGD is a method and one a directory",
-        ("one", "--rates", "1"): "--rates means nothing for saved runs",
-        ("./nowhere",): "there is no directory nowhere",
-        ("table",): "table is no run directory, and holds none",
-        ("SGD", "--varying", "seed"): "--varying is for saved runs",
+        ("one", "AsyncSGD"): "AsyncSGD is a method but one is a directory",
+        ("one", "--rates", "1"): "--rates does not apply to saved runs",
+        ("./nowhere",): "directory not found: nowhere",
+        ("table",): "no runs found in table",
+        ("SGD", "--varying", "seed"): "--varying applies only to saved runs",
         ("SGD", "--tune", "best"): "tune must be one of",
         ("SGD", "--tune", "optuna", "--trials", "0"): "trials is 0",
         ("SGD", "--at", "-1"): "the common time is -1 s",
-        ("SGD", "--budget.accuracy", "0.9"): "give it as --target",
+        ("SGD", "--budget.accuracy", "0.9"): "use --target",
     }.items():
         assert main(["compare", *options]) == 2
         (line,) = capsys.readouterr().err.splitlines()
@@ -391,7 +391,7 @@ def test_methods_that_fail_do_not_stop_the_others(tmp_path):
     raising, good, _ = result.entries
     assert raising.rate is None
     assert raising.runs == []
-    assert "failed at every rate" in raising.error
+    assert "failed at every learning rate" in raising.error
     assert "broken" in raising.error
     assert good.error is None
     assert good.reached == 1
@@ -432,10 +432,10 @@ def test_processes_give_the_same_as_one():
     ("settings", "told"),
     [
         ({"rates": ()}, "rates are "),
-        ({"rates": (0.1, math.inf)}, "give positive numbers"),
+        ({"rates": (0.1, math.inf)}, "learning rates must be positive"),
         ({"target": 0.0}, "target is 0"),
-        ({"seeds": ()}, "no seed"),
-        ({"seeds": (1, 1)}, "give each of them once"),
+        ({"seeds": ()}, "seeds is empty"),
+        ({"seeds": (1, 1)}, "must be distinct"),
         ({"seconds": 0.0}, "the common time is 0 s"),
         ({"trials": 0}, "trials is 0"),
     ],

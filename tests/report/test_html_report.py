@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 from base64 import b64decode
+from html import unescape
 
 import numpy as np
 import pytest
@@ -29,6 +30,7 @@ from offbeat.report.html.styles import styles
 from offbeat.report.html.summary import summary_cells
 from offbeat.report.html.timeline import timeline_data
 from offbeat.report.plots import FAMILY_COLOURS
+from tests.support.curves import with_losses
 
 CHROMIUM = shutil.which("chromium")
 RAISING = """
@@ -141,7 +143,7 @@ def test_every_section_is_there_and_fits(opened, width, scheme):
     page = opened(width, scheme)
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     headings = page.locator("h2").all_inner_texts()
-    assert headings == ["Digits, test part", "LeastSquares, test part"]
+    assert headings == ["Digits, test set", "LeastSquares, test set"]
     for name in ("timeline", "staleness", "network"):
         assert page.locator(f"figure.{name}").count() == 2
     drawn = page.locator("[data-plot=timeline].js-plotly-plot .barlayer path")
@@ -170,7 +172,7 @@ def test_an_error_is_in_plain_sight(shown, runs):
 def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
     page = opened()
     rows = runs["async"].metrics
-    for axis in ("seconds", "samples", "bytes"):
+    for axis in ("seconds", "samples", "epoch", "bytes"):
         page.locator(f".group:first-child input[value={axis}]").check(force=True)
         line = traces(page, "[data-group='0'] [data-curve=accuracy]")[0]
         assert line["x"] == pytest.approx([getattr(row, axis) for row in rows])
@@ -178,7 +180,7 @@ def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
     # Only that problem's runs share the axis; the other has no accuracy, and shows its loss.
     names = {t["name"] for t in traces(page, "[data-group='0'] [data-curve=accuracy]")}
     assert "alone" not in names
-    assert page.locator("[data-group='1'] figure.accuracy").is_hidden()
+    assert page.locator("[data-group='1'] [data-curve=accuracy]").count() == 0
     loss = traces(page, "[data-group='1'] [data-curve=loss]")[0]["y"]
     assert loss == pytest.approx([row.loss for row in runs["alone"].metrics])
 
@@ -193,7 +195,7 @@ def test_a_loss_that_is_no_number_breaks_the_line(shown, runs):
 
 def test_runs_are_hidden_by_the_legend(opened):
     page = opened()
-    page.locator(".legend button").first.click()
+    page.locator(".legend button[title=async]").click()
     shown = traces(page, "[data-group='0'] [data-curve=accuracy]")
     assert [t["visible"] for t in shown if t["name"] == "async"] == [False]
 
@@ -208,9 +210,10 @@ def test_the_run_pointed_at_in_the_legend_stands_out(opened):
     page = opened()
     chip = page.locator("[data-group='0'] .legend button").first
     chip.hover()
+    best = chip.get_attribute("title")
     shares = opacities(page)
-    assert {share for name, share in shares if name == "async"} == {1}
-    assert all(share < 0.3 for name, share in shares if name != "async")
+    assert {share for name, share in shares if unescape(name) == best} == {1}
+    assert all(share < 0.3 for name, share in shares if unescape(name) != best)
     page.mouse.move(0, 0)
     assert {share for _, share in opacities(page)} == {1}
     page.locator("[data-group='0'] .switch input").first.focus()
@@ -250,7 +253,7 @@ def test_long_names_keep_to_their_places(opened, long_names, width):
 
 
 def test_a_wide_screen_shows_the_whole_table(opened, long_names):
-    scroller = opened(path=long_names).locator(".scroller")
+    scroller = opened(path=long_names).locator(".runs .scroller")
     assert scroller.evaluate("box => box.scrollWidth <= box.clientWidth")
 
 
@@ -301,7 +304,7 @@ def test_averagings_are_said_not_to_be_counted(opened):
     page = opened()
     hint = page.locator("[data-group='0'] .staleness .hint")
     chooser = page.locator("[data-group='0'] select")
-    said = "Averaging with neighbours is no optimizer step, and is not counted."
+    said = "Averaging with neighbors does not count as an optimizer step."
     chooser.select_option(label=HOSTILE)
     assert hint.inner_text() == f"Staleness was 0 throughout. {said}"
     chooser.select_option(label="diverged")
@@ -335,6 +338,58 @@ def test_many_workers_and_events_stay_usable(opened, tmp_path):
     page.locator("[data-move=whole]").click()
     assert [t["name"] for t in traces(page, "[data-plot=timeline]")] == ["shares"]
     assert "9,600 events are too many to draw" in page.locator(".timeline .hint").inner_text()
+
+
+@pytest.fixture(scope="module")
+def ranked(runs, tmp_path_factory):
+    """Seven methods that reach loss 1 after one interval with seed 0, and after two with seed 1."""
+    intervals = {AllReduceSGD(): 10} | {LocalSGD(local_steps=k): k - 1 for k in (6, 2, 3, 4, 5)}
+    base = runs["alone"]
+    made = [
+        with_losses(base, losses, interval=interval, method=method, seed=seed)
+        for method, interval in intervals.items()
+        for seed, losses in enumerate([[4, 1, 0.5], [4, 2, 1]])
+    ]
+    # The fastest run of all, but its other seed misses the target.
+    made += [with_losses(base, [4, 1 + seed], interval=0.1, seed=seed) for seed in (0, 1)]
+    return write_report(made, tmp_path_factory.mktemp("ranked") / "r.html", target="loss=1")
+
+
+def test_report_opens_with_a_sortable_ranking(opened, ranked):
+    page = opened(path=ranked)
+    assert page.locator(".answer").inner_text() == (
+        "LocalSGD(local_steps=2) reaches test loss 1 in 1.50 ± 0.71 virtual seconds, "
+        "10.00 times as fast as AllReduceSGD."
+    )
+    first, *_, last = (
+        r.locator("td").all_inner_texts() for r in page.locator(".ranking tbody tr").all()
+    )
+    assert first[:6] == ["1", "1.50 ± 0.71", "10.00\u00d7", "150 ± 71", "2 of 2", "0.75 ± 0.354"]
+    assert (last[1], last[4]) == ("not always reached", "1 of 2")
+    for order in ("1234567", "6543217"):
+        page.get_by_role("button", name="seconds to target").click()
+        assert page.locator(".ranking td:first-of-type").all_inner_texts() == list(order)
+
+
+def test_best_curves_and_baseline_are_shown_and_every_metric_is_available(opened, ranked):
+    page = opened(path=ranked)
+
+    def visible():
+        return [t["name"] for t in traces(page, "[data-curve=loss]") if t["visible"]]
+
+    names = ["AllReduceSGD", *(f"LocalSGD(local_steps={k})" for k in (2, 3, 4, 5))]
+    assert visible() == [f"{name}, seed {seed}" for name in names for seed in (0, 1)]
+    page.get_by_role("button", name="Show all").click()
+    assert len(visible()) == 14
+    assert traces(page, "[data-curve=f1]")[0]["y"] == [0.25, 1, 2]
+    assert page.locator("[data-curve=parameter_norm]").is_hidden()
+    page.get_by_label("Parameter norm").check()
+    assert len(traces(page, "[data-curve=parameter_norm]")) == 14
+
+
+def test_plots_have_no_upload_button(shown):
+    assert shown.locator(".modebar-btn[data-title^=Download]").count() > 0
+    assert shown.locator(".modebar-btn[data-title^=Share]").count() == 0
 
 
 # What needs no browser
@@ -463,7 +518,9 @@ def test_the_page_of_a_comparison_says_of_rates_and_failures_what_the_table_says
     assert main(["compare", *methods, *options, *search, "--out", "out"]) == 0
     printed = capsys.readouterr().out.splitlines()
     notes = printed[
-        printed.index("* at the edge of the grid: a better rate may lie beyond; widen --rates") : -2
+        printed.index(
+            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates"
+        ) : -2
     ]
     assert main(["report", "out", "--out", "again.html"]) == 0
     for name in ("out/report.html", "again.html"):
@@ -492,11 +549,13 @@ def test_the_command_writes_the_file(runs, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("argv", "told"),
     [
-        ([], "there is nothing to report on; give at least one run directory"),
-        (["nowhere"], "there is no directory nowhere"),
+        ([], "nothing to report; specify at least one run directory"),
+        (["nowhere"], "directory not found: nowhere"),
         (["empty"], "empty has no run.json: it is no run directory, or its run did not finish"),
-        (["run", "--out", "empty"], "--out empty is a directory; give the name of a file"),
+        (["run", "--out", "empty"], "--out empty is a directory; specify a file name"),
         (["run", "--out", "missing/r.html"], "cannot write --out missing/r.html: No such file"),
+        (["run", "--target", "bleu=20"], "the target metric 'bleu' is not recorded"),
+        (["run", "--baseline", "Best"], "unknown baseline 'Best'; choose from 'SGD'"),
         (["damaged"], "damaged/metrics.csv is missing"),
     ],
 )

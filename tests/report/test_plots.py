@@ -128,14 +128,12 @@ def test_nodes_are_counted_in_words():
     assert nodes(SGD(), 1) == "1 worker"
     assert nodes(AsyncSGD(), 4) == "4 workers + 1 server"
     assert nodes(AsyncSGD(servers=2), 4) == "4 workers + 2 servers"
-    assert nodes(AsyncSGD(servers=2, colocated=True), 4) == (
-        "4 workers, 2 servers colocated with them"
-    )
+    assert nodes(AsyncSGD(servers=2, colocated=True), 4) == ("4 workers, 2 colocated servers")
 
 
 def test_the_summary_says_what_went_wrong_and_who_left(asynchronous):
     lines = dict(summary(dataclasses.replace(asynchronous, stop="error", notes=["node 1 left"])))
-    assert lines["stopped"] == "an error"
+    assert lines["stopped"] == "error"
     assert lines["note"] == "node 1 left"
     assert lines["run"] == "AsyncSGD on Digits, simulated: 4 workers + 1 server"
     assert f"{asynchronous.metrics[-1].accuracy:.2%}" in lines["test"]

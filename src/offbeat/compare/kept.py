@@ -10,6 +10,7 @@ from pathlib import Path
 from ..experiments.labels import file_name
 from ..experiments.runs import run_directories
 from .results import Entry, Trial
+from .target import Target
 
 
 def kept_entries(folder: Path) -> dict[str, Entry]:
@@ -20,6 +21,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
     rows = _rows(folder / "comparison.csv")
     if not rows:
         return {}
+    goal = _target(folder) or Target.parse("accuracy")
     trials = [
         Trial(
             label=row["method"],
@@ -28,6 +30,9 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             loss=float(row["validation_loss"]),
             accuracy=float(row["validation_accuracy"]),
             error=row["error"] or None,
+            value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
+            mode=goal.mode,
+            seconds_to_target=_number(row, "seconds_to_target"),
         )
         for row in _rows(folder / "grid.csv")
     ]
@@ -70,8 +75,27 @@ def kept_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
     return known, without
 
 
+def kept_target(runs: Iterable[Path]) -> Target | None:
+    """Return the target of the comparisons that saved these runs, if they agree on one."""
+    targets = {_target(folder) for folder in {run.resolve().parent for run in runs}} - {None}
+    return targets.pop() if len(targets) == 1 else None
+
+
+def _target(folder: Path) -> Target | None:
+    table = folder / "comparison.csv"
+    text = next((row["target"] for row in _rows(table) if row.get("target")), None)
+    try:
+        return None if text is None else Target.parse(text)
+    except ValueError as error:
+        raise ValueError(f"{table}: {error}") from error
+
+
+def _number(row: dict[str, str], name: str) -> float | None:
+    return float(row[name]) if row.get(name) else None
+
+
 def _rows(table: Path) -> list[dict[str, str]]:
     if not table.is_file():
         return []
-    with table.open(newline="", encoding="utf-8", errors="replace") as file:
+    with table.open(newline="", encoding="utf-8-sig", errors="replace") as file:
         return list(csv.DictReader(file))

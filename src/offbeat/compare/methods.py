@@ -15,11 +15,13 @@ from typing import Any
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment, optimizer_class
-from ..experiments.runs import Run
+from ..experiments.runs import Metrics, Run
 from ..runtime.simulator.simulation import Simulation
 from ..system.parallel import shared
-from .results import Comparison, Entry, Trial, Tune, common_seconds
+from ..util.progress import count_runs
+from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import HALF_DECADES, Search, at_edge, best_rate, grid_search, tpe_search, tuning_seeds
+from .target import DEFAULT_TARGET, MissingMetric, Target
 
 
 def compare(
@@ -29,42 +31,45 @@ def compare(
     rates: Sequence[float] = HALF_DECADES,
     tune: Tune = "grid",
     trials: int = 20,
-    target: float = 0.93,
+    target: float | str = DEFAULT_TARGET,
+    tune_for: TuneFor = "final",
     seeds: Sequence[int] = (0,),
     seconds: float | None = None,
     jobs: int = 1,
-    progress: Callable[[str], None] | None = None,
+    progress: Callable[[str], None] | bool | None = None,
 ) -> Comparison:
-    """Choose each method's rate on the validation part, then judge it on the test part.
+    """Tune each method's learning rate on the validation set, then evaluate it on the test set.
+
+    A failed run is recorded and does not stop the others. If interrupted, the finished part is
+    returned. The result does not depend on `jobs`.
 
     Args:
-        methods: by the names they are listed under.
-        experiment: everything but method, learning rate, seed and what evaluations use. Its
-            budget has no accuracy to stop at.
-        rates: the grid, the same for all; "optuna" searches between its ends.
-        tune: "grid" tries every rate, "optuna" so many as `trials` says by TPE, "none" takes the
-            experiment's own.
-        trials: rates that "optuna" tries for each method.
-        target: the test accuracy that time and samples are counted to.
-        seeds: every method's final run is made under each of them, and every rate is tried under
-            as many others.
-        seconds: the common time of the comparison at equal time; if not given, that at which the
-            fastest run has spent its budget.
-        jobs: processes that share the work; 1 for none but this one.
-        progress: called with the label of each run that has ended.
-
-    A run that fails, by a loss that is not finite or otherwise, is marked and does not stop the
-    others. The result does not depend on `jobs`.
-
-    Interrupted, it returns what has been finished.
+        methods: the methods, keyed by display name.
+        experiment: the shared settings. Its method, learning rate, seed and evaluation split are
+            replaced. Its budget must not stop at an accuracy.
+        rates: the learning rate grid; "optuna" searches between its minimum and maximum.
+        tune: "grid" tries every learning rate, "optuna" samples `trials` of them with TPE, and
+            "none" uses the experiment's learning rate.
+        trials: number of Optuna trials per method.
+        target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
+            `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
+            value that every run reaches.
+        tune_for: "final" selects the learning rate with the best final value of the target's
+            metric; "time" selects the one that reaches the target soonest.
+        seeds: seeds of the final runs. Tuning uses as many other seeds, and at least three.
+        seconds: the time at which all runs are also compared. Defaults to the end of the
+            shortest run.
+        jobs: number of parallel processes; 1 runs everything in this process.
+        progress: True for a progress bar, or a callback given the label of each finished run.
 
     Raises:
-        ValueError: in one line, for whatever cannot work.
+        ValueError: if a setting is invalid or the target's metric is not recorded.
     """
     own = learning_rate(experiment)
     tried_rates = (own,) if tune == "none" else tuple(sorted(set(rates)))
     _check(methods, tried_rates, seeds, trials)
-    check_goals(target, seconds)
+    goal = check_goals(target, seconds)
+    _check_objective(goal, tune, tune_for)
     if experiment.budget.accuracy is not None:
         # Of runs that stop there the last accuracy tells by how much they overshot.
         raise ValueError(
@@ -77,13 +82,13 @@ def compare(
             _at(experiment, method, rate, seeds[0], "validation")
     for seed in seeds:
         dataclasses.replace(experiment, seed=seed)
-    tell = progress or _ignore
+    total = run_count(len(methods), tried_rates, tune, trials, seeds)
     tried: dict[str, list[Trial]] = {name: [] for name in methods}
     chosen: dict[str, float | None] = dict.fromkeys(methods)
     outcomes: dict[str, list[Run | str]] = {name: [] for name in methods}
     interrupted = False
     try:
-        with shared(jobs) as share:
+        with shared(jobs) as share, count_runs(progress, "compare", total) as tell:
             search = _search(tune, methods, tried_rates, trials, seeds)
             proposed = next(search, None)
             while proposed is not None:
@@ -93,7 +98,7 @@ def compare(
                     for seed in tuning_seeds(seeds)
                 ]
                 answers: list[Trial] = []
-                for trial in share(_try, asked):
+                for trial in share(functools.partial(_try, goal, tune_for), asked):
                     answers.append(trial)
                     tried[trial.label].append(trial)
                     tell(trial.label)
@@ -108,11 +113,12 @@ def compare(
                 if rate is not None
                 for seed in seeds
             ]
-            for name, outcome in share(_finish, finals):
+            for name, outcome in share(functools.partial(_finish, goal), finals):
                 outcomes[name].append(outcome)
                 tell(name)
     except KeyboardInterrupt:
         interrupted = True
+    goal = goal.resolve([o for some in outcomes.values() for o in some if isinstance(o, Run)])
     entries = [
         Entry(
             label=name,
@@ -122,7 +128,9 @@ def compare(
             and at_edge(chosen[name], tried_rates, continuous=tune == "optuna"),
             trials=tried[name],
             runs=[o for o in outcomes[name] if not isinstance(o, str)],
-            target=target,
+            target=goal.value,
+            metric=goal.metric,
+            mode=goal.mode,
             error=_reason(chosen[name], tried[name], outcomes[name], interrupted, len(seeds)),
         )
         for name, method in methods.items()
@@ -132,10 +140,28 @@ def compare(
         experiment=experiment,
         rates=() if tune == "none" else tried_rates,
         seeds=tuple(seeds),
-        target=target,
+        target=goal.value,
+        metric=goal.metric,
+        mode=goal.mode,
         seconds=seconds if seconds is not None else common_seconds(entries),
         interrupted=interrupted,
+        notes=[
+            f"{entry.label}: no stable learning rate reached {goal.describe('validation')}; "
+            f"tuned for final {goal.metric} instead"
+            for entry in entries
+            if tune_for == "time"
+            and entry.rate is not None
+            and all(t.seconds_to_target is None for t in entry.trials if t.rate == entry.rate)
+        ],
     )
+
+
+def run_count(
+    methods: int, rates: Sequence[float], tune: Tune, trials: int, seeds: Sequence[int]
+) -> int:
+    """Return the number of tuning and final runs in a comparison."""
+    searched = {"grid": len(set(rates)), "optuna": trials, "none": 0}[tune]
+    return methods * (len(tuning_seeds(seeds)) * searched + len(seeds))
 
 
 def learning_rate(experiment: Experiment) -> float:
@@ -147,16 +173,22 @@ def learning_rate(experiment: Experiment) -> float:
     return float(inspect.signature(made).parameters["lr"].default)
 
 
-def check_goals(target: float, seconds: float | None) -> None:
-    """Refuse an accuracy or a common time that cannot be.
-
-    Raises:
-        ValueError: in one line.
-    """
-    if not 0 < target <= 1:
-        raise ValueError(f"target is {target:g}; an accuracy must be above 0 and at most 1")
+def check_goals(target: float | str, seconds: float | None) -> Target:
+    """Return the parsed target. Raises ValueError if it or the common time is invalid."""
     if seconds is not None and not 0 < seconds < math.inf:
         raise ValueError(f"the common time is {seconds:g} s; it must be positive")
+    return Target.parse(target)
+
+
+def _check_objective(goal: Target, tune: str, tune_for: str) -> None:
+    if tune not in ("grid", "optuna", "none"):
+        raise ValueError(f"tune is {tune!r}; choose from grid, optuna, none")
+    if tune_for not in ("final", "time"):
+        raise ValueError(f"tune_for is {tune_for!r}; choose from final, time")
+    if tune_for == "time" and tune == "none":
+        raise ValueError("cannot tune for time when tune is none; use grid or optuna")
+    if tune_for == "time" and math.isnan(goal.value):
+        raise ValueError(f"tuning for time requires a target value; use {goal.metric}=VALUE")
 
 
 def _search(
@@ -206,14 +238,16 @@ def _at(experiment: Experiment, method: Method, rate: float, seed: int, part: An
     )
 
 
-def _try(search: tuple[str, float, int, Experiment]) -> Trial:
+def _try(goal: Target, tune_for: TuneFor, search: tuple[str, float, int, Experiment]) -> Trial:
     label, rate, seed, experiment = search
-    # Only the last evaluation counts here.
-    never = 2 * (experiment.sample_budget or 1 << 60)
-    outcome = simulated(dataclasses.replace(experiment, evaluate_every=never))
+    timed, by_accuracy = tune_for == "time", goal.metric == "accuracy"
+    if not timed:  # Only the last evaluation counts.
+        experiment = dataclasses.replace(experiment, evaluate_every=1 << 61)
+    # An accuracy target is the default, so a problem without accuracy falls back to its loss.
+    outcome = simulated(experiment, None if by_accuracy and not timed else goal)
     if isinstance(outcome, str):
         return Trial(label=label, rate=rate, seed=seed, error=outcome)
-    last = outcome.metrics[-1]
+    last, reached = outcome.metrics[-1], goal.first(outcome)
     return Trial(
         label=label,
         rate=rate,
@@ -221,22 +255,33 @@ def _try(search: tuple[str, float, int, Experiment]) -> Trial:
         loss=last.loss,
         accuracy=last.accuracy,
         error=outcome.error,
+        value=None if by_accuracy else last.get(goal.metric),
+        mode=goal.mode,
+        seconds_to_target=reached.seconds if timed and reached else None,
     )
 
 
-def _finish(final: tuple[str, Experiment]) -> tuple[str, Run | str]:
+def _finish(goal: Target, final: tuple[str, Experiment]) -> tuple[str, Run | str]:
     name, experiment = final
-    return name, simulated(experiment)
+    return name, simulated(experiment, None if goal.metric == "accuracy" else goal)
 
 
-def simulated(experiment: Experiment) -> Run | str:
-    """The run, or why there is none: a method that raises must not stop the others.
+def simulated(experiment: Experiment, goal: Target | None = None) -> Run | str:
+    """Return the run or an error message, so that a method that raises does not stop the others.
 
     Raises:
-        KeyboardInterrupt: as the simulator was interrupted.
+        KeyboardInterrupt: if the simulation was interrupted.
+        MissingMetric: before training, if the metric of `goal` is not recorded.
     """
+
+    def check(row: Metrics) -> None:
+        if goal is not None and row.samples == 0:
+            goal.require(row)
+
     try:
-        run = Simulation(experiment).run()
+        run = Simulation(experiment, check).run()
+    except MissingMetric:
+        raise
     except Exception as error:
         return f"{type(error).__name__}: {' '.join(str(error).split())}"
     if run.stop == "interrupted":
@@ -258,10 +303,6 @@ def _reason(
     if interrupted and len(outcomes) < seeds:
         return "interrupted"
     if rate is None:
-        last = next((trial.error for trial in trials if trial.error), "the loss was not finite")
+        last = next((trial.error for trial in trials if trial.error), "a metric was not finite")
         return f"failed at every learning rate: {last}"
     return None
-
-
-def _ignore(label: str) -> None:
-    pass

@@ -12,9 +12,10 @@ from ..experiments.config_diff import differing, settings, shown, within
 from ..experiments.labels import label
 from ..experiments.runs import Run, load_run, run_directories
 from ..experiments.serialization import to_config
-from .kept import kept_of
+from .kept import kept_of, kept_target
 from .methods import check_goals, learning_rate
 from .results import Comparison, Entry, common_seconds, incomplete
+from .target import DEFAULT_TARGET, Target
 
 FREE = ("method", "optimizer.lr", "seed")
 """Settings in which methods' runs differ as a matter of course."""
@@ -36,28 +37,37 @@ class _Saved:
 
 
 def compare_runs(
-    directories: Sequence[Path | str],
+    directories: Sequence[Path | str] | Path | str,
     *,
-    target: float = 0.93,
+    target: float | str | None = None,
     seconds: float | None = None,
     varying: Sequence[str] = (),
 ) -> Comparison:
-    """The comparison of saved runs; those that differ in their seed only make one entry.
+    """Compare saved runs. Runs that differ only in their seed form one entry.
 
-    Of a comparison that was saved whole, methods that had no run keep their entry.
+    When a whole saved comparison is given, methods that failed keep their entries.
 
     Args:
-        directories: run directories, directories of them, or directories of sweeps.
-        target: the accuracy that time and samples are counted to.
-        seconds: the common time of the comparison at equal time; if not given, the end of the run
-            that ended first.
+        directories: run directories, directories of runs, or sweep directories.
+        target: as in `compare`. Defaults to the saved comparison's target, or else to 0.93.
+        seconds: the time at which all runs are also compared. Defaults to the end of the
+            shortest run.
         varying: settings that may differ, such as "cluster" or "cluster.workers".
 
     Raises:
-        ValueError: in one line, if the runs cannot be read or are not like with like.
+        ValueError: if the runs cannot be read or are not comparable.
     """
-    check_goals(target, seconds)
+    goal = check_goals(DEFAULT_TARGET if target is None else target, seconds)
+    if isinstance(directories, (str, Path)):
+        directories = [directories]
     found = [_read(where) for where in _directories(directories)]
+    if not found:
+        raise ValueError("no runs to compare; pass at least one run directory")
+    if target is None:
+        goal = kept_target(saved.where for saved in found) or goal
+    if goal.metric != "accuracy":
+        goal.require(*(row for saved in found for row in saved.run.metrics))
+    goal = goal.resolve([saved.run for saved in found])
     first = found[0]
     named = set[str]().union(*(saved.flat for saved in found))
     for field in varying:
@@ -73,7 +83,7 @@ def compare_runs(
         if name != "seed" and any(within(name, field) for field in varying)
     ]
     known, without = kept_of(saved.where for saved in found)
-    entries = [_entry(group, differ, target, known.get(group[0].where)) for group in groups]
+    entries = [_entry(group, differ, goal, known.get(group[0].where)) for group in groups]
     entries += without
     noted = [
         name
@@ -85,7 +95,9 @@ def compare_runs(
         experiment=first.run.experiment,
         rates=(),
         seeds=tuple(dict.fromkeys(saved.run.experiment.seed for saved in found)),
-        target=target,
+        target=goal.value,
+        metric=goal.metric,
+        mode=goal.mode,
         judged_on=first.run.experiment.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
         notes=[f"{name} differs between runs" for name in noted],
@@ -169,7 +181,7 @@ def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
 
 
 def _entry(
-    group: Sequence[_Saved], differ: Sequence[str], target: float, kept: Entry | None
+    group: Sequence[_Saved], differ: Sequence[str], goal: Target, kept: Entry | None
 ) -> Entry:
     """One method's; `kept` is what its comparison tells of it."""
     runs = [saved.run for saved in group]
@@ -181,7 +193,9 @@ def _entry(
         at_edge=kept is not None and kept.at_edge,
         trials=kept.trials if kept else [],
         runs=runs,
-        target=target,
+        target=goal.value,
+        metric=goal.metric,
+        mode=goal.mode,
         error=next(filter(None, map(incomplete, runs)), kept and kept.error),
         varying={name: shown(flat, name) for name in differ},
     )

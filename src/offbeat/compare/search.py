@@ -70,28 +70,42 @@ def tpe_search(labels: Sequence[str], rates: Sequence[float], trials: int, seed:
         }
         tried = yield list(proposed.items())
         for label, study in studies.items():
-            scores = [trial.score for trial in tried if trial.label == label]
-            accuracy, loss = np.mean(scores, axis=0)
-            if not math.isfinite(accuracy):
+            own = [trial for trial in tried if trial.label == label]
+            if not all(math.isfinite(trial.score[0]) for trial in own):
                 # Ranked below all that ended well.
                 study.tell(asked[label], state=optuna.trial.TrialState.PRUNED)
             else:
-                # Where there is no accuracy it counts as 0, and the loss decides.
-                study.tell(asked[label], float(accuracy) or float(loss))
+                study.tell(asked[label], _objective(own))
+
+
+def _score(trials: Sequence[Trial]) -> tuple[float, float, float, float]:
+    """Rank a learning rate: seeds that reached the target, their time, the metric, the loss."""
+    times = [t.seconds_to_target for t in trials if t.seconds_to_target is not None]
+    value, loss = np.mean([trial.score for trial in trials], axis=0)
+    return len(times), -float(np.mean(times or [0])), float(value), float(loss)
+
+
+def _objective(trials: Sequence[Trial]) -> float:
+    """Reduce `_score` to one number. TPE depends only on the order of the objective values."""
+    reached, negative_time, value, loss = _score(trials)
+    if reached:
+        return 2 + reached + 1 / (2 - negative_time)
+    # Without an accuracy the loss decides. The arctangent stays below 2.
+    return math.atan(value or loss if trials[0].value is None else value)
 
 
 def best_rate(trials: Iterable[Trial]) -> float | None:
-    """The rate with the best mean score over the seeds; the lower of equals; None if all failed."""
+    """Return the learning rate with the best mean score over seeds, or None if all failed.
+
+    If the trials record a time to target, the learning rate that reaches the target with the most
+    seeds wins, then the fastest. Remaining ties go to the lower learning rate.
+    """
     by_rate: dict[float, list[Trial]] = {}
     for trial in trials:
         by_rate.setdefault(trial.rate, []).append(trial)
 
-    def score(rate: float) -> tuple[float, float, float]:
-        scores = np.mean([trial.score for trial in by_rate[rate]], axis=0)
-        return float(scores[0]), float(scores[1]), -rate
-
     usable = [r for r, tried in by_rate.items() if all(math.isfinite(t.score[0]) for t in tried)]
-    return max(usable, key=score, default=None)
+    return max(usable, key=lambda rate: (*_score(by_rate[rate]), -rate), default=None)
 
 
 def at_edge(rate: float | None, rates: Sequence[float], *, continuous: bool) -> bool:

@@ -17,6 +17,9 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter, NullLocator
 
 from ..compare import Comparison
+from ..compare.target import Target, metric_label
+from ..experiments.curves import recorded
+from ..experiments.labels import file_name
 from ..experiments.runs import Run
 
 # Okabe and Ito's colours, which the colour-blind tell apart, and a brown; a family shares one.
@@ -57,40 +60,40 @@ def plot_run(run: Run, directory: Path | str) -> list[Path]:
 
 def plot_comparison(comparison: Comparison, directory: Path | str) -> list[Path]:
     """Write the metric plot and timeline.png for all methods that have a result."""
-    runs = {entry.label: entry.runs for entry in comparison.entries if entry.runs}
+    runs = comparison.runs
     return [
-        plot_metric(runs, directory, comparison.target),
+        plot_metric(runs, directory, str(comparison.goal)),
         plot_timelines({label: several[0] for label, several in runs.items()}, directory),
     ]
 
 
 def plot_metric(
-    runs: Mapping[str, Sequence[Run]], directory: Path | str, target: float | None = None
+    runs: Mapping[str, Sequence[Run]], directory: Path | str, target: float | str | None = None
 ) -> Path:
-    """Accuracy against time, or the loss where there is no accuracy: a line per run.
+    """Write METRIC.png: the target's metric (by default accuracy, or else loss) against time.
 
-    The legend is in the order in which methods reach the target.
+    The legend is sorted by time to target.
     """
     directory = Path(directory)
     with mpl.rc_context(STYLE):
         figure, axes = _figure(9.5, 5.2)
-        has_accuracy = any(
-            not math.isnan(row.accuracy)
-            for several in runs.values()
-            for run in several
-            for row in run.metrics
-        )
+        every = [run for several in runs.values() for run in several]
+        goal = Target.parse("accuracy") if target is None else Target.parse(target).resolve(every)
+        if goal.metric not in recorded(row for run in every for row in run.metrics):
+            goal = Target.parse("loss")
+        metric, has_target = goal.metric, not math.isnan(goal.value)
         handles: list[tuple[float, Line2D, str]] = []
         for label, style in _styles(runs).items():
             arrivals: list[float] = []
             for run in runs[label]:
                 rows = [row for row in run.metrics if row.seconds > 0]
-                values = [row.accuracy if has_accuracy else row.loss for row in rows]
+                values = [row.get(metric) for row in rows]
                 axes.plot([row.seconds for row in rows], values, lw=1.8, **style)
-                reached = run.reached(target) if target is not None else None
+                reached = goal.first(run)
                 arrivals.append(reached.seconds if reached else math.inf)
                 if reached:
-                    axes.plot(reached.seconds, reached.accuracy, "o", ms=6, color=style["color"])
+                    value = reached.get(metric)
+                    axes.plot(reached.seconds, value, "o", ms=6, color=style["color"])
             arrival = float(np.mean(arrivals))
             handles.append((arrival, Line2D([], [], lw=2.2, **style), label))
         if len(runs) > 1:
@@ -101,21 +104,18 @@ def plot_metric(
         mode = next(iter(runs.values()))[0].mode
         axes.set_xlabel("virtual seconds" if mode == "simulated" else "seconds")
         part = next(iter(runs.values()))[0].experiment.evaluate_on
-        if has_accuracy:
-            best = max(
-                row.accuracy for several in runs.values() for r in several for row in r.metrics
-            )
-            _accuracy_scale(axes, best)
-            axes.set_title(f"{part} accuracy against time")
-        else:
+        values = [row.get(metric) for run in every for row in run.metrics]
+        if metric == "accuracy":
+            _accuracy_scale(axes, max(values))
+        elif goal.mode == "min" and not any(value < 0 for value in values):
             axes.set_yscale("log")
-            axes.set_title(f"{part} loss against time")
+        axes.set_title(f"{metric_label(metric, part)} vs. time")
         axes.grid(visible=True, color="#E8E8E8", lw=0.8)
         axes.set_axisbelow(True)
-        if target is not None and has_accuracy:
-            axes.axhline(target, color="#222222", lw=1, ls=(0, (5, 3)))
-        _ranking(axes, handles, target if has_accuracy else None)
-        return _save(figure, directory / ("accuracy.png" if has_accuracy else "loss.png"))
+        if has_target:
+            axes.axhline(goal.value, color="#222222", lw=1, ls=(0, (5, 3)))
+        _ranking(axes, handles, goal.describe(part) if has_target else None)
+        return _save(figure, directory / f"{file_name(metric)}.png")
 
 
 def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
@@ -246,9 +246,7 @@ def _accuracy_scale(axes: Axes, best: float) -> None:
     axes.yaxis.set_major_formatter(FuncFormatter(lambda a, _: f"{a:.1%}".replace(".0%", " %")))
 
 
-def _ranking(
-    axes: Axes, handles: Sequence[tuple[float, Line2D, str]], target: float | None
-) -> None:
+def _ranking(axes: Axes, handles: Sequence[tuple[float, Line2D, str]], target: str | None) -> None:
     """The legend beside the axes, in order of arrival at the target."""
     ordered = sorted(handles, key=lambda entry: entry[0])
     labels = [
@@ -265,7 +263,7 @@ def _ranking(
         handlelength=2.6,
         labelspacing=0.7 if len(ordered) <= RANKED else 0.2,
         fontsize="medium" if len(ordered) <= RANKED else 10 * RANKED / len(ordered),
-        title=None if target is None else f"seconds to {target:.0%} accuracy",
+        title=None if target is None else f"seconds to {target}",
         alignment="left",
     )
     for text, (_, handle, _) in zip(legend.get_texts(), ordered, strict=True):

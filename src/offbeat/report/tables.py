@@ -12,8 +12,9 @@ from rich.markup import escape
 from rich.table import Table
 
 from ..compare import Comparison, Entry
-from ..compare.results import deviation, evaluation_at, incomplete
-from ..experiments.runs import Run
+from ..compare.results import deviation, evaluation_at
+from ..compare.target import metric_label
+from ..experiments.curves import FRACTIONS
 from .columns import Column, fitted
 
 
@@ -50,8 +51,8 @@ def footnotes(comparison: Comparison) -> list[str]:
     if seconds is not None and any(_ended_before(entry, seconds) for entry in entries):
         notes.append(f"† finished before {_seconds(seconds)} s; the final evaluation is shown")
     missed = [e.label for e in entries if e.runs and e.reached < len(e.runs)]
-    if missed and comparison.measure == "accuracy":
-        goal = f"{comparison.target:.0%} {comparison.judged_on} accuracy"
+    if missed and comparison.has_target:
+        goal = comparison.goal.describe(comparison.judged_on)
         notes.append(f"not reached: {', '.join(missed)} did not reach {goal} within the budget")
     return notes + list(comparison.notes)
 
@@ -78,26 +79,7 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
     A failure that produced no run gets a row without a seed.
     """
     directory = Path(directory)
-    seconds = comparison.seconds
-    rows: list[dict[str, object]] = [
-        {
-            "method": entry.label,
-            "family": entry.family,
-            "seed": run.experiment.seed,
-            "rate": entry.rate,
-            "rate_at_edge": entry.at_edge,
-            **entry.varying,
-            **entry.row(run),
-            **({} if seconds is None else _row_at(run, seconds)),
-            "error": incomplete(run) or "",
-        }
-        for entry in comparison.entries
-        for run in entry.runs
-    ]
-    for entry in comparison.entries:
-        if entry.error and not any(map(incomplete, entry.runs)):
-            rows.append({"method": entry.label, "family": entry.family, "error": entry.error})
-    _write(directory / "comparison.csv", rows)
+    _write(directory / "comparison.csv", comparison.rows())
     trials = [
         {
             "method": trial.label,
@@ -106,6 +88,8 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
             "validation_accuracy": trial.accuracy,
             "validation_loss": trial.loss,
             "error": trial.error or "",
+            **({} if trial.value is None else {f"validation_{comparison.metric}": trial.value}),
+            "seconds_to_target": trial.seconds_to_target,
         }
         for entry in comparison.entries
         for trial in entry.trials
@@ -114,17 +98,8 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
         _write(directory / "grid.csv", trials)
 
 
-def _row_at(run: Run, seconds: float) -> dict[str, float]:
-    row = evaluation_at(run, seconds)
-    return {
-        "common_seconds": seconds,
-        "accuracy_at_common_seconds": row.accuracy,
-        "loss_at_common_seconds": row.loss,
-    }
-
-
 def _write(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
-    names = list(max(rows, key=len, default={}))
+    names = list(dict.fromkeys(name for row in rows for name in row))
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.DictWriter(file, names)
         writer.writeheader()
@@ -132,11 +107,11 @@ def _write(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
 
 
 def _titles(comparison: Comparison) -> list[str]:
-    part, target = comparison.judged_on, f"{comparison.target:.0%}"
-    titles = ["learning\nrate", f"{part}\n{comparison.measure}"]
+    measure, target = escape(comparison.measure), comparison.goal.threshold
+    titles = ["learning\nrate", metric_label(measure, comparison.judged_on).replace(" ", "\n", 1)]
     if comparison.seconds is not None:
-        titles.append(f"{comparison.measure}\nat {_seconds(comparison.seconds)} s")
-    if comparison.measure == "accuracy":
+        titles.append(f"{measure}\nat {_seconds(comparison.seconds)} s")
+    if comparison.has_target:
         titles += [f"seconds\nto {target}", f"samples\nto {target}"]
     return [
         *titles,
@@ -163,11 +138,11 @@ def _cells(comparison: Comparison, entry: Entry) -> dict[str, str]:
     }
     if comparison.seconds is not None:
         cells[rest.pop(0)] = _at_common_time(comparison, entry, comparison.seconds)
-    if measure == "accuracy":
+    if comparison.has_target:
         met = entry.reached == len(entry.runs)
         missed = "not reached" if len(entry.runs) == 1 else f"{entry.reached} of {len(entry.runs)}"
-        seconds = _spread(mean["seconds_to_target"], spread["seconds_to_target"], ".2f")
-        samples = _spread(mean["samples_to_target"], spread["samples_to_target"], ",.0f")
+        seconds = duration(mean["seconds_to_target"], spread["seconds_to_target"])
+        samples = with_spread(mean["samples_to_target"], spread["samples_to_target"], ",.0f")
         cells[rest.pop(0)] = seconds if met else f"[red]{missed}[/red]"
         cells[rest.pop(0)] = samples if met else ""
     costs = (
@@ -183,7 +158,7 @@ def _cells(comparison: Comparison, entry: Entry) -> dict[str, str]:
 
 def _at_common_time(comparison: Comparison, entry: Entry, seconds: float) -> str:
     rows = [evaluation_at(run, seconds) for run in entry.runs]
-    values = [getattr(row, comparison.measure) for row in rows]
+    values = [row.get(comparison.measure) for row in rows]
     text = measured(comparison.measure, float(np.mean(values)), deviation(values))
     return f"{text}†" if _ended_before(entry, seconds) else text
 
@@ -193,15 +168,21 @@ def _ended_before(entry: Entry, seconds: float) -> bool:
 
 
 def measured(measure: str, mean: float, spread: float) -> str:
-    """An accuracy or a loss, with its spread unless that is NaN."""
+    """Format a metric's mean, with its standard deviation unless that is NaN."""
     if math.isnan(mean):
         return "-"
-    if measure == "loss":
-        return _spread(mean, spread, ".3g")
+    if measure not in FRACTIONS:
+        return f"{mean:.4g}" if math.isnan(spread) else f"{mean:.4g} ± {spread:.3g}"
     return f"{mean:.1%}" if math.isnan(spread) else f"{mean:.1%} ± {100 * spread:.1f}"
 
 
-def _spread(mean: float, spread: float, form: str) -> str:
+def duration(mean: float, spread: float) -> str:
+    """Format seconds with two decimals, or more if two significant digits need them."""
+    decimals = 1 - math.floor(math.log10(mean)) if 0 < mean < 0.1 else 2
+    return with_spread(mean, spread, f".{decimals}f")
+
+
+def with_spread(mean: float, spread: float, form: str) -> str:
     return f"{mean:{form}}" if math.isnan(spread) else f"{mean:{form}} ± {spread:{form}}"
 
 

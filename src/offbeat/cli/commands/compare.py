@@ -12,7 +12,8 @@ from jsonargparse import ArgumentParser, Namespace
 
 from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare import compare as compare_methods
-from ...compare.search import tuning_seeds
+from ...compare.methods import run_count
+from ...compare.target import DEFAULT_TARGET
 from ...core.method import Method
 from ...experiments.config import DEFAULTS, build, experiment_parser, parse
 from ...experiments.experiment import Experiment
@@ -37,7 +38,7 @@ OWN = ("method", "evaluate_on", "seed")
 OF_SAVED = ("target", "at", "varying", "out")
 """Options that have a meaning for saved runs."""
 
-OF_METHODS = ("rates", "tune", "trials", "seeds", "jobs")
+OF_METHODS = ("rates", "tune", "tune_for", "trials", "seeds", "jobs")
 """Further options, besides those of an experiment, that have one for methods."""
 
 
@@ -94,7 +95,19 @@ def _parser() -> ArgumentParser:
         "--trials", type=int, default=20, help="Number of Optuna trials per method."
     )
     parser.add_argument(
-        "--target", type=float, default=0.93, help="Target test accuracy for time-to-accuracy."
+        "--target",
+        type=float | str | None,
+        help="Target to measure the time to: an accuracy (0.9), any recorded metric (loss=0.3, "
+        "bleu=20, 'mae<=2'), or a name alone (perplexity) for the best value that every run "
+        f"reaches. Defaults to {DEFAULT_TARGET}, or to the target of a saved comparison.",
+    )
+    parser.add_argument(
+        "--tune-for",
+        "--tune_for",
+        type=Literal["final", "time"],
+        default="final",
+        help="Select each learning rate by the final value of the target's metric, or by the "
+        "time to the target.",
     )
     parser.add_argument(
         "--at",
@@ -148,8 +161,7 @@ def _compare_methods(parser: ArgumentParser, parsed: Namespace) -> int:
     )
     prepare_jobs(parsed.jobs, experiment)
     checked(experiment)
-    searched = {"grid": len(set(rates)), "optuna": parsed.trials, "none": 0}[parsed.tune]
-    total = len(methods) * (len(tuning_seeds(seeds)) * searched + len(seeds))
+    total = run_count(len(methods), rates, parsed.tune, parsed.trials, seeds)
     try:
         with output_directory(parsed.out, "compare") as directory:
             with progress_bar("compare", total, "runs") as bar:
@@ -159,7 +171,8 @@ def _compare_methods(parser: ArgumentParser, parsed: Namespace) -> int:
                     rates=rates,
                     tune=parsed.tune,
                     trials=parsed.trials,
-                    target=parsed.target,
+                    target=DEFAULT_TARGET if parsed.target is None else parsed.target,
+                    tune_for=parsed.tune_for,
                     seeds=seeds,
                     seconds=parsed.at,
                     jobs=min(parsed.jobs, total),

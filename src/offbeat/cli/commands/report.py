@@ -21,6 +21,17 @@ def report(options: Sequence[str]) -> int:
         help="Run directories, or directories that contain runs.",
     )
     parser.add_argument("--out", type=str, default="report.html", help="Output file.")
+    parser.add_argument(
+        "--target",
+        type=float | str | None,
+        help="Rank methods by the time to this target, such as 0.9 (accuracy), loss=0.3 or "
+        "'mae<=2'. Defaults to the comparison's target, or the best value that every run reaches.",
+    )
+    parser.add_argument(
+        "--baseline",
+        type=str | None,
+        help="Method that speedups refer to. Defaults to AllReduceSGD, SGD or the first method.",
+    )
     parsed = parsed_options(parser, parser.parse_args, options)
     if not parsed.directories:
         raise UsageError("nothing to report; specify at least one run directory")
@@ -28,7 +39,12 @@ def report(options: Sequence[str]) -> int:
     if out.is_dir():
         raise UsageError(f"--out {out} is a directory; specify a file name")
     try:
-        _write([Path(directory) for directory in parsed.directories], out)
+        _write(
+            [Path(directory) for directory in parsed.directories],
+            out,
+            parsed.target,
+            parsed.baseline,
+        )
     except ValueError as error:
         raise UsageError(one_line(error)) from error
     except OSError as error:
@@ -37,19 +53,23 @@ def report(options: Sequence[str]) -> int:
     return 0
 
 
-def _write(directories: Sequence[Path], out: Path) -> None:
+def _write(
+    directories: Sequence[Path], out: Path, target: float | str | None, baseline: str | None
+) -> None:
     # Imported here: other commands need neither Plotly nor Jinja.
     shared = [directory for directory in directories if (directory / "hogwild.json").is_file()]
     if not shared:
         from ...report.html import find_runs, write_report
 
-        write_report(find_runs(directories), out)
+        write_report(find_runs(directories), out, target=target, baseline=baseline)
         return
     if len(shared) < len(directories):
         raise UsageError(
             f"{shared[0]} contains `offbeat hogwild` results, which cannot be combined with other "
             "runs; create separate reports"
         )
+    if target is not None or baseline is not None:
+        raise UsageError("--target and --baseline do not apply to `offbeat hogwild` results")
     from ...hogwild import load
     from ...report.hogwild import write_page
 

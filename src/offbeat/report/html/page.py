@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from importlib.resources import files
@@ -13,47 +14,80 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 from plotly.offline import get_plotlyjs
 
+from ...compare import Comparison
 from ...compare.kept import kept_of
+from ...compare.target import Target
+from ...experiments.curves import recorded
 from ...experiments.labels import label
 from ...experiments.runs import Run, versions
 from ...util.files import whole
 from ..tables import rate_notes
 from .names import problem_key
 from .network import network_data
-from .progress import fault_list, progress_data
+from .progress import fault_list, progress_data, progress_view
+from .ranking import Ranking, rank, ranking_view
 from .settings import repeat_command, settings_text
-from .sources import Named, named_runs
+from .sources import Named, compared_runs, named_runs
 from .staleness import staleness_data
 from .styles import Style, styles
 from .summary import COLUMNS, MODES, TITLES, second_word, summary_cells
 from .timeline import EVENTS, timeline_data
 
-SCRIPTS = ("core.js", "progress.js", "timeline.js", "detail.js", "main.js")
+SCRIPTS = ("core.js", "ranking.js", "progress.js", "timeline.js", "detail.js", "main.js")
+
+
+Source = Run | Path | str
 
 
 def write_report(
-    runs: Mapping[str, Run | Path | str] | Iterable[Run | Path | str], path: Path | str
+    runs: Comparison | Source | Mapping[str, Source] | Iterable[Source],
+    path: Path | str,
+    *,
+    target: float | str | None = None,
+    baseline: str | None = None,
 ) -> Path:
-    """Write one HTML file that shows these runs, and needs no network and no other file.
+    """Write a self-contained HTML report that works offline.
 
     Args:
-        runs: runs, run directories, and directories of those; with names of their own in a mapping.
-        path: of the file. It takes this name only once it is whole.
+        runs: a comparison, or one or more runs, run directories or directories of runs. A mapping
+            assigns display names.
+        path: output file, written atomically.
+        target: the target to rank by, as in `offbeat.compare.compare`. Defaults to the
+            comparison's target, or else to the best value that every run reaches.
+        baseline: the name of the method that speedups refer to. Defaults to AllReduceSGD, then
+            SGD, then the first method.
 
     Raises:
-        ValueError: in one line, if there is no run, or one cannot be read.
-        OSError: the file cannot be written.
+        ValueError: if there are no runs, one cannot be read, or `target` or `baseline` is invalid.
+        OSError: if the file cannot be written.
     """
-    target = Path(path)
-    page = render(named_runs(runs))
-    with whole(target) as part:
+    goal = None if target is None else Target.parse(target)
+    comparison = None
+    if isinstance(runs, Comparison):
+        comparison, named = runs, compared_runs(runs)
+    else:
+        named = named_runs([runs] if isinstance(runs, (Run, Path, str)) else runs)
+    if goal is not None:
+        goal.require(*(row for entry in named for row in entry.run.metrics))
+    page = render(named, goal or (comparison and comparison.goal), baseline, comparison)
+    with whole(Path(path)) as part:
         part.write_text(page, encoding="utf-8")
-    return target
+    return Path(path)
 
 
-def render(named: Sequence[Named]) -> str:
-    """The page as HTML."""
-    groups = _by_problem(named)
+def render(
+    named: Sequence[Named],
+    target: Target | None = None,
+    baseline: str | None = None,
+    comparison: Comparison | None = None,
+) -> str:
+    """Return the report as HTML. `comparison` supplies the tuning notes of unsaved runs."""
+    groups = [(entries, rank(entries, target, baseline)) for entries in _by_problem(named)]
+    names = [series.name for _, ranking in groups for series in ranking.series]
+    if baseline is not None and baseline not in names:
+        raise ValueError(
+            f"unknown baseline {baseline!r}; choose from {', '.join(map(repr, names))}"
+        )
     most = EVENTS // len(named)
     environment = Environment(
         loader=PackageLoader("offbeat.report.html", "assets"),
@@ -63,13 +97,13 @@ def render(named: Sequence[Named]) -> str:
         undefined=StrictUndefined,
     )
     environment.filters["breakable"] = breakable
-    data = {"groups": [_group_data(entries, most) for entries in groups]}
+    data = {"groups": [_group_data(entries, ranking, most) for entries, ranking in groups]}
     return environment.get_template("page.html.jinja").render(
         title=_title(named, len(groups)),
         subtitle=_subtitle(named),
         columns=COLUMNS,
         titles=TITLES,
-        groups=[_group_view(entries) for entries in groups],
+        groups=[_group_view(entries, ranking, comparison) for entries, ranking in groups],
         css=_asset("report.css"),
         scripts=[_asset(name) for name in SCRIPTS],
         plotly=Markup(get_plotlyjs()),
@@ -89,41 +123,58 @@ def _by_problem(named: Sequence[Named]) -> list[list[Named]]:
     return list(groups.values())
 
 
-def _group_data(entries: Sequence[Named], most: int) -> dict[str, Any]:
+def _group_data(entries: Sequence[Named], ranking: Ranking, most: int) -> dict[str, Any]:
     """What the scripts draw."""
+    target, looks = ranking.target, _styles(ranking)
+    metrics = [target.metric, *recorded(row for entry in entries for row in entry.run.metrics)]
     return {
+        "metric": target.metric,
+        "target": target.value if len(entries) > 1 and math.isfinite(target.value) else None,
         "second_word": second_word([entry.run for entry in entries]),
         "runs": [
             {
                 "name": entry.name,
+                "series": ranking.position(k),
                 "light": style.light,
                 "dark": style.dark,
                 "dash": style.dash,
                 "virtual": entry.run.mode == "simulated",
-                "progress": progress_data(entry.run),
+                "progress": progress_data(entry.run, metrics),
                 "staleness": staleness_data(entry.run),
                 "timeline": timeline_data(entry.run, most),
                 "network": network_data(entry.run),
             }
-            for entry, style in _styled(entries)
+            for k, entry in enumerate(entries)
+            for style in [looks[ranking.position(k)]]
         ],
     }
 
 
-def _group_view(entries: Sequence[Named]) -> dict[str, Any]:
+def _group_view(
+    entries: Sequence[Named], ranking: Ranking, comparison: Comparison | None
+) -> dict[str, Any]:
     """What the template writes."""
     experiment = entries[0].run.experiment
     known, without = kept_of(entry.directory for entry in entries if entry.directory)
     edges = {directory for directory, kept in known.items() if kept.at_edge}
+    tuned = comparison.entries if comparison else [*known.values(), *without]
+    at_edge = [
+        entry.directory in edges or any(one.at_edge and entry.run in one.runs for one in tuned)
+        for entry in entries
+    ]
+    looks = _styles(ranking)
     return {
+        "ranking": ranking_view(ranking, at_edge),
+        "styles": looks,
+        **progress_view([entry.run for entry in entries], ranking.target.metric),
         "title": f"{type(experiment.problem).__name__}, {experiment.evaluate_on} set",
         # Runs under several seeds have the same to tell.
-        "notes": list(dict.fromkeys(rate_notes([*known.values(), *without]))),
+        "notes": list(dict.fromkeys(rate_notes(tuned))),
         "runs": [
             {
                 "name": entry.name,
                 "style": style,
-                "cells": summary_cells(entry.run, at_edge=entry.directory in edges),
+                "cells": summary_cells(entry.run, at_edge=at_edge[k]),
                 "mode": MODES.get(entry.run.mode, entry.run.mode),
                 "real": entry.run.mode != "simulated",
                 "error": entry.run.error,
@@ -133,13 +184,15 @@ def _group_view(entries: Sequence[Named]) -> dict[str, Any]:
                 "command": repeat_command(entry),
                 "saved": entry.directory is not None,
             }
-            for entry, style in _styled(entries)
+            for k, entry in enumerate(entries)
+            for style in [looks[ranking.position(k)]]
         ],
     }
 
 
-def _styled(entries: Sequence[Named]) -> list[tuple[Named, Style]]:
-    return list(zip(entries, styles([entry.run for entry in entries]), strict=True))
+def _styles(ranking: Ranking) -> list[Style]:
+    """One style per series, in rank order so that the best ones are the most distinct."""
+    return styles([series.first for series in ranking.series])
 
 
 def _title(named: Sequence[Named], problems: int) -> str:

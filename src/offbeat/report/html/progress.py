@@ -2,23 +2,57 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 from ...core.trace import FAULT_KINDS
+from ...experiments.curves import AXES, FRACTIONS, recorded
 from ...experiments.runs import Run
 from .arrays import packed
 
-AXES = ("seconds", "samples", "bytes")
-CURVES = ("accuracy", "loss", "consensus")
+AXIS_LABELS = {"seconds": "time", "samples": "samples", "epoch": "epochs", "bytes": "bytes sent"}
+TITLES = {
+    "accuracy": "Accuracy",
+    "loss": "Loss",
+    "perplexity": "Perplexity",
+    "bleu": "BLEU",
+    "train_loss": "Training loss",
+}
+DIAGNOSTICS = {
+    "train_accuracy": "Training accuracy",
+    "consensus": "Consensus distance",
+    "parameter_norm": "Parameter norm",
+    "distance_from_start": "Distance from start",
+    "distance_to_optimum": "Distance to optimum",
+}
+"""Titles of the metrics that are hidden until selected."""
 
 
-def progress_data(run: Run) -> dict[str, Any]:
-    """Columns of the metrics, and where on these curves each fault is."""
+def progress_view(runs: Sequence[Run], main: str) -> dict[str, Any]:
+    """Return the axes and metrics that these runs can be plotted with, `main` first."""
+    names = recorded(row for run in runs for row in run.metrics)
+    others = sorted((n for n in names if n not in (main, *AXES)), key=lambda n: n in DIAGNOSTICS)
+    return {
+        "axes": {n: text for n, text in AXIS_LABELS.items() if n != "epoch" or n in names},
+        "curves": [
+            {
+                "name": name,
+                "title": (TITLES | DIAGNOSTICS).get(name, name),
+                "percent": name in FRACTIONS,
+                "shown": name == main or name not in DIAGNOSTICS,
+            }
+            for name in (main, *others)
+        ],
+    }
+
+
+def progress_data(run: Run, metrics: Sequence[str]) -> dict[str, Any]:
+    """Return the columns of the axes and metrics, and the position of each fault on them."""
     columns = {
-        name: np.array([getattr(row, name) for row in run.metrics], dtype=float)
-        for name in (*AXES, *CURVES)
+        name: np.array([row.get(name) for row in run.metrics], dtype=float)
+        for name in dict.fromkeys([*AXIS_LABELS, *metrics])
     }
     # A diverged model's loss may be infinite; no axis has room for that.
     columns = {n: np.where(np.isfinite(values), values, np.nan) for n, values in columns.items()}

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from ...compare import Comparison
 from ...compare.kept import kept_entries
 from ...experiments.runs import Run, load_run, require_finished, run_directories
 from .names import marked, problem_key, run_names
@@ -71,6 +72,20 @@ def named_runs(runs: Mapping[str, Run | Path | str] | Iterable[Run | Path | str]
         if keys.count(key) > 1:
             named[k] = dataclasses.replace(entry, name=f"{entry.name} ({seen[key]})")
     return named
+
+
+def compared_runs(comparison: Comparison) -> list[Named]:
+    """Return the final runs of a comparison, named by method and seed."""
+    if not comparison.runs:
+        raise ValueError("no runs to report; the comparison has no finished run")
+    return [
+        Named(
+            name=marked(f"{name} seed {run.experiment.seed}" if len(runs) > 1 else name, run),
+            run=run,
+        )
+        for name, runs in comparison.runs.items()
+        for run in runs
+    ]
 
 
 def _loaded(sources: Iterable[Run | Path | str]) -> list[tuple[Run, Path | None]]:

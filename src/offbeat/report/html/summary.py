@@ -72,7 +72,7 @@ def summary_cells(run: Run, *, at_edge: bool = False) -> list[str]:
     timed = run.seconds > 0 and run.mode != "replay" and len(run.trace.gradients) > 0
     return [
         workers,
-        _rate(run) + "*" * at_edge,
+        rate_text(run) + "*" * at_edge,
         of_last(lambda row: row.accuracy, percent),
         of_last(
             lambda row: row.loss,
@@ -90,7 +90,7 @@ def summary_cells(run: Run, *, at_edge: bool = False) -> list[str]:
     ]
 
 
-def _rate(run: Run) -> str:
+def rate_text(run: Run) -> str:
     try:
         return f"{learning_rate(run.experiment):g}"
     except (KeyError, TypeError, ValueError):

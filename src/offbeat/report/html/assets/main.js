@@ -2,6 +2,8 @@
 
 const REDRAWS = [];
 
+for (const table of document.querySelectorAll("table.ranking")) makeSortable(table);
+
 for (const root of document.querySelectorAll(".group")) {
   const group = DATA.groups[Number(root.dataset.group)];
   const progress = new Progress(root.querySelector(".progress"), group);

@@ -2,58 +2,81 @@
 
 const EQUAL = 1e-5; // A consensus distance below is that of equal parameters, up to rounding.
 
-/** Accuracy, loss and consensus of a group's runs against what its switch says. */
+/** The selected metrics of a group's runs. A series is one method's runs over all seeds. */
 class Progress {
   constructor(root, group) {
     this.root = root;
     this.group = group;
-    this.hidden = new Set();
-    this.pointed = null; // The run that stands out from the others.
+    this.buttons = [...root.querySelectorAll(".legend button")];
+    const rest = this.buttons.flatMap((b, k) => (b.getAttribute("aria-pressed") === "true" ? [] : [k]));
+    this.hidden = new Set(rest);
+    this.pointed = null; // The highlighted series.
     this.columns = group.runs.map((run) =>
       Object.fromEntries(
         Object.entries(run.progress.columns).map(([name, packed]) => [name, unpack(packed)])
       )
     );
-    for (const input of root.querySelectorAll(".switch input")) {
+    for (const input of root.querySelectorAll("input")) {
       input.addEventListener("change", () => this.draw());
     }
-    for (const button of root.querySelectorAll(".legend button")) {
-      const run = Number(button.dataset.run);
-      const over = (event) => event.pointerType === "mouse" && this.point(run);
-      button.addEventListener("click", () => this.toggle(button));
+    for (const button of root.querySelectorAll("[data-show]")) {
+      button.addEventListener("click", () => {
+        this.hidden = new Set(button.dataset.show === "all" ? [] : rest);
+        this.draw();
+      });
+    }
+    for (const button of this.buttons) {
+      const series = Number(button.dataset.series);
+      const over = (event) => event.pointerType === "mouse" && this.point(series);
+      button.addEventListener("click", () => this.toggle(series));
       button.addEventListener("pointerenter", over);
       button.addEventListener("pointerleave", () => this.point(null));
-      button.addEventListener("focus", () => button.matches(":focus-visible") && this.point(run));
+      button.addEventListener("focus", () => button.matches(":focus-visible") && this.point(series));
       button.addEventListener("blur", () => this.point(null));
     }
   }
 
-  toggle(button) {
-    const shown = button.getAttribute("aria-pressed") !== "true";
-    button.setAttribute("aria-pressed", shown);
-    const run = Number(button.dataset.run);
-    if (shown) this.hidden.delete(run);
-    else this.hidden.add(run);
+  toggle(series) {
+    if (!this.hidden.delete(series)) this.hidden.add(series);
     this.draw();
   }
 
-  point(run) {
-    if (run === this.pointed) return;
-    this.pointed = run;
+  point(series) {
+    if (series === this.pointed) return;
+    this.pointed = series;
     for (const plot of this.root.querySelectorAll("[data-curve]")) {
       if (!plot.data) continue;
       Plotly.restyle(plot, { opacity: plot.data.map((trace) => this.opacity(trace.meta)) });
     }
   }
 
-  opacity(run) {
+  opacity(series) {
     const all = this.pointed === null || this.hidden.has(this.pointed);
-    return all || run === this.pointed ? 1 : 0.12;
+    return all || series === this.pointed ? 1 : 0.12;
   }
 
   draw() {
     const against = this.root.querySelector(".switch input:checked").value;
-    for (const plot of this.root.querySelectorAll("[data-curve]")) this.curve(plot, against);
+    const chosen = Array.from(this.root.querySelectorAll(".metrics :checked"), (box) => box.value);
+    this.buttons.forEach((button, k) => button.setAttribute("aria-pressed", !this.hidden.has(k)));
+    for (const plot of this.root.querySelectorAll("[data-curve]")) {
+      plot.parentElement.hidden = !chosen.includes(plot.dataset.curve);
+      if (plot.parentElement.hidden) Plotly.purge(plot);
+      else this.curve(plot, against);
+    }
+  }
+
+  /** The columns of the visible runs, which determine the axis scales. */
+  get visible() {
+    return this.columns.filter((_, k) => !this.hidden.has(this.group.runs[k].series));
+  }
+
+  targetLine(name, log) {
+    const y = this.group.target;
+    if (name !== this.group.metric || y === null || (log && y <= 0)) return [];
+    const line = { color: colour("soft"), width: 1, dash: "dash" };
+    const label = { text: "target", textposition: "start", yanchor: "bottom" };
+    return [{ type: "line", xref: "paper", x0: 0, x1: 1, y0: y, y1: y, line, label }];
   }
 
   curve(plot, against) {
@@ -63,7 +86,6 @@ class Progress {
     const known = this.columns.some((c) => c[name].some((v) => !Number.isNaN(v) && v > least));
     plot.hidden = !known;
     hint.hidden = known;
-    plot.parentElement.hidden = !known && name === "accuracy";
     if (!known) {
       hint.textContent =
         name === "consensus"
@@ -71,21 +93,23 @@ class Progress {
           : "No finite values were recorded.";
       return;
     }
-    const decades = name === "accuracy" ? 0 : this.decades(name, least);
+    const percent = "percent" in plot.dataset;
+    const decades = percent || name === "bleu" ? 0 : this.decades(name, least);
     const log = decades > 0.8;
-    const traces = this.group.runs.flatMap((run, k) => this.traces(run, k, name, against, least));
+    const traces = this.group.runs.flatMap((run, k) => this.traces(run, k, name, against, least, percent));
     Plotly.react(
       plot,
       traces,
       layout({
-        height: name === "accuracy" ? 380 : 300,
+        height: name === this.group.metric ? 380 : 300,
+        shapes: this.targetLine(name, log),
         hovermode: "closest",
         xaxis: axis({ title: { text: this.title(against) }, ...this.range(against) }),
         yaxis: axis({
           type: log ? "log" : "linear",
           exponentformat: "power",
           ...(log && decades <= 4 ? { tickformat: "~g" } : {}),
-          ...(name === "accuracy" ? { tickformat: ".0%" } : {}),
+          ...(percent ? { tickformat: ".0%" } : {}),
           ...(log ? { dtick: decades > 2 ? Math.ceil(decades / 8) : "D2" } : {}),
         }),
       }),
@@ -93,18 +117,18 @@ class Progress {
     );
   }
 
-  traces(run, k, name, against, least) {
+  traces(run, k, name, against, least, percent) {
     const columns = this.columns[k];
     const stroke = isDark() ? run.dark : run.light;
     const y = Array.from(columns[name], (v) => (Number.isNaN(v) || v < least ? null : v));
-    const format = name === "accuracy" ? ".2%" : ".4g";
+    const format = percent ? ".2%" : ".4g";
     const unit = against === "seconds" ? " s" : against === "bytes" ? "B" : "";
-    const number = against === "seconds" ? ".3f" : against === "bytes" ? ".3s" : ",";
+    const number = against === "seconds" ? ".3f" : against === "bytes" ? ".3s" : ",.2~f";
     const common = {
-      visible: !this.hidden.has(k),
+      visible: !this.hidden.has(run.series),
       name: escapeText(run.name),
-      meta: k,
-      opacity: this.opacity(k),
+      meta: run.series,
+      opacity: this.opacity(run.series),
     };
     const line = {
       ...common,
@@ -132,21 +156,22 @@ class Progress {
 
   title(against) {
     if (against === "seconds") return this.group.second_word;
+    if (against === "epoch") return "epochs";
     return against === "samples" ? "samples processed by all workers" : "bytes sent";
   }
 
   /** Runs that end at very different times need a logarithmic axis. */
   range(against) {
     const format = against === "bytes" ? { tickformat: "~s", ticksuffix: "B" } : { tickformat: "~s" };
-    if (against === "seconds") format.tickformat = "~g";
-    const ends = this.columns.filter((c) => c[against].length > 2).map((c) => c[against].at(-1)).filter((end) => end > 0);
+    if (against === "seconds" || against === "epoch") format.tickformat = "~g";
+    const ends = this.visible.filter((c) => c[against].length > 2).map((c) => c[against].at(-1)).filter((end) => end > 0);
     if (Math.max(...ends) < 5 * Math.min(...ends)) return { rangemode: "tozero", ...format };
     return { type: "log", dtick: "D2", ...format };
   }
 
   /** Powers of ten that a curve spans; 0 if some of it is negative. */
   decades(name, least) {
-    const all = this.columns.flatMap((c) => Array.from(c[name])).filter((v) => v > least);
+    const all = this.visible.flatMap((c) => Array.from(c[name])).filter((v) => v > least);
     const values = all.filter((v) => v > 0);
     if (!values.length || all.some((v) => v < 0)) return 0;
     return Math.log10(Math.max(...values) / Math.min(...values));

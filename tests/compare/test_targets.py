@@ -1,0 +1,141 @@
+"""Targets on any metric, and tuning for the time to reach them."""
+
+import dataclasses
+import functools
+import math
+
+import pytest
+import torch
+
+from offbeat import Budget, Cluster, Experiment
+from offbeat.api import simulate_experiment
+from offbeat.cli import main
+from offbeat.compare import Trial, best_rate, compare, compare_runs
+from offbeat.compare.search import tpe_search
+from offbeat.compare.target import Target
+from offbeat.methods import AllReduceSGD
+from offbeat.problems import LeastSquares
+from offbeat.report.tables import footnotes
+from tests.support.curves import with_losses
+
+METHODS = {"sync": AllReduceSGD()}
+BASE = Experiment(
+    method=AllReduceSGD(),
+    problem=LeastSquares(noise=1.0),
+    cluster=Cluster(workers=2),
+    optimizer=functools.partial(torch.optim.SGD, lr=0.1),
+    budget=Budget(samples=160),
+)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Scored(LeastSquares):
+    def evaluate(self, outputs, targets):
+        found = super().evaluate(outputs, targets)
+        return found | {"score": -found["loss"]}
+
+
+@pytest.mark.parametrize(
+    ("given", "normalized"),
+    [
+        (0.9, "accuracy>=0.9"),
+        ("0.9", "accuracy>=0.9"),
+        ("loss=1e-3", "loss<=0.001"),
+        ("bleu=20", "bleu>=20.0"),
+        ("top 5 > 0.8", "top 5>=0.8"),
+        ("energy<=-2", "energy<=-2.0"),
+        ("perplexity", "perplexity"),
+    ],
+)
+def test_parse(given, normalized):
+    assert str(Target.parse(given)) == normalized == str(Target.parse(normalized))
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"target": "loss=low"}, "a finite value"),
+        ({"target": math.nan}, "a finite value"),
+        ({"target": ""}, "expected an accuracy"),
+        ({"target": "accuracy=93"}, "at most 1"),
+        ({"target": "quality=0.8"}, "cannot tell whether higher or lower"),
+        ({"target": "loss>=1"}, "lower loss is better"),
+        ({"target": "bleu=20"}, "'bleu' is not recorded for this problem; choose from loss"),
+        ({"target": "bleu=20", "tune": "none"}, "'bleu' is not recorded"),
+        ({"tune_for": "time"}, "'accuracy' is not recorded"),
+        ({"tune_for": "time", "target": "loss"}, "requires a target value"),
+        ({"tune_for": "time", "tune": "none"}, "tune is none"),
+        ({"tune_for": "speed"}, "choose from final, time"),
+    ],
+)
+def test_invalid_targets_fail_before_any_run_finishes(options, message):
+    with pytest.raises(ValueError, match=message):
+        compare(METHODS, BASE, progress=pytest.fail, **options)
+
+
+def test_automatic_target_is_reached_by_every_run_that_improved():
+    run = simulate_experiment(BASE)
+    runs = [with_losses(run, curve) for curve in ([9, 1, 1], [9, 2.00001, 5], [9, 10, math.nan])]
+    failed = dataclasses.replace(with_losses(run, [9, 8]), error="diverged")
+    assert Target.parse("loss").resolve([*runs, failed]).value == 2.001
+    assert math.isnan(Target.parse("loss").resolve([failed]).value)
+
+
+def trials(rate, *times, accuracy=0.9):
+    return [
+        Trial(label="m", rate=rate, seed=k, loss=1, accuracy=accuracy, seconds_to_target=time)
+        for k, time in enumerate(times)
+    ]
+
+
+def test_selection_prefers_reliability_then_time_then_final_value():
+    assert best_rate(trials(0.1, 4, 4, accuracy=0.99) + trials(0.3, 2, 2)) == 0.3
+    assert best_rate(trials(0.1, 1, None) + trials(0.3, 9, 9)) == 0.3
+    assert best_rate(trials(0.1, None) + trials(0.3, None, accuracy=0.91)) == 0.3
+
+
+def test_optuna_follows_the_time_rather_than_the_final_value():
+    search = tpe_search(["m"], (0.001, 1.0), 20, 0)
+    rates = [next(search)[0][1]]
+    for _ in range(19):
+        rate = rates[-1]
+        rates.append(search.send(trials(rate, 1 / rate, accuracy=1.001 - rate))[0][1])
+    assert sorted(rates[-9:])[4] > 0.2
+
+
+def test_tuning_for_time_trades_final_loss_for_speed():
+    experiment = dataclasses.replace(BASE, budget=Budget(samples=2400))
+    options = {"rates": (0.04, 0.3), "target": "loss=1.5"}
+    final, timed = (
+        compare(METHODS, experiment, tune_for=objective, **options).entries[0]
+        for objective in ("final", "time")
+    )
+    assert (final.rate, timed.rate) == (0.04, 0.3)
+    first = next(row for row in timed.runs[0].metrics if row.loss <= 1.5)
+    assert timed.mean()["seconds_to_target"] == first.seconds
+    assert first.seconds < final.mean()["seconds_to_target"] / 2
+
+
+@pytest.mark.parametrize(("target", "rate"), [("score>=1", 0.1), ("score<=-1e9", 0.001)])
+def test_unreachable_custom_target_tunes_for_its_final_value(target, rate):
+    experiment = dataclasses.replace(BASE, problem=Scored())
+    result = compare(METHODS, experiment, rates=(0.001, 0.1), target=target, tune_for="time")
+    assert result.entries[0].rate == rate
+    assert footnotes(result)[-1].endswith("tuned for final score instead")
+
+
+def test_saved_comparison_keeps_its_target(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    options = "--cluster.workers 2 --budget.samples 320 --jobs 1 --rates 0.01,0.3 --out out"
+    assert main(f"compare AsyncSGD SGD {options} --target loss=2.2 --tune-for time".split()) == 0
+    printed = capsys.readouterr().out.splitlines()
+    assert "to 2.2" in printed[1]
+    assert (tmp_path / "out/loss.png").is_file()
+    assert "reaches test loss 2.2 in" in (tmp_path / "out/report.html").read_text("utf-8")
+    assert main(["compare", "out"]) == 0
+    assert capsys.readouterr().out.splitlines() == printed[:-2]
+    entry = compare_runs("out").entries[0]
+    assert best_rate(entry.trials) == entry.rate
+    assert entry.trials[-1].seconds_to_target > 0
+    assert main(["report", "out", "--target", "train_loss=2.1", "--baseline", "AsyncSGD"]) == 0
+    assert "reaches train_loss 2.1 in" in (tmp_path / "report.html").read_text("utf-8")
