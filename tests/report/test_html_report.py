@@ -551,7 +551,7 @@ def test_the_command_writes_the_file(runs, tmp_path, capsys):
     [
         ([], "nothing to report; specify at least one run directory"),
         (["nowhere"], "directory not found: nowhere"),
-        (["empty"], "empty has no run.json: it is no run directory, or its run did not finish"),
+        (["empty"], "empty has no run.json: not a run directory, or the run did not finish"),
         (["run", "--out", "empty"], "--out empty is a directory; specify a file name"),
         (["run", "--out", "missing/r.html"], "cannot write --out missing/r.html: No such file"),
         (["run", "--target", "bleu=20"], "the target metric 'bleu' is not recorded"),

@@ -85,7 +85,7 @@ COMMANDS = {
         common={
             "--rates 0.03,0.1": "Learning rates to search.",
             "--seeds 0,1,2": "Seeds to average over.",
-            "--target 0.9": "Target test accuracy for time-to-accuracy.",
+            "--target loss=0.3": "Metric value to reach; a bare number is an accuracy.",
             **_CLUSTER,
             **_TRAINING,
             "--optimizer.lr 0.01": "Fixed learning rate, used with --tune none.",

@@ -7,11 +7,11 @@ import json
 import platform
 import shutil
 import zlib
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
 
 import numpy as np
@@ -26,10 +26,15 @@ from ..tensors.parameters import Layout
 from ..util import yaml12
 from ..util.files import PART, whole
 from ..util.version import __version__
+from .curves import main_metric, plot_curves
 from .experiment import Experiment
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
 from .serialization import to_config
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from pandas import DataFrame
 
 
 @dataclass(kw_only=True, eq=False)
@@ -100,11 +105,52 @@ class Run:
         sign = 1 if higher_is_better(metric) else -1
         return next((row for row in self.metrics if sign * row[metric] >= sign * accuracy), None)
 
-    def save(self, directory: Path) -> None:
+    def __repr__(self) -> str:
+        experiment = self.experiment
+        parts = [
+            f"{type(experiment.method).__name__} on {type(experiment.problem).__name__}",
+            self.mode,
+            f"workers={experiment.cluster.workers}",
+            f"seconds={self.seconds:.4g}",
+        ]
+        if self.metrics:
+            last = self.metrics[-1]
+            parts.append(f"samples={last.samples}")
+            names = dict.fromkeys(["loss", main_metric([last])])
+            parts += [f"{name}={last[name]:.4g}" for name in names]
+        if self.error or self.stop == "interrupted":
+            parts.append(f"error={self.error!r}" if self.error else self.stop)
+        return f"Run({', '.join(parts)})"
+
+    def to_dataframe(self) -> DataFrame:
+        """Return one row per evaluation, with the columns of metrics.csv."""
+        import pandas
+
+        return pandas.DataFrame([row.as_dict() for row in self.metrics])
+
+    def plot(
+        self,
+        metric: str | Sequence[str] | None = None,
+        *,
+        x: str = "seconds",
+        ax: Axes | None = None,
+    ) -> Axes:
+        """Plot training curves with Matplotlib and return the axes.
+
+        Args:
+            metric: one or more columns of metrics.csv. Defaults to the first recorded of BLEU,
+                perplexity, accuracy and loss.
+            x: the horizontal axis: "seconds", "samples", "epoch", "steps" or "bytes".
+            ax: the axes to draw on. Defaults to a new figure.
+        """
+        return plot_curves({type(self.experiment.method).__name__: [self.metrics]}, metric, x, ax)
+
+    def save(self, directory: Path | str) -> None:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
 
         Each file is written atomically. run.json is written last and marks a complete directory.
         """
+        directory = Path(directory)
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "run.json").unlink(missing_ok=True)
         with whole(directory / "experiment.yaml") as path:
