@@ -131,7 +131,7 @@ def test_what_has_no_published_sum_is_checked_against_its_first_download(site, h
     assert sorted(p.name for p in cache.iterdir()) == ["plain", "plain.sha256"]
     assert obtain("tiny", [file]) == [path]
     path.write_bytes(b"1 2:4")
-    with pytest.raises(DataError, match=f"corrupt or .* expected {sha256(b'1 2:3')}"):
+    with pytest.raises(DataError, match=f"failed checksum .* expected {sha256(b'1 2:3')}"):
         obtain("tiny", [file])
 
 

@@ -10,12 +10,9 @@ from torch import Tensor, nn
 from offbeat.problems.batch import IGNORED, Batch
 from offbeat.problems.samples import Samples
 from offbeat.problems.samples import Split as Split
+from offbeat.util.text import DataError as DataError
 
 S = TypeVar("S", bound=Samples, covariant=True)
-
-
-class DataError(ValueError):
-    """A dataset is missing, corrupt or cannot be downloaded."""
 
 
 @dataclass(frozen=True, eq=False)
