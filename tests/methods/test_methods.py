@@ -146,7 +146,7 @@ def test_settings_that_cannot_work_are_refused(method, text):
 
 def test_more_fragments_than_tensors_end_the_run_with_the_numbers():
     run = Simulation(small_experiment(StreamingDiLoCo(fragments=9))).run()
-    assert "cannot split 4 parameter tensors into 9 parts; ask for 1 to 4" in run.error
+    assert "cannot split 4 parameter tensors into 9 parts; use 1 to 4" in run.error
 
 
 @pytest.mark.parametrize("name", METHODS)
