@@ -9,6 +9,7 @@ import yaml
 from pydantic import ValidationError
 
 from ..util import yaml12
+from ..util.text import DataError, read_text
 from .schema import SCALES, Settings, Study, StudyError, StudyFile, unknown
 
 CATALOG = Path(__file__).with_name("catalog")
@@ -44,7 +45,9 @@ def load_study(
     if not path.suffix and not path.is_file():
         raise unknown("study", str(source), study_names())
     try:
-        content = StudyFile.model_validate(_at_scale(yaml12.load(path.read_bytes()), scale))
+        content = StudyFile.model_validate(
+            _at_scale(yaml12.load(read_text(path, "study file")), scale)
+        )
         fields = dict(content)
         if scale == "smoke" and "seeds" not in content.model_fields_set:
             fields["seeds"] = 1
@@ -53,8 +56,8 @@ def load_study(
             fields["parts"] = {name: p.model_copy(update={"seeds": None}) for name, p in parts}
             fields["seeds"] = seeds
         return Study(**fields, path=path, scale=scale, overrides=overrides or {})
-    except OSError as error:
-        raise StudyError(f"cannot read study file {path}: {error.strerror}") from error
+    except DataError as error:
+        raise StudyError(str(error)) from error
     except ValidationError as error:
         raise StudyError(f"{path}: {_first_problem(error)}") from error
     except StudyError as error:

@@ -70,6 +70,8 @@ class Measurements:
 
     def value(self, run: Observation, measure: str) -> float:
         """Evaluate a named measure, a metric or an expression."""
+        if run.record.status == "failed":
+            return np.float64(math.nan)
         if measure not in run.values:
             if measure in run.pending:
                 raise StudyError(f"measure {measure} is defined in terms of itself")
@@ -131,7 +133,10 @@ class Measurements:
 
     def _largest(self, run: Observation, axis: str, condition: str, default: float = 0) -> float:
         axis = require_axis(self.study.parts[run.cell.part], axis)
-        pairs = zip(self._neighbors(run, axis), self._across(run, condition, axis), strict=True)
+        outcomes = self._across(run, condition, axis)
+        if any(map(math.isnan, outcomes)):
+            return math.nan
+        pairs = zip(self._neighbors(run, axis), outcomes, strict=True)
         return np.float64(max((point[axis] for point, met in pairs if met > 0), default=default))
 
     def _probe(self, run: Observation, name: str, /, *args: Any, **kwargs: Any) -> Any:

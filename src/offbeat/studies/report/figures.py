@@ -95,7 +95,9 @@ def _ordered(values: Iterable[Any]) -> list[Any]:
 
 def _categories(axes: Axes, values: list[Any]) -> None:
     labels = [label(value) for value in values]
-    wrapped = [textwrap.fill(text, 44 // len(labels) + 1, break_long_words=False) for text in labels]
+    wrapped = [
+        textwrap.fill(text, 44 // len(labels) + 1, break_long_words=False) for text in labels
+    ]
     if max(len(line) for text in wrapped for line in text.split("\n")) * len(labels) > 44:
         axes.set_xticks(range(len(labels)), labels, fontsize=9, rotation=35, ha="right")
     else:

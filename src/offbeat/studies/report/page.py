@@ -11,6 +11,7 @@ import jinja2
 import pandas as pd
 
 from ...experiments.runs import versions
+from ...util.csv_output import write_rows
 from ...util.files import whole
 from ..loading import CATALOG
 from ..results import StudyResult
@@ -29,6 +30,11 @@ _TEMPLATES = jinja2.Environment(
 )
 
 
+def _write_csv(path: Path, table: pd.DataFrame) -> None:
+    rows = table.astype(object).where(table.notna(), None).itertuples(index=False)
+    write_rows(path, table.columns, rows)
+
+
 def write_report(result: StudyResult) -> None:
     """Write every file that is derived from a study's runs."""
     study = result.study
@@ -37,14 +43,14 @@ def write_report(result: StudyResult) -> None:
         with whole(result.directory / name) as path:
             path.write_bytes(content)
 
-    write("results.csv", result.to_pandas().to_csv(index=False).encode())
+    _write_csv(result.directory / "results.csv", result.to_pandas())
     trials = [
         {"part": search.part, **search.point, **values, "score": score}
         for search in result.searches
         for values, score in search.trials
     ]
     if trials:
-        write("tuning.csv", pd.DataFrame(trials).to_csv(index=False).encode())
+        _write_csv(result.directory / "tuning.csv", pd.DataFrame(trials))
     figures: list[tuple[str, Figure, str]] = []
     for name, figure in study.figures.items():
         with located(study, f"figures.{name}"), optional_at_smoke(study):

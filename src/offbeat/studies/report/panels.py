@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
-import pandas as pd
 from numpy.typing import NDArray
 
+from ...util.tables import read_table
 from ..curves import column
 from ..grid import axis_of, describe, select, varying
 from ..measures import Measurements
@@ -97,13 +97,19 @@ def _arrange(
 def _read_published(
     study: Study, figure: Figure, source: PublishedData, measures: list[str]
 ) -> list[tuple[str, Point, Mark]]:
-    table = pd.read_csv(study.path.parent / source.file, comment="#", float_precision="round_trip")
-    table.columns = [_full_name(study, figure, name) for name in table.columns]
+    table = read_table(study.path.parent / source.file, header=True, comments=True)
+    columns: dict[str, list[Any]] = {
+        _full_name(study, figure, name): table.numbers(name, missing=True).tolist()
+        if table.is_numeric(name)
+        else table.text(name)
+        for name in table.names
+        if name
+    }
     for name in (figure.x, *figure.y, *measures, *source.of):
-        if _full_name(study, figure, name) not in table.columns:
-            raise unknown(f"column of {source.file}", name, table.columns)
+        if _full_name(study, figure, name) not in columns:
+            raise unknown(f"column of {source.file}", name, columns)
     wanted = {_full_name(study, figure, name): as_list(v) for name, v in source.of.items()}
-    rows: list[Any] = table.to_dict("records")
+    rows = [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
     rows = [row for row in rows if all(row[name] in values for name, values in wanted.items())]
     if not rows:
         raise StudyError(f"no row of {source.file} matches {source.of}")

@@ -1,0 +1,84 @@
+question: What does one slow worker cost synchronous and asynchronous training?
+description: >-
+  One of 16 simulated workers is 1 to 100 times slower than the rest. Every method computes the same
+  number of gradients. D-PSGD and AD-PSGD use a ring. Learning rates are tuned without a straggler.
+notes:
+  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
+  - Shards are IID, so little is lost when the slow worker's data is rarely used.
+  - laptop: Scaled down to a one-hidden-layer network on the 8×8 digits (360 test images), for 40 epochs.
+    paper: ResNet-20 on CIFAR-10, after Lian et al. 2018. Their exact hyperparameters are unverified.
+seeds: {smoke: 1, default: 5}
+settings:
+  let:
+    epochs: {smoke: 0.5, laptop: 40, paper: 160}
+    target: {smoke: 0.1, laptop: 0.95, paper: 0.85}
+  problem: {default: Digits, paper: "CIFAR10(network='resnet20-bn', batch_size=128, augment=True)"}
+  workers: {smoke: 4, default: 16}
+  budget.epochs: "{{ epochs }}"
+  schedule: Cosine
+  evaluate_train: 0
+  cluster.bandwidth: 1.25e9
+  cluster.slow: {0: "{{ slowdown }}"}
+labels: {accuracy: test accuracy}
+measures:
+  # The end of a run is left out: it waits for the straggler's last gradient.
+  epoch_time: {value: "at('seconds', 'epoch', 0.9 * epochs) / (0.9 * epochs)", label: time per epoch, unit: s}
+  time:
+    value: time_to('accuracy', target)
+    label: {default: time to 95% accuracy, paper: time to 85% accuracy}
+    unit: s
+  speedup: {value: "ref('epoch_time', arm='All-reduce') / epoch_time", unit: ×}
+parts:
+  main:
+    title: Methods by slowdown
+    arms:
+      All-reduce: {method: AllReduceSGD}
+      Synchronous server: {method: SyncSGD}
+      D-PSGD: {method: DPSGD}
+      Asynchronous server: {method: AsyncSGD, tune: {optimizer.lr: [0.05, 0.1, 0.2]}}
+      AD-PSGD: {method: ADPSGD}
+    over:
+      slowdown: {smoke: [10], default: [1, 2, 10, 100]}
+    tune:
+      over: {optimizer.lr: {smoke: [0.5], default: [0.5, 1.0, 2.0]}}
+      at: {slowdown: min}
+      extend: {smoke: 0, default: 3}
+claims:
+  - claim: With one worker 10 or 100 times slower, asynchronous methods reach the target accuracy in less than half the time of all-reduce
+    measure: time
+    of: {arm: [Asynchronous server, AD-PSGD], slowdown: [10, 100]}
+    is: lower
+    than: {arm: All-reduce}
+    factor: 0.5
+  - claim: A worker 100 times slower makes synchronous epochs more than 50 times longer, with or without a global barrier
+    measure: epoch_time
+    of: {arm: [All-reduce, Synchronous server, D-PSGD], slowdown: 100}
+    is: higher
+    than: {slowdown: 1}
+    factor: 50
+  - claim: The same worker makes asynchronous epochs less than 20% longer
+    measure: epoch_time
+    of: {arm: [Asynchronous server, AD-PSGD], slowdown: 100}
+    is: lower
+    than: {slowdown: 1}
+    factor: 1.2
+  - claim: AD-PSGD ends less than one point of accuracy below all-reduce at every slowdown
+    measure: accuracy
+    of: {arm: AD-PSGD}
+    is: higher
+    than: {arm: All-reduce}
+    margin: -0.01
+figures:
+  stragglers:
+    title: Time and accuracy as one worker slows down
+    caption: All-reduce and the synchronous server nearly coincide.
+    x: slowdown
+    y: [epoch_time, time, accuracy]
+    log: [x, epoch_time, time]
+published:
+  - source: Lian et al. 2018, abstract
+    note: Measured on up to 128 GPUs in a shared environment, not with one controlled straggler.
+    measure: speedup
+    rows:
+      - {label: "AD-PSGD's speedup per epoch (ours: slowdown 2)", value: up to 4–8×, of: {arm: AD-PSGD, slowdown: 2}}
+      - {label: "AD-PSGD's speedup per epoch (ours: slowdown 10)", value: up to 4–8×, of: {arm: AD-PSGD, slowdown: 10}}

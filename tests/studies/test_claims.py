@@ -1,0 +1,135 @@
+"""Verdicts and measures on hand-written records."""
+
+from math import inf, isnan, nan
+from pathlib import Path
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from offbeat.studies import Study, StudyError, Verdict
+from offbeat.studies.cells import Cell
+from offbeat.studies.claims import decide, interval
+from offbeat.studies.measures import Measurements, Observation
+from offbeat.studies.runners.base import Record
+from offbeat.studies.schema import Claim
+
+NO, UNSURE, HELD = Verdict
+DIVERGED = Record(history=[{"loss": 0.0, "seconds": 0.0}], error="diverged: worker 0")
+FAILED = Record(error="worker 0 was killed")
+
+
+def measured(*columns, measures=None):
+    """One list of losses or records per delay 0, 1, ..."""
+    parts = {"main": {"over": {"delay": list(range(len(columns)))}, "measures": measures or {}}}
+    data = Measurements(Study(question="?", parts=parts, path=Path("s.yaml"), scale="laptop"))
+    for delay, column in enumerate(columns):
+        for seed, loss in enumerate(column):
+            record = loss if isinstance(loss, Record) else Record(history=[{"loss": loss}])
+            point = {"delay": delay}
+            cell = Cell(
+                part="main", point=point, seed=seed, runner="", settings={}, variables=point
+            )
+            data.add(Observation(cell, record, Path()))
+    return data
+
+
+def finding(columns, relation="lower", **keys):
+    pair = {} if "along" in keys else {"of": {"delay": 0}, "than": {"delay": 1}}
+    claim = {"claim": "Delay hurts", "measure": "loss", "is": relation, **pair, **keys}
+    return decide(measured(*columns), Claim.model_validate(claim))
+
+
+def test_verdict_and_sentence_flip_with_the_data():
+    low, high = [1.0, 1.1, 0.9], [2.1, 2.0, 1.9]
+    assert finding([low, high]).sentence == (
+        "Held: “Delay hurts”; loss was 1 (delay 0) against 2 (delay 1)."
+    )
+    assert finding([high, low]).sentence == (
+        "Did not hold: “Delay hurts”; loss was 2 (delay 0) against 1 (delay 1)."
+    )
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "verdict"),
+    [
+        ([1, 5, 9], [1.1, 5.1, 9.1], HELD),
+        ([1, 1, 1], [0.5, 2, 3], UNSURE),
+        ([1, 2, 3], [1, 2, 3], NO),
+        ([1, 1], [9, 9], UNSURE),
+        ([1, 1, 1], [DIVERGED] * 3, HELD),
+        ([1, 1, 1], [2, 2, DIVERGED], HELD),
+        ([DIVERGED] * 3, [1, 1, 1], NO),
+        ([1, 1, DIVERGED], [9, 9, 9], UNSURE),
+        ([DIVERGED] * 3, [DIVERGED] * 3, UNSURE),
+        ([1, 1, 1], [9, 9, FAILED], UNSURE),
+        ([inf] * 3, [inf] * 3, UNSURE),
+    ],
+)
+def test_paired_comparison(first, second, verdict):
+    assert finding([first, second]).verdict is verdict
+    assert finding([second, first], "higher").verdict is verdict
+
+
+@pytest.mark.parametrize(
+    ("relation", "keys", "verdict"),
+    [
+        ("lower", {"factor": 0.6}, HELD),
+        ("lower", {"factor": 0.4}, NO),
+        ("lower", {"margin": 1.5}, NO),
+        ("higher", {"margin": -1.5}, HELD),
+        ("close", {"margin": 1.5}, HELD),
+        ("close", {"margin": 1.01}, UNSURE),
+        ("close", {"margin": 0.5}, NO),
+        ("lower", {"than": 2.5}, HELD),
+        ("lower", {"of": {}, "than": 2.5}, NO),
+        ("increasing", {"along": "delay", "margin": 1.9}, HELD),
+        ("increasing", {"along": "delay", "margin": 2.1}, NO),
+        ("decreasing", {"along": "delay"}, NO),
+    ],
+)
+def test_criteria(relation, keys, verdict):
+    assert finding([[1, 1, 1], [1.9, 2, 2.1], [3, 3, 3]], relation, **keys).verdict is verdict
+
+
+def test_sentence_counts_runs_without_a_value():
+    sentence = finding([[1, 1, inf], [2, DIVERGED, DIVERGED]]).sentence
+    assert "1 [1 of 3 not reached]" in sentence
+    assert "2 [2 of 3 diverged]" in sentence
+
+
+def test_interval_matches_scipy():
+    values = np.array([0.3, 1.2, 0.7, 2.0])
+    assert interval(values) == pytest.approx(stats.ttest_1samp(values, 0).confidence_interval(0.9))
+
+
+@pytest.mark.parametrize(
+    ("expression", "finished", "diverged"),
+    [
+        ("time_to('accuracy', 0.5)", 1, inf),
+        ("time_to('loss', 0.1)", inf, inf),
+        ("at('accuracy', 'loss', 2.5)", 0.3, nan),
+        ("at('accuracy', 'loss', 0.1)", nan, nan),
+        ("at('loss', 'seconds', 3)", 1.5, inf),
+        ("best('accuracy')", 0.9, -inf),
+        ("tail('loss', 2)", 1.5, inf),
+        ("seconds", 4, nan),
+        ("0.1 if diverged else accuracy", 0.8, 0.1),
+        ("loss / ref('loss', delay='max')", 0.25, inf),
+        ("min(across('loss', 'delay'))", 2, 5),
+        ("largest('delay', 'loss < 6')", 0, 1),
+    ],
+)
+def test_measures(expression, finished, diverged):
+    rows = [(0, 3, 0.1), (2, 1, 0.9), (4, 2, 0.8)]
+    run = Record(history=[{"seconds": s, "loss": x, "accuracy": a} for s, x, a in rows])
+    data = measured([run, DIVERGED, FAILED], [8, 5, 7])
+    *values, failed = data.values("main", {"delay": 0}, expression)
+    assert values == pytest.approx([finished, diverged], nan_ok=True)
+    assert isnan(failed)
+
+
+def test_circular_measures_are_rejected():
+    data = measured([1], measures={"a": "b", "b": "a"})
+    with pytest.raises(StudyError, match="in terms of itself"):
+        data.values("main", {"delay": 0}, "a")

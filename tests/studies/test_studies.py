@@ -1,0 +1,175 @@
+"""Study files, from the command line to the report."""
+
+import re
+
+import pandas as pd
+import pytest
+
+from offbeat.cli import main
+from offbeat.experiments.runs import load_run
+from offbeat.studies import StudyError, Verdict, check_study, load_study, run_study, study_names
+from offbeat.studies.schema import Tuning
+from offbeat.studies.store import open_store
+from offbeat.studies.tuning import Search
+from tests.docs.pages import ROOT
+
+STUDY = """
+question: Does <training> help?
+settings: {method: DPSGD, workers: 4, budget.samples: 256, evaluate_every: 128, problem.hidden: 8}
+parts:
+  main:
+    arms:
+      fast: {optimizer.lr: 0.5}
+      slow: {optimizer.lr: 0.001}
+claims:
+  - {claim: It helps, measure: loss, of: {arm: fast}, is: lower, than: {arm: slow}}
+"""
+
+
+@pytest.fixture
+def write(tmp_path):
+    def write(text=STUDY):
+        (tmp_path / "mine.yaml").write_text(text, encoding="utf-8")
+        return str(tmp_path / "mine.yaml")
+
+    return write
+
+
+def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
+    def interrupt(name):
+        if "seed=1" in name:
+            raise KeyboardInterrupt
+
+    out = tmp_path / "out"
+    with pytest.raises(KeyboardInterrupt):
+        run_study(write(), out, progress=interrupt)
+    resumed = run_study(write(), out)
+    assert (resumed.computed, resumed.verdict) == (3, Verdict.HELD)
+    run_study(write(), tmp_path / "fresh", jobs=2)
+    assert (out / "results.csv").read_bytes() == (tmp_path / "fresh/results.csv").read_bytes()
+
+    edited = STUDY.replace("fast", "quick").replace("lower", "higher")
+    result = run_study(write(edited + "figures: {bars: {kind: bar, x: arm, y: accuracy}}"), out)
+    assert (result.computed, result.verdict) == (0, Verdict.DID_NOT_HOLD)
+    page = (out / "report.html").read_text(encoding="utf-8")
+    assert re.search(f"&lt;training&gt; help\\?</h1>\n<p[^>]*>{re.escape(result.answer)}", page)
+
+    next(out.glob("cells/*/cell.json")).write_text("{")
+    assert run_study(write(), out).computed == 1
+    assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
+
+
+def test_tuned_values_are_reused_scaled_and_plotted(write, tmp_path):
+    (tmp_path / "paper.csv").write_text("workers,boost,accuracy\n4,1,0.9\n4,2,0.8\n")
+    (tmp_path / "own_probe.py").write_text("def size(run, k):\n  return {'d': k * len(run.vector)}")
+    text = """
+question: Q
+settings: {method: DPSGD, workers: 4, budget.samples: 256, evaluate_every: 128}
+parts:
+  baseline:
+    tune: {over: {optimizer.lr: [0.001, 0.5, 1.0e+30]}}
+  scaled:
+    settings: {reuse: {part: baseline}, optimizer.lr: "{{ lr * boost }}"}
+    over: {workers: [4], boost: [2, 1.0e+30]}
+    measures: {gap: spectral_gap(), size: "probe('own_probe.py:size', 2).d"}
+figures:
+  heat:
+    {kind: heatmap, of: {part: scaled}, x: boost, y: workers, value: accuracy,
+     published: {source: A paper, file: paper.csv}}
+  curve: {kind: curve, of: {part: scaled}, x: epoch, y: loss, log: y}
+  dots: {kind: scatter, of: {part: scaled}, x: gap, y: loss, log: [x, y]}
+  none: {of: {part: scaled, boost: max}, x: boost, y: loss, log: [x, y]}
+published:
+  - {source: A paper, measure: gap, rows: [{label: Gap, value: 0.7, of: {part: scaled, boost: 2}}]}
+"""
+    out = tmp_path / "out"
+    run_study(load_study(write(text), "smoke"), out)
+    table = pd.read_csv(out / "results.csv")
+    assert list(table.status) == ["ok", "ok", "diverged"]
+    assert table["size"][1] == 2 * table.parameters[1]
+    scaled = load_run(out / "cells" / table.cell[1]).experiment
+    assert (scaled.optimizer.keywords["lr"], scaled.evaluate_on) == (1.0, "test")
+    trials = [path.read_text() for path in out.glob("cells/*seed=1000*/experiment.yaml")]
+    assert ["evaluate_on: validation" in trial for trial in trials] == [True] * 3
+    assert "| Gap | 0.7 | 0.667 |" in (out / "report.md").read_text(encoding="utf-8")
+    assert len(list(out.glob("*.png"))) == 4
+
+
+def searched(space, **tuning):
+    search = Search(part="main", point={}, tuning=Tuning(**tuning), space=space)
+    search.run(lambda trials: [abs(t["lr"] - 0.8) + t.get("batch", 0) for t in trials])
+    return search
+
+
+def test_grid_extends_past_its_edge():
+    assert searched({"lr": [0.1, 0.2]}).warning == "lr at the edge of the grid"
+    search = searched({"lr": [0.1, 0.2]}, extend=9)
+    assert (search.best[0], search.warning, len(search.trials)) == ({"lr": 0.8}, "", 5)
+    assert searched({"lr": [0.1, 0.2]}, by="accuracy").best[0] == {"lr": 0.1}
+
+
+def test_optuna_search_is_repeatable():
+    space = {"lr": {"low": 0.01, "high": 10, "log": True}, "batch": [1, 2]}
+    search = searched(space, trials=25)
+    assert search.trials == searched(space, trials=25).trials
+    assert search.best[0] == {"lr": pytest.approx(0.8, abs=0.2), "batch": 1}
+
+
+def test_command_overrides_the_problem(write, tmp_path, capsys):
+    out = tmp_path / "out"
+    options = ["--problem", "LeastSquares", "--seeds", "1", "--jobs", "1", "--out", str(out)]
+    assert main(["study", write(), *options]) == 0
+    assert "Inconclusive" in capsys.readouterr().out
+    assert "LeastSquares" in next(out.glob("cells/*/experiment.yaml")).read_text()
+
+
+def test_command_lists_the_studies(capsys):
+    assert main(["study", "list"]) == 0
+    assert re.findall(r"^(\S+)  ", capsys.readouterr().out, re.MULTILINE) == study_names()
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        (STUDY, "", "expected a mapping"),
+        ("arms:", "arm:", "parts.main: unknown key 'arm'; did you mean arms?"),
+        ("is: lower, ", "", "claims[0].is is required"),
+        ("is: lower", "is: close", "requires a positive `margin`"),
+        ("arm: slow", "arm: slwo", "claims[0]: unknown arm 'slwo'"),
+        ("arm: slow", "arm: fast", "select the same runs"),
+        ("measure: loss", "measure: loss +", "cannot parse 'loss +'"),
+        ("0.5", "{{ lr }}", "line 7"),
+        ("0.5", "'{{ lr }}'", "unknown variable 'lr'"),
+        ("0.5", "{smoke: 1, lpatop: 2}", "did you mean laptop?"),
+        ("DPSGD", "DPSDG", "DPSGD"),
+        ("workers", "wokers", "did you mean workers?"),
+        ("arms:", "over: {dealy: [1]}\n    arms:", "dealy is not a setting"),
+        ("arms:", "over: {delay: [1, 1]}\n    arms:", "lists a value twice"),
+        ("optimizer.lr: 0.5", "tune: {delay: {low: 1, high: 2}}", "requires tune.trials"),
+        ("optimizer.lr: 0.5", "reuse: {part: main}", "an earlier part"),
+        ("problem.hidden: 8", "problem: MNIST, problem.data_dir: nowhere", "train-images"),
+    ],
+)
+def test_command_rejects_bad_files_before_running(write, tmp_path, capsys, old, new, message):
+    assert main(["study", write(STUDY.replace(old, new)), "--out", str(tmp_path / "out")]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not (tmp_path / "out").exists()
+
+
+def test_varied_settings_cannot_be_overridden(write):
+    with pytest.raises(StudyError, match="this part varies it"):
+        check_study(load_study(write(), overrides={"optimizer.lr": 1}))
+
+
+def test_directory_must_be_free(write, tmp_path):
+    with pytest.raises(StudyError, match="not empty"):
+        run_study(write(), tmp_path)
+    with open_store(tmp_path / "out", 1, print), pytest.raises(StudyError, match="another process"):
+        run_study(write(), tmp_path / "out")
+
+
+def test_documented_example_is_valid(write):
+    page = (ROOT / "docs/reference/studies.md").read_text(encoding="utf-8")
+    text = "".join(re.findall(r"```yaml\n(.*?)```", page, re.DOTALL))
+    assert check_study(load_study(write(text))) == {"main": (6, 12)}
