@@ -105,13 +105,13 @@ def test_optuna_follows_the_time_rather_than_the_final_value():
 
 def test_tuning_for_time_trades_final_loss_for_speed():
     experiment = dataclasses.replace(BASE, budget=Budget(samples=2400))
-    options = {"rates": (0.04, 0.3), "target": "loss=1.5"}
+    options = {"rates": (0.1, 0.6), "target": "loss=0.9"}
     final, timed = (
         compare(METHODS, experiment, tune_for=objective, **options).entries[0]
         for objective in ("final", "time")
     )
-    assert (final.rate, timed.rate) == (0.04, 0.3)
-    first = next(row for row in timed.runs[0].metrics if row.loss <= 1.5)
+    assert (final.rate, timed.rate) == (0.1, 0.6)
+    first = next(row for row in timed.runs[0].metrics if row.loss <= 0.9)
     assert timed.mean()["seconds_to_target"] == first.seconds
     assert first.seconds < final.mean()["seconds_to_target"] / 2
 

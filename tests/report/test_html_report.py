@@ -19,6 +19,7 @@ from playwright.sync_api import expect, sync_playwright
 from offbeat import Budget, Cluster, simulate
 from offbeat.cli import main
 from offbeat.cluster import Fault
+from offbeat.compare import compare_runs
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.report.html import find_runs, write_report
@@ -364,7 +365,7 @@ def test_report_opens_with_a_sortable_ranking(opened, ranked):
     first, *_, last = (
         r.locator("td").all_inner_texts() for r in page.locator(".ranking tbody tr").all()
     )
-    assert first[:6] == ["1", "1.50 ± 0.71", "10.00\u00d7", "150 ± 71", "2 of 2", "0.75 ± 0.354"]
+    assert first[:6] == ["1", "1.50 ± 0.71", "10.00\u00d7", "150 ± 71", "2 of 2", "0.75 ± 0.35"]
     assert (last[1], last[4]) == ("not always reached", "1 of 2")
     for order in ("1234567", "6543217"):
         page.get_by_role("button", name="seconds to target").click()
@@ -393,6 +394,18 @@ def test_plots_have_no_upload_button(shown):
 
 
 # What needs no browser
+
+
+def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_path):
+    for seed in (0, 1):
+        experiment = dataclasses.replace(runs["async"].experiment, seed=seed)
+        dataclasses.replace(runs["async"], experiment=experiment).save(tmp_path / str(seed))
+    result, path = compare_runs(tmp_path), tmp_path / "report.html"
+    page = write_report(result, path).read_text("utf-8")
+    assert '"answer">AsyncSGD reaches' in page
+    assert "No run reached the default target, 93% test accuracy." in page
+    page = write_report(result, path, target=0.93).read_text("utf-8")
+    assert '"answer">No run reached 93% test accuracy' in page
 
 
 def test_no_element_comes_from_a_name(page_file):

@@ -172,7 +172,7 @@ def measured(measure: str, mean: float, spread: float) -> str:
     if math.isnan(mean):
         return "-"
     if measure not in FRACTIONS:
-        return f"{mean:.4g}" if math.isnan(spread) else f"{mean:.4g} ± {spread:.3g}"
+        return f"{mean:.4g}" if math.isnan(spread) else f"{mean:.4g} ± {spread:.2g}"
     return f"{mean:.1%}" if math.isnan(spread) else f"{mean:.1%} ± {100 * spread:.1f}"
 
 

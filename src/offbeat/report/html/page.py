@@ -69,7 +69,7 @@ def write_report(
         named = named_runs([runs] if isinstance(runs, (Run, Path, str)) else runs)
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
-    page = render(named, goal or (comparison and comparison.goal), baseline, comparison)
+    page = render(named, goal, baseline, comparison)
     with whole(Path(path)) as part:
         part.write_text(page, encoding="utf-8")
     return Path(path)
@@ -81,8 +81,10 @@ def render(
     baseline: str | None = None,
     comparison: Comparison | None = None,
 ) -> str:
-    """Return the report as HTML. `comparison` supplies the tuning notes of unsaved runs."""
-    groups = [(entries, rank(entries, target, baseline)) for entries in _by_problem(named)]
+    """Return the report as HTML. `comparison` supplies the target and notes of unsaved runs."""
+    groups = [
+        (entries, rank(entries, target, baseline, comparison)) for entries in _by_problem(named)
+    ]
     names = [series.name for _, ranking in groups for series in ranking.series]
     if baseline is not None and baseline not in names:
         raise ValueError(

@@ -7,13 +7,12 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean
 from typing import Any
 
 from ...compare.kept import kept_target
-from ...compare.results import deviation
+from ...compare.results import Comparison, deviation
 from ...compare.saved import FREE, NOTED
-from ...compare.target import Target, incomplete, metric_label
+from ...compare.target import DEFAULT_TARGET, Target, incomplete, metric_label
 from ...experiments.config_diff import differing, settings, within
 from ...experiments.curves import main_metric, recorded
 from ...experiments.labels import label
@@ -62,15 +61,15 @@ class Series:
     def seconds(self) -> float:
         """The mean time to target, or NaN unless every run reached it."""
         times = self.to_target("seconds")
-        return fmean(times) if len(times) == len(self.runs) else math.nan
+        return _mean(times) if len(times) == len(self.runs) else math.nan
 
     def order(self) -> tuple[float, ...]:
         """Sort by the fraction of runs that reached the target, then time, then final value."""
         times = self.to_target("seconds")
-        final = -self.target.sign * fmean(self.final(self.target.metric))
+        final = -self.target.sign * _mean(self.final(self.target.metric))
         return (
             -len(times) / len(self.runs),
-            fmean(times or [0]),
+            _mean(times or [0]),
             math.inf if math.isnan(final) else final,
         )
 
@@ -89,7 +88,12 @@ class Ranking:
         return next(k for k, series in enumerate(self.series) if run in series.runs)
 
 
-def rank(entries: Sequence[Named], target: Target | None, baseline: str | None) -> Ranking:
+def rank(
+    entries: Sequence[Named],
+    target: Target | None,
+    baseline: str | None,
+    comparison: Comparison | None,
+) -> Ranking:
     """Group runs over seeds and rank them.
 
     The default target is that of the comparison the runs were saved by. Without a target that
@@ -97,8 +101,14 @@ def rank(entries: Sequence[Named], target: Target | None, baseline: str | None) 
     """
     runs = [entry.run for entry in entries]
     rows = [row for run in runs for row in run.metrics]
-    asked = target or kept_target(entry.directory for entry in entries if entry.directory)
+    directories = [entry.directory for entry in entries if entry.directory]
+    asked = target or (comparison.goal if comparison else kept_target(directories))
+    notes: list[str] = []
     if asked is None or asked.metric not in recorded(rows):
+        asked = Target.parse(main_metric(rows))
+    elif not target and asked == Target.parse(DEFAULT_TARGET) and not any(map(asked.first, runs)):
+        missed = asked.describe(runs[0].experiment.evaluate_on)
+        notes.append(f"No run reached the default target, {missed}.")
         asked = Target.parse(main_metric(rows))
     target = asked.resolve(runs)
     flats = [{"mode": run.mode} | settings(to_config(run.experiment)) for run in runs]
@@ -123,7 +133,6 @@ def rank(entries: Sequence[Named], target: Target | None, baseline: str | None) 
         for one in ranked
         if label(one.first.experiment.method).partition("(")[0] == name
     ]
-    notes: list[str] = []
     if len(series) < len(runs):
         notes.append("Values are means ± the sample standard deviation over seeds.")
     if target is not asked:
@@ -174,6 +183,11 @@ def ranking_view(ranking: Ranking, at_edge: Sequence[bool]) -> dict[str, Any]:
     }
 
 
+def _mean(values: Sequence[float]) -> float:
+    """Unlike `statistics.fmean`, this tolerates the overflow of diverged runs."""
+    return sum(values) / len(values)
+
+
 def _speedup(series: Series, baseline: Series) -> float:
     return baseline.seconds / series.seconds if series.seconds > 0 else math.nan
 
@@ -203,7 +217,7 @@ def _headline(ranking: Ranking, split: str) -> str:
 def _cells(series: Series, baseline: Series, at_edge: bool) -> list[Cell]:
     times, samples = series.to_target("seconds"), series.to_target("samples")
     metric, count = series.target.metric, len(series.runs)
-    finals, sent = series.final(metric), fmean(series.final("bytes"))
+    finals, sent = series.final(metric), _mean(series.final("bytes"))
     speedup, rate = _speedup(series, baseline), rate_text(series.first)
     blank: Cell = (NONE, math.nan)
     timed = [("not always reached" if times else "not reached", math.nan), blank, blank]
@@ -211,12 +225,12 @@ def _cells(series: Series, baseline: Series, at_edge: bool) -> list[Cell]:
         timed = [
             (duration(series.seconds, deviation(times)), series.seconds),
             blank if math.isnan(speedup) else (f"{speedup:.2f}\u00d7", speedup),
-            (with_spread(fmean(samples), deviation(samples), ",.0f"), fmean(samples)),
+            (with_spread(_mean(samples), deviation(samples), ",.0f"), _mean(samples)),
         ]
     return [
         *timed,
         (f"{len(times)} of {count}", len(times) / count),
-        (measured(metric, fmean(finals), deviation(finals)), fmean(finals)),
+        (measured(metric, _mean(finals), deviation(finals)), _mean(finals)),
         blank if rate == NONE else (rate + "*" * at_edge, float(rate)),
         blank if math.isnan(sent) else (byte_text(sent), sent),
     ]
