@@ -111,6 +111,7 @@ def test_problems_can_be_built_by_name_and_fields():
         "CIFAR100",
         "LIBSVM",
         "CharacterText",
+        "Translation",
     ]
     for problem in PROBLEMS.values():
         assert issubclass(problem, Problem)

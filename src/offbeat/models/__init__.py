@@ -6,6 +6,7 @@ from offbeat.models.linear import SparseLinear
 from offbeat.models.resnet import ResNet
 from offbeat.models.sequence import CharacterGRU, CharacterTransformer
 from offbeat.models.standardize import Standardize
+from offbeat.models.translation import TranslationTransformer
 
 __all__ = [
     "IMAGE_NETWORKS",
@@ -15,6 +16,7 @@ __all__ = [
     "ResNet",
     "SparseLinear",
     "Standardize",
+    "TranslationTransformer",
     "course_lenet",
     "image_network",
     "lenet5",

@@ -6,6 +6,7 @@ from offbeat.problems.classification import Classification
 from offbeat.problems.datasets import DatasetSplit, StreamSplit
 from offbeat.problems.digits import Digits
 from offbeat.problems.evaluation import evaluate_model
+from offbeat.problems.images import crop_and_flip
 from offbeat.problems.least_squares import LeastSquares
 from offbeat.problems.libsvm import LIBSVM
 from offbeat.problems.mnist import MNIST, FashionMNIST
@@ -13,6 +14,7 @@ from offbeat.problems.partition import IID, Batches, ByLabel, Dirichlet, Partiti
 from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.samples import Samples, Split
 from offbeat.problems.supervised import Supervised
+from offbeat.problems.tasks.translation import Translation
 from offbeat.problems.text import CharacterText
 
 PROBLEMS: dict[str, type[Problem]] = {
@@ -26,6 +28,7 @@ PROBLEMS: dict[str, type[Problem]] = {
         CIFAR100,
         LIBSVM,
         CharacterText,
+        Translation,
     )
 }
 """Problems available by name in config files and on the command line."""
@@ -55,7 +58,9 @@ __all__ = [
     "StreamSplit",
     "Summary",
     "Supervised",
+    "Translation",
     "call_model",
+    "crop_and_flip",
     "evaluate_model",
     "shard",
     "top_up",

@@ -11,7 +11,7 @@ checked instead.
 """
 
 import tarfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import ClassVar
 
@@ -21,8 +21,9 @@ from torch import Tensor, nn
 from offbeat.models.images import ImageNetwork
 from offbeat.models.standardize import Standardize
 from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
-from offbeat.problems.images import ImageFiles, Images, check_labels
-from offbeat.problems.problem import DataError, Split, Summary
+from offbeat.problems.images import ImageFiles, Images, check_labels, crop_and_flip
+from offbeat.problems.problem import Data, DataError, Split, Summary
+from offbeat.util.fields import OMIT_DEFAULT
 
 SHAPE = (3, 32, 32)
 _PIXELS = 3 * 32 * 32
@@ -91,9 +92,14 @@ class CIFARImages(Images):
     shape: ClassVar[tuple[int, int, int]] = SHAPE
 
     network: ImageNetwork = "course-lenet"
+    augment: bool = field(default=False, metadata=OMIT_DEFAULT)
 
     def model(self) -> nn.Module:
         return nn.Sequential(Standardize(self.means, self.deviations), super().model())
+
+    def data(self) -> Data:
+        data = super().data()
+        return replace(data, augment=crop_and_flip) if self.augment else data
 
     def files(self) -> "CIFARFiles":
         return CIFARFiles(
@@ -130,6 +136,7 @@ class CIFAR10(CIFARImages):
         batches: number of training files to use, from 1 to 5, with 10,000 images each.
         limit: maximum number of training images and of test images to read; None reads all.
         validation: fraction of the training data held out for validation.
+        augment: randomly crop (with 4 pixels of padding) and horizontally flip training images.
 
     Raises:
         ValueError: if a field is out of range.
@@ -171,6 +178,7 @@ class CIFAR100(CIFARImages):
         batch_size: batch size per worker.
         limit: maximum number of training images and of test images to read; None reads all.
         validation: fraction of the training data held out for validation.
+        augment: randomly crop (with 4 pixels of padding) and horizontally flip training images.
 
     Raises:
         ValueError: if a field is out of range.

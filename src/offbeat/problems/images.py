@@ -6,6 +6,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import ClassVar
 
+import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from offbeat.models.images import ImageNetwork, check_width, image_network
@@ -87,6 +89,21 @@ class ImageFiles(ABC):
         return Data(
             train=self.prepared(train), validation=self.prepared(held), test=self.prepared(test)
         )
+
+
+def crop_and_flip(images: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+    """Randomly crop and horizontally flip each of `images` (N, C, H, W), keeping their size.
+
+    Each side is first zero-padded by an eighth of the height: 4 pixels for CIFAR, as in He et al.
+    (2016). Random numbers come from torch's global CPU generator.
+    """
+    count, _, height, width = images.shape
+    padding = height // 8
+    top, left = torch.randint(2 * padding + 1, (2, count))
+    flipped = (torch.rand(count, 1, 1, 1) < 0.5).to(images.device)
+    windows = F.pad(images, [padding] * 4).unfold(2, height, 1).unfold(3, width, 1)
+    crops = windows[torch.arange(count), :, top, left]
+    return torch.where(flipped, crops.flip(-1), crops), targets
 
 
 def check_labels(labels: Tensor, classes: int, path: Path) -> None:

@@ -1,0 +1,1 @@
+"""Built-in problems for your own tables, image folders and text."""

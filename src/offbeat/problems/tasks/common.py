@@ -1,0 +1,30 @@
+"""Argument checks, optional imports and metrics shared by the tasks."""
+
+import importlib
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+
+def check_at_least(minimum: int, **settings: int | None) -> None:
+    """Raise ValueError if a setting other than None is below `minimum`."""
+    for name, value in settings.items():
+        if value is not None and value < minimum:
+            raise ValueError(f"{name} must be at least {minimum}, not {value}")
+
+
+def import_extra(package: str, extra: str) -> Any:
+    """Import an optional dependency, or raise ValueError with the command that installs it."""
+    # The thread pool of Hugging Face's tokenizers does not survive forking workers.
+    os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
+    try:
+        return importlib.import_module(package)
+    except ImportError as error:
+        raise ValueError(f"cannot import {package}: pip install 'offbeat[{extra}]'") from error
+
+
+def perplexity(means: Mapping[str, float]) -> dict[str, float]:
+    """Return the perplexity for a mean loss per token; it is infinite on overflow."""
+    return {"perplexity": torch.tensor(means["loss"], dtype=torch.float64).exp().item()}
