@@ -25,7 +25,8 @@ def located(study: Study, where: str) -> Generator[None]:
 
 def optional_at_smoke(study: Study) -> suppress:
     """Skip a block that selects values that the reduced grid of the smoke scale lacks."""
-    return suppress(NoMatch) if study.scale == "smoke" else suppress()
+    ignored = [NoMatch] if study.scale == "smoke" else []
+    return suppress(*ignored)
 
 
 def check_study(study: Study, *, load_data: bool = False) -> dict[str, tuple[int, int]]:

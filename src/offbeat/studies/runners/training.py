@@ -6,6 +6,8 @@ import dataclasses
 from pathlib import Path
 from typing import ClassVar
 
+import numpy as np
+
 from ...api import run_experiment, simulate_experiment
 from ...experiments.config import build, experiment_parser, parse
 from ...experiments.experiment import Experiment
@@ -13,6 +15,14 @@ from ...experiments.runs import Run
 from ...util.errors import RunError
 from ..schema import Settings
 from .base import Record, Runner
+
+
+def _step_seconds(run: Run) -> float:
+    """The mean time between a worker's gradients, after two in which any pipeline fills."""
+    table = np.sort(run.trace.gradients, order="start_ns")
+    starts = (table["start_ns"][table["node"] == node] for node in np.unique(table["node"]))
+    gaps = np.concatenate([np.empty(0), *(np.diff(times[2:]) for times in starts)])
+    return float(gaps.mean()) / 1e9 if len(gaps) else np.nan
 
 
 class SimulationRunner(Runner):
@@ -46,6 +56,7 @@ class SimulationRunner(Runner):
             "seconds": run.seconds,
             "staleness_mean": float(staleness.mean()) if len(staleness) else 0,
             "staleness_max": float(staleness.max(initial=0)),
+            "step_seconds": _step_seconds(run),
             "utilization": float(run.busy.mean()),
             "parameters": run.vector.numel(),
         }

@@ -1,0 +1,109 @@
+question: Which communication scheme is fastest as bandwidth falls and nodes are added?
+description: >-
+  A synchronous parameter server, direct and ring all-reduce, stochastic gradient push (SGP) and overlap SGP
+  train on 4 to 32 simulated nodes. Bandwidth is scaled by model size, so that a transfer takes as long as it
+  would for ResNet-50 (102 MB) at the stated speed. A gradient is assumed to take 250 ms.
+notes:
+  - >-
+    Simulated all-reduce does not overlap with the backward pass. DistributedDataParallel does overlap them,
+    so these times overstate its cost by up to the duration of the backward pass.
+  - laptop: Scaled down to a network of 19,210 parameters on the 8×8 digits (360 test images), for 40 epochs.
+    paper: The paper's optimizer and epochs, but ResNet-20 on CIFAR-10, because ImageNet is not built in.
+settings:
+  let: {size: {default: 19210, paper: 270000}}
+  problem: {default: Digits(hidden=256), paper: "CIFAR10(network='resnet20-bn', augment=True)"}
+  problem.batch_size: {default: 16, paper: 256}
+  optimizer: {paper: "SGD(momentum=0.9, nesterov=True, weight_decay=1e-4)"}
+  cluster.compute: Lognormal(seconds=0.25, sigma=0.05)
+  cluster.bandwidth: "{{ gbits * 125e6 * size / 25.6e6 }}"
+  evaluate_train: 0
+  evaluate_every: 1000000
+labels: {gbits: Gbit/s, workers: nodes, accuracy: test accuracy}
+parts:
+  speed:
+    title: Time per step
+    settings:
+      let: {rounds: {smoke: 4, laptop: 20, paper: 200}, batch: {default: 16, paper: 256}}
+      budget.samples: "{{ rounds * workers * batch }}"
+    arms:
+      Ring all-reduce: {method: AllReduceSGD, cluster.all_reduce: ring}
+      SGP: {method: StochasticGradientPush}
+      Overlap SGP: {method: StochasticGradientPush(overlap=1)}
+      Direct all-reduce: {method: AllReduceSGD, cluster.all_reduce: direct}
+      Parameter server: {method: SyncSGD}
+    over:
+      workers: {smoke: [4], laptop: [4, 16, 32], paper: [4, 8, 16, 32]}
+      gbits: {smoke: [10], default: [0.1, 1, 10, 100]}
+    measures:
+      step_time: {value: 1000 * step_seconds, label: time per step, unit: ms}
+      speedup: {value: "ref('step_time', arm='Ring all-reduce') / step_time", label: speedup over the ring, unit: ×}
+      efficiency: {value: "ref('step_time', workers='min') / step_time", label: scaling efficiency, unit: "%"}
+  accuracy:
+    title: Accuracy after equal epochs
+    settings:
+      let: {gbits: 10}
+      budget.epochs: {smoke: 0.2, laptop: 40, paper: 90}
+      schedule: {default: Cosine, paper: "Steps(epochs=[30, 60, 80], warmup_epochs=5)"}
+      optimizer.lr: {paper: "{{ 0.1 * workers }}"}
+    arms:
+      Ring all-reduce: {method: AllReduceSGD}
+      SGP: {method: StochasticGradientPush}
+      Overlap SGP: {method: StochasticGradientPush(overlap=1)}
+    over:
+      workers: {smoke: [4], laptop: [4, 32], paper: [4, 8, 16, 32]}
+    tune: {laptop: {over: {optimizer.lr: [0.5, 1.0]}, extend: 3}}
+claims:
+  - claim: On 32 nodes at 10 Gbit/s and below, SGP and overlap SGP take less time per step than ring all-reduce
+    measure: step_time
+    of: {arm: [SGP, Overlap SGP], gbits: [0.1, 1, 10], workers: 32}
+    is: lower
+    than: {arm: Ring all-reduce}
+  - claim: At 100 Gbit/s, ring all-reduce is within 15% of SGP
+    measure: step_time
+    of: {arm: Ring all-reduce, gbits: 100}
+    is: lower
+    than: {arm: SGP}
+    factor: 1.15
+  - claim: Overlap makes SGP faster at 1 and 10 Gbit/s
+    measure: step_time
+    of: {arm: Overlap SGP, gbits: [1, 10]}
+    is: lower
+    than: {arm: SGP}
+  - claim: At 1 Gbit/s, the server and direct all-reduce take over five times longer per step on 32 nodes than on 4
+    measure: step_time
+    of: {arm: [Parameter server, Direct all-reduce], gbits: 1, workers: 32}
+    is: higher
+    than: {workers: 4}
+    factor: 5
+  - claim: Ring all-reduce and SGP take less than 1.5 times longer per step on 32 nodes than on 4
+    measure: step_time
+    of: {arm: [Ring all-reduce, SGP, Overlap SGP], workers: 32}
+    is: lower
+    than: {workers: 4}
+    factor: 1.5
+  - claim: SGP and overlap SGP end less than 1.2 points of accuracy below all-reduce
+    measure: accuracy
+    of: {part: accuracy, arm: [SGP, Overlap SGP]}
+    is: higher
+    than: {arm: Ring all-reduce}
+    margin: -0.012
+figures:
+  bandwidth: {title: Time per step against bandwidth, x: gbits, y: step_time, panels: workers, log: [x, y]}
+  accuracy: {title: Accuracy after equal epochs, of: {part: accuracy}, x: workers, y: accuracy, log: x}
+published:
+  - source: Assran et al., Stochastic Gradient Push (workshop abstract)
+    note: ResNet-50 on ImageNet, on 32 nodes with 10 Gbit/s Ethernet.
+    of: {arm: SGP, workers: 32, gbits: 10}
+    rows:
+      - {label: SGP's speedup over all-reduce, value: up to 3×, measure: speedup}
+      - {label: SGP's scaling efficiency from 4 to 32 nodes, value: 88.6%, measure: efficiency}
+  - source: Wang et al. 2020, SlowMo
+    note: >-
+      Time per step on ImageNet. Ours is for 32 nodes at 10 Gbit/s. Its 250 ms of compute is an assumption,
+      so compare the differences between rows.
+    measure: step_time
+    of: {workers: 32, gbits: 10}
+    rows:
+      - {label: All-reduce, value: 420 ms, of: {arm: Ring all-reduce}}
+      - {label: SGP, value: 304 ms, of: {arm: SGP}}
+      - {label: Overlap SGP, value: 271 ms, of: {arm: Overlap SGP}}

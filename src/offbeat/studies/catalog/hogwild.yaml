@@ -1,0 +1,108 @@
+question: How often do lock-free updates collide, and how much memory does a shared model take?
+description: >-
+  Simulated Hogwild! workers train linear SVMs of increasing density and a dense MLP. An update collides if another
+  worker wrote the coordinate after it was read, and is lost if it is overwritten. Separately, real processes train
+  a shared PyTorch model while their memory is sampled.
+notes:
+  - Every memory access is simulated, so the counts are exact for nominal access times. They are not hardware measurements.
+  - Step sizes are each problem's default for any number of workers; they are not tuned. Seeds change the order of samples.
+  - Memory is the peak proportional set size of workers and servers, excluding mapped files and the coordinator.
+  - laptop: Scaled down to 2,000 synthetic samples with 10,000 features, an MLP on the 8×8 digits, and 5 epochs.
+    paper: The paper's 20 epochs, on synthetic data with the dimensions of RCV1's smaller split.
+parts:
+  collisions:
+    title: Collisions
+    runner: hogwild
+    settings:
+      let:
+        rows: {smoke: 100, laptop: 2000, paper: 23149}
+        features: {smoke: 1000, laptop: 10000, paper: 47236}
+      problem: "SparseSVM(rows={{ rows }}, features={{ features }})"
+      epochs: {smoke: 1, laptop: 5, paper: 20}
+    arms:
+      SVM 0.1% dense: {problem.nonzeros: "{{ features // 1000 }}"}
+      SVM 1% dense: {problem.nonzeros: "{{ features // 100 }}"}
+      SVM 10% dense: {problem.nonzeros: "{{ features // 10 }}"}
+      SVM 1% with Zipf features: {problem.nonzeros: "{{ features // 100 }}", problem.skew: 0.75}
+      Dense MLP: {laptop: {problem: Perceptron(hidden=8)}, paper: {problem: Perceptron(hidden=64)}}
+    over:
+      workers: {smoke: [1, 10], default: [1, 2, 10, 40]}
+    measures:
+      collided: {value: collision_rate, label: collision rate, unit: "%"}
+      lost: {value: lost_rate, label: lost updates, unit: "%"}
+      relative: {value: "loss / ref('loss', workers=1)", label: objective relative to serial, unit: ×}
+      delta: {value: delta, label: Delta}
+  memory:
+    title: Memory
+    runner: memory
+    settings:
+      problem: "Digits(hidden={{ max(1, int(megabytes * 1e6 / 300)) }}, batch_size=4)"
+      optimizer.lr: 1.0e-4
+      budget.samples: "{{ 24 * workers }}"
+      cluster.compute: Constant(seconds=0.04)
+      inject: true
+      evaluate_every: 1000000
+      evaluate_train: 0
+    arms:
+      Hogwild: {method: Hogwild}
+      Parameter server: {laptop: {method: AsyncSGD}, paper: {method: AsyncSGD}}
+    over:
+      megabytes: {smoke: [0], laptop: [0, 10, 40], paper: [0, 10, 40, 160]}
+      workers: {smoke: [2], laptop: [1, 2, 4], paper: [1, 2, 4, 10]}
+    measures:
+      memory: {value: peak_memory / 1e6, label: peak memory, unit: MB}
+      copies: {value: "(memory - ref('memory', megabytes=0)) / megabytes", label: memory in model sizes}
+labels: {megabytes: model MB}
+claims:
+  - claim: With 10 workers, updates to sparse SVMs collide less than a fifth as often as updates to a dense MLP
+    measure: collided
+    of: {arm: [SVM 0.1% dense, SVM 1% dense], workers: 10}
+    is: lower
+    than: {arm: Dense MLP}
+    factor: 0.2
+  - claim: Collisions increase with density
+    measure: collided
+    of: {arm: [SVM 0.1% dense, SVM 1% dense, SVM 10% dense, Dense MLP], workers: [2, 10, 40]}
+    is: increasing
+    along: arm
+  - claim: With 10 workers, sparse SVMs end within 2% of the serial objective
+    measure: relative
+    of: {arm: [SVM 0.1% dense, SVM 1% dense, SVM 1% with Zipf features], workers: 10}
+    is: close
+    than: 1
+    margin: 0.02
+  - claim: With 10 workers, the dense MLP ends within 2% of the serial objective
+    measure: relative
+    of: {arm: Dense MLP, workers: 10}
+    is: close
+    than: 1
+    margin: 0.02
+  - claim: Four Hogwild processes need less than twice the model-related memory of one
+    measure: copies
+    of: {part: memory, arm: Hogwild, workers: 4, megabytes: max}
+    is: lower
+    than: {workers: 1}
+    factor: 2
+  - claim: Hogwild needs less memory than a parameter server with as many workers
+    measure: memory
+    of: {part: memory, arm: Hogwild, megabytes: max}
+    is: lower
+    than: {arm: Parameter server}
+figures:
+  hogwild:
+    title: Collisions, lost updates and their effect
+    of: {workers: {smoke: 10, default: [2, 10, 40]}}
+    x: workers
+    y: [collided, lost, relative]
+    log: [x, collided]
+  memory: {title: Memory of real processes, of: {part: memory}, x: megabytes, y: memory, panels: arm}
+published:
+  - source: Niu et al. 2011, Figure 2
+    note: >-
+      The paper reports no collision counts. It compares training error with round-robin updates for an SVM on
+      RCV1 with 10 cores; ours compares the objective with serial SGD on synthetic Zipf features.
+    rows:
+      - label: Lock-free relative to synchronized
+        value: 1.00× (0.297 for both)
+        measure: relative
+        of: {arm: SVM 1% with Zipf features, workers: 10}

@@ -1,0 +1,61 @@
+"""Run a cell on real processes while sampling their memory."""
+
+from __future__ import annotations
+
+import multiprocessing.process
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from ..schema import Settings
+from .base import Record
+from .training import ProcessRunner
+
+SAMPLING_INTERVAL = 0.05
+
+
+def proportional_memory(pid: int | None) -> int:
+    """Return a process's anonymous and shared memory in bytes, or 0 if it has exited.
+
+    A page that n processes map counts 1/n. Mapped files are excluded because their share depends
+    on unrelated processes.
+    """
+    try:
+        text = Path(f"/proc/{pid}/smaps_rollup").read_text(encoding="ascii")
+    except OSError:
+        return 0
+    return 1024 * sum(map(int, re.findall(r"^Pss_(?:Anon|Shmem): +(\d+) kB", text, re.MULTILINE)))
+
+
+class MemoryRunner(ProcessRunner):
+    """Adds `peak_memory`: the largest total over the workers and servers."""
+
+    def run(self, settings: Settings, seed: int, folder: Path) -> Record:
+        unrelated = _children()
+        finished = threading.Event()
+
+        def sample() -> int:
+            peak = 0
+            while not finished.wait(SAMPLING_INTERVAL):
+                peak = max(peak, sum(map(proportional_memory, _children() - unrelated)))
+            return peak
+
+        with ThreadPoolExecutor(1) as pool:
+            peak = pool.submit(sample)
+            try:
+                record = super().run(settings, seed, folder)
+            finally:
+                finished.set()
+        record.summary["peak_memory"] = peak.result() or float("nan")
+        return record
+
+
+def _children() -> set[int | None]:
+    # active_children() would also poll them, racing with the coordinator for their exit codes.
+    pids = set[int | None]()
+    for child in vars(multiprocessing.process)["_children"].copy():
+        with suppress(ValueError):  # Already closed.
+            pids.add(child.pid)
+    return pids
