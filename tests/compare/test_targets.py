@@ -134,7 +134,10 @@ def test_saved_comparison_keeps_its_target(tmp_path, monkeypatch, capsys):
     assert "reaches test loss 2.2 in" in (tmp_path / "out/report.html").read_text("utf-8")
     assert main(["compare", "out"]) == 0
     assert capsys.readouterr().out.splitlines() == printed[:-2]
+    for table in (tmp_path / "out").glob("*.csv"):  # As a spreadsheet would save them.
+        table.write_text(table.read_text("utf-8").replace(",", ";"), "utf-8-sig")
     entry = compare_runs("out").entries[0]
+    assert (entry.metric, entry.target) == ("loss", 2.2)
     assert best_rate(entry.trials) == entry.rate
     assert entry.trials[-1].seconds_to_target > 0
     assert main(["report", "out", "--target", "train_loss=2.1", "--baseline", "AsyncSGD"]) == 0

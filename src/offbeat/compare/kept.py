@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Iterable
 from pathlib import Path
 
 from ..experiments.labels import file_name
 from ..experiments.runs import run_directories
+from ..util.tables import read_table
 from .results import Entry, Trial
 from .target import Target
 
@@ -34,7 +34,9 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             mode=goal.mode,
             seconds_to_target=_number(row, "seconds_to_target"),
         )
-        for row in _rows(folder / "grid.csv")
+        for row in _rows(
+            folder / "grid.csv", "rate", "seed", "validation_loss", "validation_accuracy", "error"
+        )
     ]
     errors = {row.get("method"): row.get("error") for row in rows if not row.get("seed")}
     entries: dict[str, Entry] = {}
@@ -44,7 +46,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             label=label,
             family=row.get("family") or "",
             rate=float(rate) if rate else None,
-            at_edge=row.get("rate_at_edge") == "True",
+            at_edge=row.get("rate_at_edge", "").lower() == "true",
             trials=[trial for trial in trials if trial.label == label],
             runs=[],
             target=math.nan,
@@ -94,8 +96,17 @@ def _number(row: dict[str, str], name: str) -> float | None:
     return float(row[name]) if row.get(name) else None
 
 
-def _rows(table: Path) -> list[dict[str, str]]:
-    if not table.is_file():
+def _rows(path: Path, *required: str) -> list[dict[str, str]]:
+    """Read a table that may have been saved again by a spreadsheet, normalizing its numbers."""
+    if not path.is_file():
         return []
-    with table.open(newline="", encoding="utf-8-sig", errors="replace") as file:
-        return list(csv.DictReader(file))
+    table = read_table(path, header=True)
+    columns = {name: table.text(name) for name in (*table.names, "method", *required) if name}
+    for name, cells in columns.items():
+        if name in ("rate", "seed"):
+            values = table.numbers(name, missing=name not in required)
+            columns[name] = ["" if math.isnan(value) else f"{value:.17g}" for value in values]
+        elif name.startswith("validation_") or name == "seconds_to_target":
+            # Table.numbers would reject the infinite loss of a diverged trial.
+            columns[name] = [cell.replace(",", ".") for cell in cells]
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]

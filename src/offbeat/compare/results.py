@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from pandas import DataFrame
 
+_RESERVED = ("method", "family", "seed", "rate", "error", "target")
+"""Columns of comparison.csv that a custom metric of the same name must not replace."""
+
 TuneFor = Literal["final", "time"]
 """The tuning objective: the final value of the target's metric, or the time to the target."""
 
@@ -199,7 +202,7 @@ class Comparison:
                 "rate": entry.rate,
                 "rate_at_edge": entry.at_edge,
                 **entry.varying,
-                **entry.row(run),
+                **{f"final_{k}" if k in _RESERVED else k: v for k, v in entry.row(run).items()},
                 **self._at_common_time(run),
                 "error": incomplete(run) or "",
                 "target": str(self.goal),
