@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 from jsonargparse import ArgumentParser, Namespace
 
+from ..experiments.command_options import expand_configs
 from ..experiments.config import DEFAULTS, build, experiment_parser, parse
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
@@ -41,6 +42,14 @@ def training_parser(command: str) -> ArgumentParser:
         help="Also log metrics to the output directory, for TensorBoard or wandb (offline).",
     )
     return parser
+
+
+def with_config_options(
+    parser: ArgumentParser, options: Sequence[str], ignored: Sequence[str] = ()
+) -> list[str]:
+    """Return `options` with those that config files set, for commands that inspect them."""
+    expand = functools.partial(expand_configs, parser, ignored=ignored)
+    return parsed_options(parser, expand, options)
 
 
 def parse_experiment(

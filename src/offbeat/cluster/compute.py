@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,6 +12,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from ..util.tables import read_table
+from ..util.text import DataError
 from .checks import require_positive
 
 
@@ -123,8 +124,8 @@ class Recorded(ComputeTime):
     temporal correlation such as a slow period.
 
     Args:
-        seconds: the times, or the path of a text file with one number per line. The file is read
-            once, at construction, and the experiment stores the values.
+        seconds: the times, or the path of a table with one column or a column named "seconds".
+            The file is read once, at construction, and the experiment stores the values.
     """
 
     seconds: tuple[float, ...] | str
@@ -154,21 +155,16 @@ class Recorded(ComputeTime):
 
 
 def _read_times(path: Path) -> tuple[float, ...]:
-    """One number a line; empty lines, and a first line of words, are passed over."""
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "not a text file"
-        raise ValueError(f"cannot read compute.seconds from {path}: {reason}") from error
-    times: list[float] = []
-    for number, line in enumerate(lines, start=1):
-        text = line.strip().strip(",")
-        if not text or (number == 1 and re.match(r"[A-Za-z_\"#]", text)):
-            continue
-        try:
-            times.append(float(text))
-        except ValueError:
-            raise ValueError(
-                f"{path}, line {number}: expected a number of seconds, got {text!r}"
-            ) from None
-    return tuple(times)
+    table = read_table(path, "compute.seconds file", comments=True)
+    if not len(table):
+        return ()
+    column = table.find("seconds")
+    if column is None:
+        named = [k for k, name in enumerate(table.names) if name]
+        if len(named) != 1:
+            raise DataError(
+                f"{path} has {len(named)} columns separated by {table.delimiter!r}; expected one "
+                "time per line, such as 0.25, or a column named seconds"
+            )
+        column = named[0]
+    return tuple(table.numbers(column).tolist())

@@ -4,38 +4,35 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import yaml
 from jsonargparse import ArgumentError, ArgumentParser, DefaultHelpFormatter, Namespace
 
-# The registries, so that their classes can be named without a path.
 from .. import methods as methods
 from .. import optim as optim
 from .. import problems as problems
 from ..cluster.catalogue import preset_config
 from ..util import yaml12
+from ..util.notices import say
 from ..util.userfile import found_again, is_reference, reference_to
+from .command_options import COMMAND_DEFAULTS, expand_configs
+
+# The registries, so that their classes can be named without a path.
+from .config_file import Config, class_name, configs_in, inline, merged, read_settings
 from .experiment import DEFAULT_SAMPLES, Experiment, OptimizerClass
 from .optimizer_function import take_function
 from .options import CLASSES, spelled_out, value_of
 from .serialization import Unwritable, in_order, key_of, scalar
 
-Config = dict[str, Any]
-
 DEFAULTS: Config = {
     "problem": {"class_path": "offbeat.problems.Digits"},
     "optimizer": {"class_path": "torch.optim.SGD", "init_args": {"lr": 0.1}},
 }
-COMMAND_KEYS = (
-    *("out", "plots", "log", "workers"),
-    *("join", "slots", "secret", "tls", "patience", "nodes", "rsh", "checkpoint", "resume"),
-)
-"""What `--print_config` prints of the command; a config file describes an experiment only."""
 
 
 def experiment_parser(
@@ -58,7 +55,7 @@ def experiment_parser(
     parser.add_argument(
         "--config",
         action="config",
-        help="YAML file of experiment settings. Repeat to merge several files.",
+        help="YAML file of options. Repeat to merge several files.",
     )
     parser.add_argument(
         "--workers", type=int | None, help="Number of workers; short for --cluster.workers."
@@ -77,36 +74,35 @@ def parse(
     parser: ArgumentParser,
     options: Sequence[str],
     defaults: Mapping[str, Any] = DEFAULTS,
-    ignored: Iterable[str] = (),
+    ignored: Sequence[str] = (),
 ) -> Namespace:
     """Parse options, which override config files, which override `defaults`.
 
     Selecting another class or cluster preset resets its settings: `--optimizer Adam` does not
-    inherit the learning rate that a file sets for SGD. Keys in `ignored` are dropped from files.
+    inherit the learning rate that a file sets for SGD. The caller handles the keys in `ignored`.
     """
     config: Config = dict(defaults)
-    rest: list[str] = []
-    waiting = iter(options)
-    for option in waiting:
-        key, equals, value = option.partition("=")
-        if key == "--config":
-            path = value if equals else next(waiting, None)
-            if path is None:
-                raise ValueError("--config needs the path of a YAML file")
-            # Settings that no file holds on this machine come as the text itself.
-            given = path.startswith("{")
-            config = merged(config, config_of(path, "text") if given else read_config(Path(path)))
-        else:
-            rest.append(option)
-    named, rest = _cluster_named(spelled_out(rest))
-    cluster: Any = config.get("cluster", {}) if named is None else named
+    files, rest = configs_in(expand_configs(parser, options, ignored))
+    workers = None
+    for settings in files:
+        own = settings.get("cluster")
+        if isinstance(own, dict) and "workers" in own:
+            workers = None
+        workers = settings.pop("workers", workers)
+        config = merged(config, imported_in(settings))
+    named, rest = _cluster_named(_with_budget_file(spelled_out(rest)))
+    if workers is not None and not (isinstance(named, dict) and "workers" in named):
+        rest.insert(0, f"--cluster.workers={workers}")
+    if named is not None:
+        config = merged(config, {"cluster": named})
+    cluster: Any = config.get("cluster", {})
     config["cluster"] = {"preset": cluster} if isinstance(cluster, str) else cluster
     for key in ("cluster", "budget"):
         part = config.get(key, {})
         if not isinstance(part, dict):
             raise ValueError(f"{key} must be a mapping of its settings, not {part!r}")
     _require_budget_mapping(value_of("--budget", rest))
-    for key in (*COMMAND_KEYS, *ignored):
+    for key in ignored:
         config.pop(key, None)
     cluster = _cluster(config["cluster"], value_of("--cluster.workers", rest))
     _forget_others(cluster, ("compute",), "--cluster.", rest)
@@ -153,12 +149,21 @@ def load_experiment(path: Path | str) -> Experiment:
     Raises:
         ValueError: If the file is missing or invalid.
     """
+    settings = read_settings(Path(path))
+    for key, default in COMMAND_DEFAULTS.items():
+        if settings.pop(key, None) not in (None, default):
+            say(f"{key} in {path} is a command-line option, so the experiment does not include it")
+    return experiment_of(settings, path)
+
+
+def experiment_of(settings: Config, path: Path | str) -> Experiment:
+    """Build the experiment whose settings were read from `path`, importing the code it names."""
     parser = experiment_parser("offbeat")
     try:
-        return build(parser, parse(parser, ["--config", str(path)]))
+        return build(parser, parse(parser, ["--config", inline(settings)]))
     except ArgumentError as error:
         reason = str(error).strip().rpartition("\n")[2].strip()
-        if _class_name(read_config(Path(path)).get("problem")) == problems.Supervised.__name__:
+        if class_name(settings.get("problem")) == problems.Supervised.__name__:
             reason = (
                 "its problem was built in Python from tensors that were not saved; use "
                 "`--problem my_file.py:my_function` to make it reloadable"
@@ -172,61 +177,7 @@ def read_config(path: Path) -> Config:
     Raises:
         ValueError: If the file cannot be read or parsed.
     """
-    try:
-        text = path.read_text(encoding="utf-8")
-    except FileNotFoundError:
-        raise ValueError(f"config file {path} does not exist") from None
-    except IsADirectoryError:
-        own = path / "experiment.yaml"
-        hint = f"; did you mean {own}?" if own.exists() else ""
-        raise ValueError(f"config file {path} is a directory{hint}") from None
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise ValueError(f"cannot read config file {path}: {reason}") from error
-    return config_of(text, f"file {path}")
-
-
-def config_of(text: str, name: str) -> Config:
-    """The same of YAML that is there already; errors call it by `name`."""
-    try:
-        content: Any = yaml12.load(text)
-    except (yaml.YAMLError, ValueError) as error:
-        mark = getattr(error, "problem_mark", None)
-        where = f", line {mark.line + 1}" if mark is not None else ""
-        problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
-        raise ValueError(f"config {name}{where} is not valid YAML: {problem}") from error
-    if content is None:
-        return {}
-    if not isinstance(content, dict):
-        raise ValueError(f"config {name} must be a mapping, with lines such as `seed: 1`")
-    try:
-        return _imported_in(content)
-    except RecursionError:
-        raise ValueError(f"config {name} contains a circular reference") from None
-
-
-def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
-    """`above` over `below`, key by key; a class with its settings gives way to another class.
-
-    Settings without a class are those of the class that is there.
-    """
-    result = dict(below)
-    for key, value in above.items():
-        old = result.get(key)
-        if key == "cluster" and isinstance(old, str) and isinstance(value, dict):
-            old = {"preset": old}
-        named = key == "cluster" and isinstance(value, dict) and "preset" in value
-        if isinstance(old, dict) and isinstance(value, dict) and not named:
-            if _class_name(old) is not None and _class_name(value) is None:
-                value = {
-                    "class_path": old["class_path"],
-                    "init_args": value.get("init_args", value),
-                }
-            same = _class_name(old) == _class_name(value)
-            result[key] = merged(old, value) if same else value
-        else:
-            result[key] = value
-    return result
+    return imported_in(read_settings(path))
 
 
 def _optimizer(parsed: Namespace) -> OptimizerClass:
@@ -239,7 +190,7 @@ def _optimizer(parsed: Namespace) -> OptimizerClass:
         for key, value in settings.as_dict().items()
         if key == "lr" or key not in defaults or defaults[key] != value
     }
-    return functools.partial(made, **chosen)
+    return functools.partial(made, **chosen | dict(parsed.get("dict_kwargs") or {}))
 
 
 def _imported(path: str) -> Any:
@@ -247,11 +198,12 @@ def _imported(path: str) -> Any:
     return getattr(__import__(module, fromlist=[name]), name)
 
 
-def _imported_in(config: Any) -> Any:
+def imported_in(config: Any) -> Any:
+    """Import references such as `my_file.py:MyMethod` and replace them by dotted names."""
     if isinstance(config, dict):
-        return {key: _imported_in(value) for key, value in config.items()}
+        return {key: imported_in(value) for key, value in config.items()}
     if isinstance(config, list):
-        return [_imported_in(value) for value in config]
+        return [imported_in(value) for value in config]
     if isinstance(config, str) and is_reference(config):
         return found_again(config)
     return config
@@ -282,7 +234,7 @@ def _written(parsed: Any) -> Any:
 
 
 def _referenced_in(config: Any) -> Any:
-    """The inverse of `_imported_in`: names in the user's files with these files."""
+    """The inverse of `imported_in`: names in the user's files with these files."""
     if isinstance(config, dict):
         return {key: _referenced_in(value) for key, value in config.items()}
     if isinstance(config, list):
@@ -295,8 +247,8 @@ def _referenced_in(config: Any) -> Any:
 
 
 def _require_budget_mapping(given: str | None) -> None:
-    """Refuse `--budget 300`; a mapping or a file that holds one is left to the parser."""
-    if given is None or given.lstrip().startswith("{") or Path(given).is_file():
+    """Refuse `--budget 300`; a mapping is left to the parser."""
+    if given is None or given.lstrip().startswith("{"):
         return
     samples = given if given.isdecimal() else DEFAULT_SAMPLES
     raise ValueError(
@@ -305,21 +257,44 @@ def _require_budget_mapping(given: str | None) -> None:
     )
 
 
-def _cluster_named(options: Sequence[str]) -> tuple[str | None, list[str]]:
-    """The preset that `--cluster NAME` names, and the options without it.
+def _with_budget_file(options: Sequence[str]) -> list[str]:
+    """Replace the file in `--budget FILE` by its contents."""
+    result = list(options)
+    for k, option in enumerate(options):
+        path = value_of("--budget", options[max(k - 1, 0) : k + 1])
+        if path and option in (path, f"--budget={path}") and os.path.isfile(path):
+            result[k] = option.removesuffix(path) + inline(_read_section("budget", Path(path)))
+    return result
 
-    A mapping, or a file that holds one, is left in the options.
+
+def _read_section(key: str, path: Path) -> Any:
+    """Read a file of settings for one part of an experiment, optionally nested under its key."""
+    settings = read_config(path)
+    if key in settings and len(settings) > 1:
+        other = next(name for name in settings if name != key)
+        raise ValueError(f"--{key} {path} sets {other} next to {key}; pass the file with --config")
+    return settings.get(key, settings)
+
+
+def _cluster_named(options: Sequence[str]) -> tuple[Any, list[str]]:
+    """Return the preset name or file contents that `--cluster` selects, and the other options.
+
+    A mapping is left in the options.
     """
-    named = value_of("--cluster", options)
-    if named is None or named.lstrip().startswith("{") or Path(named).is_file():
-        return None, list(options)
+    named: Any = None
     rest: list[str] = []
     waiting = iter(options)
     for option in waiting:
-        if option == "--cluster":
-            next(waiting, None)
-        elif not option.startswith("--cluster="):
+        key, equals, value = option.partition("=")
+        given = None if key != "--cluster" else value if equals else next(waiting, None)
+        if given is None:
             rest.append(option)
+        elif given.lstrip().startswith("{"):
+            rest.append(f"--cluster={given}")
+        else:
+            is_file = os.path.isfile(given) or given.endswith((".yaml", ".yml", ".json"))
+            chosen = _read_section("cluster", Path(given)) if is_file else given
+            named = merged({"cluster": named}, {"cluster": chosen})["cluster"]
     return named, rest
 
 
@@ -349,17 +324,10 @@ def _forget_others(
     """Drop the settings of classes in whose place the options name others, maybe the default."""
     for key in keys:
         named = value_of(f"{prefix}{key}", options)
-        if named is not None and key in config and _class_name(config[key]) != _last(named):
+        if named is not None and key in config and class_name(config[key]) != _last(named):
             del config[key]
-            if defaults and _class_name(defaults.get(key)) == _last(named):
+            if defaults and class_name(defaults.get(key)) == _last(named):
                 config[key] = defaults[key]
-
-
-def _class_name(value: Any) -> str | None:
-    if isinstance(value, str):
-        return _last(value)
-    path = value.get("class_path") if isinstance(value, dict) else None
-    return None if path is None else _last(path)
 
 
 def _last(path: str) -> str:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from itertools import pairwise
 
+import yaml
+
+from ..util import yaml12
 from ..util.call_syntax import config_of, is_call
 from ..util.userfile import import_path, is_reference
 
@@ -19,6 +23,9 @@ def spelled_out(options: Sequence[str]) -> list[str]:
     Raises:
         ValueError: in one line, for a class or a file that cannot be read.
     """
+    for before, option in pairwise(["", *options]):
+        key, _, value = option.partition("=") if option.startswith("--") else (before, "", option)
+        _check_yaml(key, value)
     long = [_imported(_unshortened(option)) for option in options]
     return _in_order(_without_bare_flags(_without_calls(long)))
 
@@ -32,6 +39,17 @@ def value_of(option: str, options: Sequence[str]) -> str | None:
         elif text == option and k + 1 < len(options):
             found = options[k + 1]
     return found
+
+
+def _check_yaml(option: str, value: str) -> None:
+    """Apply the rules of config files to a mapping or list, which jsonargparse parses itself."""
+    if value.lstrip().startswith(("{", "[")):
+        try:
+            yaml12.load(value)
+        except yaml12.Rejected as error:
+            raise ValueError(f"{option}: {error.problem}") from error
+        except yaml.YAMLError:
+            pass  # It may be a string; if not, the parser reports it.
 
 
 def _unshortened(option: str) -> str:

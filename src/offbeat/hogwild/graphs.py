@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..problems.problem import DataError
+from ..util.text import read_lines
 
 LARGEST = 2**30 - 1
 """The largest capacity in a file: scipy adds up flows of both directions in 32 bits."""
@@ -123,14 +124,8 @@ def read_dimacs(path: Path) -> Graph:
     Raises:
         DataError: naming the line, if it says something else.
     """
-    if not path.is_file():
-        raise DataError(f"file not found: {path}")
     reader = _Dimacs()
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        raise DataError(f"{path} cannot be read as text: {error}") from error
-    for number, line in enumerate(lines, 1):
+    for number, line in enumerate(read_lines(path, "graph file"), 1):
         fault = reader.take(line.split())
         if fault:
             raise DataError(f"{path}, line {number}: {fault}")

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from ..problems.libsvm import SETS, Name, files_of
-from ..problems.svmlight import SparseRows, read_svmlight
+from ..problems.svmlight import SparseRows, read_svmlight_files
 from .hypergraph import Hypergraph, circulant, pattern_for, random_edges
 from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Errors, Instance, SparseProblem, at_least
@@ -119,10 +119,7 @@ class LinearProblem(SparseProblem):
         return *drawn, 0.0 if exact else None
 
     def _read(self, paths: list[Path], features: int | None) -> tuple[Samples, Samples | None]:
-        parts = list[SparseRows]()
-        for path in paths:
-            labels = parts[0].labels if parts else None
-            parts.append(read_svmlight(path, features, labels, empty=False))
+        parts = read_svmlight_files(paths, features, empty=False, binary=True)
         count = max(part.features for part in parts)
         rng = np.random.default_rng(self.seed)
         read = [_from_file(part, count, rng) for part in parts]

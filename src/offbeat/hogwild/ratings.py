@@ -7,16 +7,14 @@ Datasets: History and Context", ACM TiiS 2015 (https://grouplens.org/datasets/mo
 
 from __future__ import annotations
 
-import io
-import math
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..problems.problem import DataError
+from ..util.tables import Table, read_table
+from ..util.text import DataError
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -60,67 +58,47 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
         DataError: naming the line, if it does not parse, a rating is out of range, or an item has
             two ratings of a user.
     """
-    if not path.is_file():
-        raise DataError(f"file not found: {path}")
-    try:
-        text = path.read_bytes().replace(b"::", b"\t")
-        if not (text.partition(b"\n")[2] if _named(text) else text).strip():
-            # NumPy would warn of it.
-            raise ValueError("it has no ratings")
-        table: Any = np.loadtxt(
-            io.BytesIO(text),
-            delimiter=_delimiter(text).decode(),
-            skiprows=int(_named(text)),
-            usecols=(0, 1, 2),
-            ndmin=2,
-        )
-    except (ValueError, OSError) as error:
-        reason = " ".join(str(error).split())
-        raise DataError(_first_fault(path, least, most) or f"{path}: {reason}") from error
-    users, items, values = table.T
-    # The largest number that a float still tells from the next one.
-    whole = all((ids == np.floor(ids)).all() and (abs(ids) < 2**53).all() for ids in (users, items))
-    inside = ((values >= least) & (values <= most)).all()
-    if not (len(values) and whole and inside):
-        raise DataError(_first_fault(path, least, most) or f"{path} has no ratings")
-    _, row = np.unique(users, return_inverse=True)
-    _, column = np.unique(items, return_inverse=True)
+    table = read_table(path, "ratings file", comments=True)
+    if not len(table):
+        raise DataError(f"{path} has no ratings")
+    user, item, rating = _columns(table)
+    row, column, values = _indices(table, user), _indices(table, item), table.numbers(rating)
+    for k in np.flatnonzero((values < least) | (values > most))[:1].tolist():
+        raise table.error(k, f"rating {values[k]:g} is outside the range {least:g} to {most:g}")
     rows, columns = int(row.max()) + 1, int(column.max()) + 1
-    if len(np.unique(row * columns + column)) < len(row):
-        raise DataError(_first_fault(path, least, most) or f"{path} has a duplicate entry")
+    entries = row * columns + column
+    firsts = np.unique(entries, return_index=True)[1]
+    if len(firsts) < len(entries):
+        k = int(np.setdiff1d(np.arange(len(entries)), firsts)[0])
+        first = table.line(int(np.argmax(entries == entries[k])))
+        who, what = table.text(user)[k], table.text(item)[k]
+        raise table.error(k, f"user {who} already rated item {what} on line {first}")
     return Ratings(row=row, column=column, values=values, rows=rows, columns=columns)
 
 
-def _delimiter(text: bytes) -> bytes:
-    first = text.partition(b"\n")[0]
-    return b"," if b"," in first else b"\t"
+def _columns(table: Table) -> list[int]:
+    """Return the positions of user, item and rating: by name, or else the first three."""
+    found = [
+        table.find("userId", "user"),
+        table.find("movieId", "itemId", "productId", "movie", "item", "product"),
+        table.find("rating", "score", "stars"),
+    ]
+    if None not in found:
+        return [k for k in found if k is not None]
+    first = [k for k, name in enumerate(table.names) if name.lower() not in ("", "index")][:3]
+    if len(first) < 3 or any(k not in (None, own) for k, own in zip(found, first, strict=True)):
+        raise table.error(0, "expected columns user, item and rating, by name or in this order")
+    return first
 
 
-def _named(text: bytes) -> bool:
-    """Whether the first line holds names."""
-    return text[:1].isalpha()
-
-
-def _first_fault(path: Path, least: float, most: float) -> str | None:
-    seen: dict[tuple[int, int], int] = {}
-    text = path.read_bytes().replace(b"::", b"\t")
-    delimiter, named = _delimiter(text), _named(text)
-    for number, line in enumerate(text.splitlines(), 1):
-        if not line.strip() or (number == 1 and named):
-            continue
-        words = line.split(delimiter)
-        try:
-            user, item, rating = int(words[0]), int(words[1]), float(words[2])
-        except (ValueError, IndexError):
-            shown = line[:60].decode(errors="backslashreplace")
-            return f"{path}, line {number}: expected user, item and rating, got {shown!r}"
-        if not math.isfinite(rating) or not least <= rating <= most:
-            return (
-                f"{path}, line {number}: rating {rating:g} is outside the range {least:g} to "
-                f"{most:g}"
-            )
-        if (user, item) in seen:
-            first = seen[user, item]
-            return f"{path}, line {number}: user {user} already rated item {item} on line {first}"
-        seen[user, item] = number
-    return None
+def _indices(table: Table, column: int) -> NDArray[np.int64]:
+    """Number the distinct IDs of a column, which are integers or text, in sorted order."""
+    if table.is_numeric(column):
+        ids = table.numbers(column)
+        invalid = (ids % 1 != 0) | (abs(ids) >= 2**53)
+    else:
+        ids = np.array(table.text(column))
+        invalid = ids == ""
+    for k in np.flatnonzero(invalid)[:1].tolist():
+        raise table.error(k, f"{table.text(column)[k]!r} is not a valid user or item ID")
+    return np.unique(ids, return_inverse=True)[1]

@@ -1,6 +1,6 @@
-"""Binary classification of sparse samples in files of LIBSVM's text format.
+"""Classification of sparse samples in files of LIBSVM's text format.
 
-A line is a label and `index:value` pairs, the indices from 1 and increasing. Source: Chang, Lin,
+A line is a label and `index:value` pairs, with increasing indices. Source: Chang, Lin,
 "LIBSVM Data: Classification" (https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary.html).
 No checksums are published there: see `offbeat.problems.fetch` for what is done instead.
 """
@@ -18,11 +18,12 @@ from offbeat.models.linear import SparseLinear
 from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, Problem, Summary
-from offbeat.problems.svmlight import SparseRows, pack, read_svmlight
+from offbeat.problems.svmlight import as_split, read_svmlight_files
 
 Name = Literal["a9a", "w8a", "rcv1"]
 
 BASE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
+MAX_WEIGHTS = 1 << 30
 TEST_FRACTION = 0.2
 """Of a training file that comes without a test file."""
 
@@ -50,12 +51,12 @@ SETS: dict[Name, LIBSVMSet] = {
 
 @dataclass(frozen=True, kw_only=True)
 class LIBSVM(Problem):
-    """Sparse binary classification with logistic regression or a linear SVM.
+    """Sparse classification with logistic regression or a linear SVM.
 
-    The score is weights * sample, without a bias; it is positive for the class with the larger
-    label. The weights start at zero and their gradient is sparse. Inputs are (N, m, 2) float32:
-    the zero-based index and the value of up to m nonzero features. Targets are
-    0 and 1. There is no regularization.
+    The score is weights * sample, without a bias or regularization. With two classes it is positive
+    for the larger label; with more, each class has a score. The weights start at zero and their
+    gradient is sparse. Inputs are those of `SparseLinear`. Targets number the labels from 0, in
+    increasing order.
 
     Args:
         name: a dataset from the LIBSVM collection, used unless `train` is given.
@@ -67,7 +68,8 @@ class LIBSVM(Problem):
             20% of each class in the training file is the test set.
         features: number of features in `train`. Default: the largest index.
         objective: the loss of a sample, y being -1 or 1 and s its score: "logistic",
-            log(1 + exp(-y s)), or "hinge", max(0, 1 - y s).
+            log(1 + exp(-y s)), or "hinge", max(0, 1 - y s). With more than two classes:
+            cross-entropy, or the multiclass hinge loss of `torch.nn.MultiMarginLoss`.
         batch_size: batch size per worker.
         validation: fraction of the training data held out for validation.
 
@@ -107,7 +109,15 @@ class LIBSVM(Problem):
             )
 
     def model(self) -> nn.Module:
-        return SparseLinear(self._features())
+        if self.train is None:
+            return SparseLinear(SETS[self.name].features)
+        _, features, classes = _load(self._source())
+        if features * classes > MAX_WEIGHTS:
+            raise ValueError(
+                f"{self.train} has {features:,} features and {classes:,} classes; the limit is "
+                f"{MAX_WEIGHTS:,} weights"
+            )
+        return SparseLinear(features, classes if classes > 2 else 1)
 
     def data(self) -> Data:
         return _load(self._source())[0]
@@ -116,6 +126,9 @@ class LIBSVM(Problem):
         return self.train is not None or present(SETS[self.name].files, self._folders())
 
     def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
+        if outputs.ndim > targets.ndim:
+            multiclass = F.multi_margin_loss if self.objective == "hinge" else F.cross_entropy
+            return multiclass(outputs, targets)
         if self.objective == "hinge":
             signs = 2 * targets.to(outputs.dtype) - 1
             return F.relu(1 - signs * outputs).mean()
@@ -124,12 +137,8 @@ class LIBSVM(Problem):
     def evaluate(self, outputs: Tensor, targets: Tensor) -> dict[str, float]:
         with torch.no_grad():
             loss = self.loss(outputs, targets).item()
-        return {"loss": loss, "accuracy": ((outputs > 0) == (targets > 0)).double().mean().item()}
-
-    def _features(self) -> int:
-        if self.train is None:
-            return SETS[self.name].features
-        return self.features if self.features is not None else _load(self._source())[1]
+        predicted = outputs.argmax(-1) if outputs.ndim > targets.ndim else outputs > 0
+        return {"loss": loss, "accuracy": (predicted == targets).double().mean().item()}
 
     def _folders(self) -> list[Path]:
         return folders_of("libsvm", self.data_dir, _SUBFOLDERS)
@@ -175,14 +184,11 @@ class _Source:
 
 
 @lru_cache(maxsize=4)
-def _load(source: _Source) -> tuple[Data, int]:
-    """The data and its number of features."""
-    rows: list[SparseRows] = []
-    for path in source.paths():
-        labels = rows[0].labels if rows else None
-        rows.append(read_svmlight(path, source.features, labels))
-    parts = [pack(part) for part in rows]
+def _load(source: _Source) -> tuple[Data, int, int]:
+    """Return the data, the number of features and the number of classes."""
+    rows = read_svmlight_files(source.paths(), source.features, binary=source.name is not None)
+    parts = [as_split(part) for part in rows]
     whole, test = parts if len(parts) == 2 else hold_out(parts[0], TEST_FRACTION)
     train, held = hold_out(whole, source.validation)
     features = source.features or max(part.features for part in rows)
-    return Data(train=train, validation=held, test=test), features
+    return Data(train=train, validation=held, test=test), features, len(rows[0].labels)

@@ -1,17 +1,25 @@
 """The text format of SVMlight and LIBSVM, with errors that name the line."""
 
+import io
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from offbeat.problems.problem import DataError, Split
+from offbeat.problems.batch import Batch, to_device
+from offbeat.problems.samples import Samples, Split
+from offbeat.util.text import DataError, read_lines, read_text
 
 _MOST_FEATURES = 1 << 24
 """Indices are held as float32, which is exact up to here."""
+_MOST_PADDING = 32
+"""The largest factor by which padding may increase the size of a dataset."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -20,13 +28,13 @@ class SparseRows:
 
     Args:
         matrix: scipy's CSR matrix (N, features).
-        classes: of each sample, 0 for the smaller label and 1 for the larger (N,).
-        labels: the smaller and the larger label as they are in the file.
+        classes: of each sample, the position of its label in `labels` (N,).
+        labels: the distinct labels in the file, in increasing order.
     """
 
     matrix: Any
     classes: Any
-    labels: tuple[float, float]
+    labels: tuple[float, ...]
 
     @property
     def features(self) -> int:
@@ -36,48 +44,99 @@ class SparseRows:
 def read_svmlight(
     path: Path,
     features: int | None = None,
-    labels: tuple[float, float] | None = None,
+    labels: tuple[float, ...] | None = None,
     *,
     empty: bool = True,
 ) -> SparseRows:
-    """Read a file, which is unpacked first if its name ends in .gz or .bz2.
+    """Read one file; see `read_svmlight_files`."""
+    return read_svmlight_files([path], features, labels, empty=empty)[0]
+
+
+def read_svmlight_files(
+    paths: Sequence[Path],
+    features: int | None = None,
+    labels: tuple[float, ...] | None = None,
+    *,
+    empty: bool = True,
+    binary: bool = False,
+) -> list[SparseRows]:
+    """Read the files of one dataset. Indices start at 1 unless any of the files has an index 0.
 
     Args:
-        path: of the file.
-        features: the largest index that there may be; None for the largest that there is.
-        labels: the two that there may be; None for the two that there are.
-        empty: whether there may be samples without any feature.
+        paths: the training file first.
+        features: the number of features. By default, the largest index determines it.
+        labels: the allowed labels. By default, those in the first file.
+        empty: whether to allow samples without features.
+        binary: whether to reject more than two classes.
 
     Raises:
-        DataError: naming the line, if the file is damaged or says something else.
+        DataError: naming the line, if a file is invalid.
     """
-    # Here, because it takes a second to import and most problems do without.
-    from sklearn.datasets import load_svmlight_file
+    from scipy.sparse import csr_matrix
 
-    if not path.is_file():
-        raise DataError(f"file {path} does not exist")
-    try:
-        loader: Any = load_svmlight_file  # whose own annotations refuse a false `zero_based`
-        matrix, targets = loader(str(path), n_features=features, dtype=np.float64, zero_based=False)
-    except (ValueError, OSError, EOFError, OverflowError) as error:
-        reason = " ".join(str(error).split())
-        fault = _first_fault(path, features, labels, empty)
-        raise DataError(fault or f"{path}: {reason}") from error
-    found: list[float] = np.unique(targets).tolist()
-    if labels is None and len(found) == 2:
-        labels = (found[0], found[1])
-    sound = (
-        labels is not None
-        and np.isfinite(labels).all()
-        and set(found) <= set(labels)
-        and np.isfinite(matrix.data).all()
-        and matrix.shape[1] <= _MOST_FEATURES
-        and (empty or bool(np.diff(matrix.indptr).all()))
-    )
-    if not sound or labels is None:
-        fault = _first_fault(path, features, labels, empty)
-        raise DataError(fault or f"{path} has {_count(found)}; expected two classes")
-    return SparseRows(matrix=matrix, classes=(targets == labels[1]).astype(np.int64), labels=labels)
+    parsed = [_parse(path) for path in paths]
+    base = 0 if any((matrix.indices == 0).any() for matrix, _ in parsed) else 1
+    labels = labels or _labels(paths[0], parsed[0][1], binary)
+    most = min(features or _MOST_FEATURES, _MOST_FEATURES)
+    parts: list[SparseRows] = []
+    for path, (matrix, targets) in zip(paths, parsed, strict=True):
+        if (k := _first(matrix.indices - base >= most)) is not None:
+            row = int(np.searchsorted(matrix.indptr, k, side="right")) - 1
+            start = "" if base else ", which are numbered from 0"
+            raise _error(path, row, f"index {matrix.indices[k]} exceeds the {most} features{start}")
+        if (row := _first(~np.isin(targets, labels))) is not None:
+            raise _error(path, row, f"label {targets[row]:g} does not occur in the training data")
+        if not empty and (row := _first(np.diff(matrix.indptr) == 0)) is not None:
+            raise _error(path, row, "the sample has no features")
+        shape = (len(targets), features or max(matrix.shape[1] - base, 1))
+        shifted = csr_matrix((matrix.data, matrix.indices - base, matrix.indptr), shape=shape)
+        classes = np.searchsorted(labels, targets).astype(np.int64)
+        parts.append(SparseRows(matrix=shifted, classes=classes, labels=labels))
+    return parts
+
+
+@dataclass(frozen=True, eq=False)
+class RaggedSplit(Samples):
+    """Sparse samples without padding. The inputs of a batch are those of `SparseLinear`."""
+
+    rows: SparseRows
+    device: str = "cpu"
+
+    def __len__(self) -> int:
+        return len(self.rows.classes)
+
+    @property
+    def inputs(self) -> Tensor:
+        """All inputs, padded as by `pack`. This can take far more memory than `batch`."""
+        return pack(self.rows).inputs.to(self.device)
+
+    @property
+    def targets(self) -> Tensor:
+        return torch.from_numpy(self.rows.classes).to(self.device)
+
+    def batch(self, indices: Tensor) -> Batch:
+        chosen = self.take(indices)
+        matrix = chosen.rows.matrix
+        entries = np.stack([matrix.indices, matrix.data], axis=1).astype(np.float32)
+        inputs = torch.from_numpy(entries), torch.from_numpy(np.diff(matrix.indptr)).long()
+        return to_device(inputs, self.device), chosen.targets
+
+    def take(self, indices: Tensor) -> "RaggedSplit":
+        rows, k = self.rows, indices.cpu().numpy()
+        return replace(self, rows=replace(rows, matrix=rows.matrix[k], classes=rows.classes[k]))
+
+    def to(self, device: str) -> "RaggedSplit":
+        return replace(self, device=device)
+
+    def known_labels(self) -> Tensor:
+        return self.targets
+
+
+def as_split(rows: SparseRows) -> Samples:
+    """Return a padded split, which is faster, unless the rows differ too much in length."""
+    lengths = np.diff(rows.matrix.indptr)
+    padded, needed = len(lengths) * int(lengths.max()), rows.matrix.nnz + len(lengths)
+    return pack(rows) if padded <= _MOST_PADDING * needed else RaggedSplit(rows)
 
 
 def pack(rows: SparseRows) -> Split:
@@ -101,69 +160,84 @@ def pack(rows: SparseRows) -> Split:
     return Split(torch.from_numpy(packed), torch.from_numpy(rows.classes))
 
 
-def _first_fault(
-    path: Path, features: int | None, labels: tuple[float, float] | None, empty: bool
-) -> str | None:
-    """What is wrong with the first line that is, for the library does not say which."""
-    import bz2
-    import gzip
+def _parse(path: Path) -> tuple[Any, Any]:
+    """Return a file's CSR matrix, with indices as written, and the label of each row."""
+    # Here, because it takes a second to import and most problems do without.
+    from sklearn.datasets import load_svmlight_file
 
-    openers = {".gz": gzip.open, ".bz2": bz2.open}
-    most = _MOST_FEATURES if features is None else features
-    allowed = list(labels or ())
+    content = io.BytesIO(read_text(path).replace("\u00a0", " ").encode())
     try:
-        with openers.get(path.suffix, open)(path, "rb") as lines:
-            for number, line in enumerate(lines, 1):
-                words = line.split(b"#")[0].split()
-                fault = _fault(words, most, allowed, labels is None)
-                if not fault and len(words) == 1 and not empty:
-                    fault = "the sample has no features"
-                if fault:
-                    return f"{path}, line {number}: {fault}"
-    except (OSError, EOFError) as error:
-        return f"{path} cannot be read: {error}"
-    return None
+        loader: Any = load_svmlight_file  # whose own annotations refuse a boolean `zero_based`
+        matrix, targets = loader(content, dtype=np.float64, zero_based=True)
+        if not (np.isfinite(targets).all() and np.isfinite(matrix.data).all()):
+            raise ValueError("not all values are finite")
+    except (ValueError, OverflowError) as error:
+        # scikit-learn does not report the line.
+        for number, words in _samples(path):
+            if fault := _fault(words):
+                raise DataError(f"{path}, line {number}: {fault}") from error
+        raise DataError(f"{path}: {' '.join(str(error).split())}") from error
+    if not len(targets):
+        raise DataError(f"{path} has no samples")
+    return matrix, targets
 
 
-def _fault(words: list[bytes], most: int, labels: list[float], collect: bool) -> str | None:
-    """What is wrong with the words of a line; `labels` grows to two if they are collected."""
-    if not words:
-        return None
+def _labels(path: Path, targets: Any, binary: bool) -> tuple[float, ...]:
+    labels, firsts = np.unique(targets, return_index=True)
+    if len(labels) == 1:
+        raise DataError(f"{path} has only one label, {labels[0]:g}; expected at least two classes")
+    if len(labels) > 2 and binary:
+        rows = np.sort(firsts)[:3]
+        a, b, c = targets[rows]
+        raise _error(path, rows[2], f"label {c:g} is neither {a:g} nor {b:g}: expected two classes")
+    if len(labels) > 2 and (row := _first(targets % 1 != 0)) is not None:
+        raise _error(
+            path, row, f"label {targets[row]:g} is not an integer; regression is not supported"
+        )
+    return tuple(labels.tolist())
+
+
+def _first(mask: Any) -> int | None:
+    return int(mask.argmax()) if mask.any() else None
+
+
+def _samples(path: Path) -> Iterator[tuple[int, list[str]]]:
+    """Yield the line number and the words of each sample."""
+    for number, line in enumerate(read_lines(path), 1):
+        if words := line.partition("#")[0].split():
+            yield number, words
+
+
+def _error(path: Path, row: int, message: str) -> DataError:
+    number, _ = next(islice(_samples(path), row, None))
+    return DataError(f"{path}, line {number}: {message}")
+
+
+def _fault(words: list[str]) -> str | None:
+    """Return what is wrong with the syntax of a line, if anything."""
     try:
         label = float(words[0])
     except ValueError:
-        return f"{_text(words[0])} is not a label: a line must start with a number"
+        return f"{words[0][:40]!r} is not a label: a line must start with a number"
     if not math.isfinite(label):
         return f"label {label:g} is not finite"
-    if collect and label not in labels and len(labels) < 2:
-        labels.append(label)
-    if label not in labels:
-        return f"label {label:g} is neither {labels[0]:g} nor {labels[1]:g}: expected two classes"
-    before = 0
+    before = -1
     for word in words[1:]:
+        if word.startswith("qid:"):
+            continue
         try:
-            index_text, value_text = word.split(b":")
+            index_text, value_text = word.split(":")
             index, value = int(index_text), float(value_text)
         except ValueError:
-            return f"{_text(word)} is not an index:value pair"
-        if index < 1:
-            return f"index {index} is below 1"
+            return f"{word[:40]!r} is not an index:value pair"
+        if index < 0:
+            return f"index {index} is negative"
         if index <= before:
             order = "is repeated" if index == before else f"comes after {before}"
             return f"index {index} {order}: indices must increase"
-        if index > most:
-            return f"index {index} exceeds the {most} features"
+        if index > _MOST_FEATURES:
+            return f"index {index} exceeds the {_MOST_FEATURES} features"
         if not math.isfinite(value):
-            return f"{_text(word)} has a non-finite value"
+            return f"{word[:40]!r} has a non-finite value"
         before = index
     return None
-
-
-def _text(word: bytes) -> str:
-    return repr(word[:40].decode(errors="backslashreplace"))
-
-
-def _count(labels: list[float]) -> str:
-    if not labels:
-        return "no samples"
-    return f"only one label, {labels[0]:g}"

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .base import Topology
+from .edge_file import read_edges
 
 
 class Listed(Topology):
@@ -85,9 +86,10 @@ class Graph(Listed):
 class EdgeList(Listed):
     """A static graph read from a text file with one line `i j` per edge from rank i to rank j.
 
-    Ranks are separated by whitespace or a comma; `#` starts a comment. Edges are bidirectional
-    unless `directed`. The file is read once, at construction, and `path` is made absolute. Equality
-    compares the path, not the file's contents.
+    The file is a table with an optional header, or the output of networkx's `write_edgelist`, whose
+    attributes are ignored; `#` starts a comment. Edges are bidirectional unless `directed`. The
+    file is read once, at construction, and `path` is made absolute. Equality compares the path,
+    not the file's contents.
 
     Raises ValueError, with the line number, if the file is malformed.
     """
@@ -99,7 +101,7 @@ class EdgeList(Listed):
         path = Path(self.path).expanduser().absolute()
         object.__setattr__(self, "path", str(path))
         # No field: an experiment's file names the edge list and does not repeat it.
-        object.__setattr__(self, "_edges", _read_edges(path))
+        object.__setattr__(self, "_edges", read_edges(path))
 
     @property
     def edges(self) -> tuple[tuple[int, int], ...]:
@@ -206,25 +208,3 @@ def _require_ranks(name: str, edges: Iterable[tuple[int, int]], size: int) -> No
                 f"{name} has an edge ({i}, {j}) but {size} workers, ranked from 0: "
                 "renumber its nodes or change the number of workers"
             )
-
-
-def _read_edges(path: Path) -> tuple[tuple[int, int], ...]:
-    try:
-        lines = path.read_text(encoding="utf-8").splitlines()
-    except FileNotFoundError:
-        raise ValueError(f"edge list not found: {path}") from None
-    except (OSError, UnicodeDecodeError) as error:
-        raise ValueError(f"cannot read edge list {path}: {error}") from error
-    edges: list[tuple[int, int]] = []
-    for number, line in enumerate(lines, start=1):
-        ranks = line.partition("#")[0].replace(",", " ").split()
-        if not ranks:
-            continue
-        if len(ranks) != 2 or not all(rank.isdecimal() for rank in ranks):
-            raise ValueError(
-                f"{path}, line {number} is {line.strip()!r}: expected two ranks such as `0 1`"
-            )
-        edges.append((int(ranks[0]), int(ranks[1])))
-    if not edges:
-        raise ValueError(f"edge list {path} has no edges: expected lines such as `0 1`")
-    return tuple(edges)

@@ -189,8 +189,13 @@ def read_table(
     """
     text = read_text(path, what)
     if comments:
-        text = re.sub(r'(?m)^"?#.*|#.*', "", text)
+        text = without_comments(text)
     return parse_table(text, str(path), header=header, delimiter=delimiter, decimal=decimal)
+
+
+def without_comments(text: str) -> str:
+    """Remove `#` comments, keeping line numbers and spreadsheet errors such as #N/A."""
+    return re.sub(r'(?m)(?:^")?#(?!N/A|[A-Z/0]+[!?]).*', "", text) if "#" in text else text
 
 
 def parse_table(

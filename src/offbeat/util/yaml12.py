@@ -17,13 +17,74 @@ _NO_NUMBER = re.compile(r"\._[0-9_]*$")
 """jsonargparse takes it for one, and then fails."""
 
 
+MAX_DEPTH = 64
+"""The deepest nesting of mappings and lists."""
+MAX_ALIASED = 100_000
+"""The most values that the aliases of a document may expand to."""
+
+
+class Rejected(yaml.MarkedYAMLError):
+    """A document that PyYAML would accept has a duplicate key or exceeds a limit."""
+
+
 class _Loader(yaml.SafeLoader):
-    """A date is a text to it, which whoever wants one makes it of."""
+    """Keeps dates as strings, and rejects duplicate keys and documents beyond the limits."""
 
     yaml_implicit_resolvers: ClassVar = {
         first: [known for known in resolvers if known[0] != "tag:yaml.org,2002:timestamp"]
         for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
+    _depth = 0
+    _aliased = 0
+
+    def compose_node(self, parent: Any, index: Any) -> Any:
+        event: Any = self.peek_event()
+        _require_depth(self._depth, event.start_mark)
+        self._depth += 1
+        node: Any = super().compose_node(parent, index)
+        self._depth -= 1
+        if isinstance(event, yaml.AliasEvent):
+            self._count_expansion(node, self._depth, event.start_mark)
+        elif isinstance(node, yaml.MappingNode):
+            self._require_unique_keys(node)
+        return node
+
+    def _count_expansion(self, node: Any, depth: int, mark: yaml.Mark) -> None:
+        if node.end_mark is None:
+            raise _error("it contains a circular reference", mark)
+        _require_depth(depth, mark)
+        self._aliased += 1
+        if self._aliased > MAX_ALIASED:
+            raise _error(f"aliases expand to more than {MAX_ALIASED:,} values", mark)
+        if isinstance(node, yaml.CollectionNode):
+            for item in node.value:
+                for child in item if isinstance(item, tuple) else [item]:
+                    self._count_expansion(child, depth + 1, mark)
+
+    def _require_unique_keys(self, node: yaml.MappingNode) -> None:
+        lines: dict[str, int] = {}
+        for key, _ in node.value:
+            if isinstance(key, yaml.ScalarNode) and key.value != "<<":
+                mark: Any = key.start_mark
+                if key.value in lines:
+                    first = lines[key.value]
+                    raise _error(f"duplicate key {key.value!r}, first set on line {first}", mark)
+                lines[key.value] = mark.line + 1
+
+    def construct_number(self, node: Any) -> float:
+        """Read `1e3` as an integer, which both integer and float settings accept."""
+        value = self.construct_yaml_float(node)
+        exact = "e" in node.value.lower() and value.is_integer() and 1 < abs(value) < 2**53
+        return int(value) if exact else value
+
+
+def _require_depth(depth: int, mark: yaml.Mark) -> None:
+    if depth > MAX_DEPTH:
+        raise _error(f"nested more than {MAX_DEPTH} levels deep", mark)
+
+
+def _error(problem: str, mark: yaml.Mark) -> yaml.YAMLError:
+    return Rejected(problem=problem, problem_mark=mark)
 
 
 class _Dumper(yaml.SafeDumper):
@@ -32,15 +93,16 @@ class _Dumper(yaml.SafeDumper):
 
 _FLOAT, _BEGINNINGS = "tag:yaml.org,2002:float", list("-+.0123456789")
 _Loader.add_implicit_resolver(_FLOAT, _NUMBER, _BEGINNINGS)
+_Loader.add_constructor(_FLOAT, _Loader.construct_number)
 for _pattern in (_NUMBER, _NO_NUMBER):
     _Dumper.add_implicit_resolver(_FLOAT, _pattern, _BEGINNINGS)
 
 
 def load(text: str | bytes) -> Any:
-    """What it describes.
+    """Parse a YAML document.
 
     Raises:
-        yaml.YAMLError: nothing.
+        yaml.YAMLError: if it is invalid, has a duplicate key or exceeds a limit.
     """
     return yaml.load(text, _Loader)
 

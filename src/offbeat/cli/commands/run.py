@@ -27,6 +27,7 @@ from ..training import (
     summarize,
     train_and_save,
     training_parser,
+    with_config_options,
 )
 
 
@@ -35,7 +36,7 @@ def run(options: Sequence[str]) -> int:
     parser = training_parser("run")
     machines.add_options(parser)
     resuming.add_options(parser)
-    resumed, options = resuming.resumption(options)
+    resumed, options = resuming.resumption(with_config_options(parser, options))
     parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
     try:
         require_device(experiment.device)

@@ -35,7 +35,7 @@ from ..errors import UsageError, nearest, one_line
 from ..main import INTERRUPTED
 from ..output import console, progress_bar
 from ..parsers import HelpFormatter, parsed_options
-from ..training import checked, prepare_jobs
+from ..training import checked, prepare_jobs, with_config_options
 
 Table = tuple[str, list[Column], list[Column]]
 """A title, the columns that say what the rows are, and those that say what came of them."""
@@ -48,11 +48,11 @@ CLOSING = {"(": ")", "[": "]", "{": "}"}
 
 def sweep(options: Sequence[str]) -> int:
     """Run `offbeat sweep` and return its exit code."""
+    parser = experiment_parser("offbeat sweep", formatter_class=HelpFormatter)
+    _add_own(parser)
     if "--help" in options or "-h" in options:
-        parser = experiment_parser("offbeat sweep", formatter_class=HelpFormatter)
-        _add_own(parser)
         parser.parse_args(["--help"])
-    own, rest = _own(options)
+    own, rest = _own(with_config_options(parser, options))
     over = _over(own.over)
     cells = _cells(over, rest)
     prepare_jobs(own.jobs, cells[0].experiment)
@@ -167,7 +167,7 @@ def values_of(option: str, listed: str) -> list[str]:
     if len(parts) == 1 and parts[0].startswith("["):
         try:
             parsed = yaml.safe_load(parts[0])
-        except yaml.YAMLError:
+        except (yaml.YAMLError, RecursionError):
             raise UsageError(f"--over {option}: {parts[0]} is not a valid YAML list") from None
         return [value if isinstance(value, str) else label(value) for value in parsed]
     if "" in parts:

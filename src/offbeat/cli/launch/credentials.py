@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from ...transport.wire.tls import TLS, TLSError
+from ...util.text import DataError, read_text
 from ..errors import UsageError
 
 SECRET = "OFFBEAT_SECRET"
@@ -28,13 +29,12 @@ def shared_secret(file: str | None) -> bytes:
         except UnicodeDecodeError as error:
             raise UsageError(f"the secret in {origin} is not valid UTF-8") from error
     elif file is not None:
-        path, origin = Path(file), file
+        path, origin = Path(file).expanduser(), file
         try:
-            text = path.read_text(encoding="utf-8").strip()
+            text = read_text(path, "--secret").strip()
             mode = path.stat().st_mode
-        except (OSError, UnicodeDecodeError) as error:
-            reason = getattr(error, "strerror", None) or error
-            raise UsageError(f"cannot read --secret {file}: {reason}") from error
+        except (OSError, DataError) as error:
+            raise UsageError(str(error)) from error
         if mode & 0o077:
             raise UsageError(f"--secret {file} is accessible to other users: run chmod 600 {file}")
     else:

@@ -26,6 +26,7 @@ from ...runtime.training.world import World
 from ...transport.wire.addresses import address_towards
 from ...util import yaml12
 from ...util.errors import RunError
+from ...util.text import DataError, read_lines
 from ..errors import UsageError
 from .credentials import certificates
 from .joining import LIFELINE, endpoint, tcp_address
@@ -153,10 +154,9 @@ def read_machines(path: Path) -> list[Machine]:
         UsageError: it cannot be read, names none, or a line is wrong.
     """
     try:
-        lines = path.read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or error
-        raise UsageError(f"cannot read --nodes {path}: {reason}") from error
+        lines = read_lines(path, "--nodes")
+    except DataError as error:
+        raise UsageError(str(error)) from error
     found: list[Machine] = []
     for number, line in enumerate(lines, start=1):
         words = line.partition("#")[0].split()

@@ -1,0 +1,147 @@
+"""Read and merge config files as plain data, without importing anything that they name."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from ..util import yaml12
+from ..util.text import read_text
+from .config_diff import settings as flattened
+
+Config = dict[str, Any]
+
+_CLASS_KEYS = ("class_path", "init_args", "dict_kwargs")
+
+
+def read_settings(path: Path) -> Config:
+    """Read a config file, with dotted keys nested and each class's settings in `init_args`.
+
+    Raises:
+        ValueError: If the file cannot be read or parsed.
+    """
+    if (own := path / "experiment.yaml").exists():
+        raise ValueError(f"config file {path} is a directory; did you mean {own}?")
+    return _parse(read_text(path, "config file"), f"config file {path}")
+
+
+def inline(settings: Config) -> str:
+    """Return settings as one line in braces, which `--config` accepts in place of a path."""
+    return yaml12.dump(settings, default_flow_style=True, width=math.inf).strip()
+
+
+def with_settings(options: Sequence[str]) -> Iterator[tuple[str, Config | None]]:
+    """Yield (path, settings) for each `--config` and (option, None) for anything else."""
+    waiting = iter(options)
+    for option in waiting:
+        key, equals, value = option.partition("=")
+        if key != "--config":
+            yield option, None
+        elif not (path := value if equals else next(waiting, None)):
+            raise ValueError("--config needs the path of a YAML file")
+        elif path.startswith("{"):
+            yield path, _parse(path, "config text")
+        else:
+            yield path, read_settings(Path(path))
+
+
+def configs_in(options: Sequence[str]) -> tuple[list[Config], list[str]]:
+    """Return the settings of each `--config`, and the other options."""
+    found = list(with_settings(options))
+    files = [settings for _, settings in found if settings is not None]
+    return files, [option for option, settings in found if settings is None]
+
+
+def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
+    """Merge `above` over `below`, key by key. Another class or preset resets the settings.
+
+    Settings without a class apply to the class that `below` names.
+    """
+    result = dict(below)
+    for key, value in above.items():
+        old = result.get(key)
+        if isinstance(old, str) and isinstance(value, dict):
+            old = {"preset" if key == "cluster" else "class_path": old}
+        named = key == "cluster" and isinstance(value, dict) and "preset" in value
+        if isinstance(old, dict) and isinstance(value, dict) and not named:
+            if class_name(old) is not None and class_name(value) is None:
+                value = _normalized({"class_path": old["class_path"], **value}, key)
+            same = class_name(old) == class_name(value)
+            result[key] = merged(old, value) if same else value
+        else:
+            result[key] = value
+    return result
+
+
+def class_name(value: Any) -> str | None:
+    """Return the name, without its module, of the class that a setting selects."""
+    path = value.get("class_path") if isinstance(value, dict) else value
+    return path.rpartition(".")[2] if isinstance(path, str) else None
+
+
+def _parse(text: str, name: str) -> Config:
+    try:
+        content: Any = yaml12.load(text)
+    except (yaml.YAMLError, ValueError) as error:
+        mark = getattr(error, "problem_mark", None)
+        where = f", line {mark.line + 1}" if mark is not None else ""
+        problem = getattr(error, "problem", None) or str(error).partition("\n")[0]
+        invalid = "" if isinstance(error, yaml12.Rejected) else " is not valid YAML"
+        raise ValueError(f"{name}{where}{invalid}: {problem}") from error
+    if content is None:
+        return {}
+    if not isinstance(content, dict):
+        raise ValueError(f"{name} must be a mapping, with lines such as `seed: 1`")
+    try:
+        return _nested({str(key): value for key, value in content.items()})
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from error
+
+
+def _nested(content: Config) -> Config:
+    """Nest keys such as `budget.samples`, and reject two spellings of one setting."""
+    result: Config = {}
+    seen = set[str]()
+    for key in sorted(content, key=lambda key: (key != "cluster.preset", key.count("."))):
+        head, *parts = key.split(".", yaml12.MAX_DEPTH)
+        value = content[key]
+        if key == "workers" and value is None:
+            continue
+        for part in reversed(parts):
+            value = {int(part) if part.isdecimal() else part: value}
+        entry = {head.replace("-", "_"): _normalized(value, head)}
+        for name in [key] if parts else flattened(entry):
+            name = "cluster.workers" if name == "workers" else name.replace(".init_args", "")
+            if name in seen:
+                raise ValueError(f"{name} is set twice; remove one of them")
+            seen.add(name)
+        result = merged(result, entry)
+    return result
+
+
+def _normalized(value: Any, name: str) -> Any:
+    """Move settings that are next to `class_path` into `init_args`."""
+    if isinstance(value, list):
+        return [_normalized(item, name) for item in value]
+    if not isinstance(value, dict):
+        return value
+    result = {
+        key: _normalized(item, name if key == "init_args" else f"{name}.{key}")
+        for key, item in value.items()
+    }
+    if "class_path" not in result:
+        return result
+    if not isinstance(result["class_path"], str) or not result["class_path"]:
+        raise ValueError(f"{name} names no class; set {name}.class_path to the name of one")
+    arguments = result.get("init_args") or {}
+    if not isinstance(arguments, dict):
+        raise ValueError(f"{name}.init_args must be a mapping of settings, not {arguments!r}")
+    for key in [key for key in result if key not in _CLASS_KEYS]:
+        if key in arguments:
+            raise ValueError(f"{name}.{key} is set twice; remove one of them")
+        arguments[key] = result.pop(key)
+    return result | {"init_args": arguments} if arguments or "init_args" in result else result

@@ -1,0 +1,33 @@
+"""Read edge lists."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from ..util.tables import parse_table, without_comments
+from ..util.text import DataError, read_text
+
+
+def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
+    """Return the (source, target) ranks in a file, or raise DataError with the invalid line."""
+    text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # The attributes of networkx.
+    text = without_comments(text)
+    if re.fullmatch(r"[\d,\s]*", text) and not text.startswith(",0,1\n"):
+        text = re.sub(r"[,\t]", " ", text)  # Files typed by hand mix separators.
+    table = parse_table(text, str(path))
+    if not len(table):
+        raise DataError(f"edge list {path} has no edges: expected lines such as `0 1`")
+    source, target = table.find("source", "src", "from"), table.find("target", "dst", "to")
+    if source is None or target is None:
+        named = [k for k, name in enumerate(table.names) if name]
+        if len(named) != 2:
+            raise table.error(
+                0, "expected two ranks such as `0 1`, or columns named source and target"
+            )
+        source, target = named
+    edges = list(zip(table.numbers(source).tolist(), table.numbers(target).tolist(), strict=True))
+    for row, (i, j) in enumerate(edges):
+        if min(i, j) < 0 or i % 1 or j % 1:
+            raise table.error(row, f"expected two ranks such as `0 1`, got {i:g} and {j:g}")
+    return tuple((int(i), int(j)) for i, j in edges)
