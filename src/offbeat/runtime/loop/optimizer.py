@@ -31,6 +31,7 @@ from ..engine.tasks import Task
 from ..launch.rendezvous import Rendezvous
 from ..training.gradient_backends import EvaluationBuffer
 from ..worker.devices import as_in_any_thread, make_present
+from .checkpointing import Checkpoints
 from .consensus import common_model
 from .gradient_log import GradientLog
 from .gradients import UserGradients
@@ -40,7 +41,6 @@ from .nodes import Team
 from .optimizer_state import Memories, memories, remember_alike, take_over
 from .protocol.channel import RankGone, RankLeft
 from .startup import Terms, begin_alike, connected, require_possible
-from .state_dict import packed, require_one_save, unpacked
 from .trained_parameters import Trained, overwrite
 
 
@@ -116,6 +116,17 @@ class DistributedOptimizer(Optimizer):
                 self._log,
                 scaler=scaler,
                 clip_norm=clip_norm,
+            )
+            self._checkpoints = Checkpoints(
+                local=self._local,
+                trained=self._trained,
+                optimizer=optimizer,
+                settings=self._settings,
+                gradients=self._gradients,
+                is_recorded=record is not None,
+                new_nodes=self._new_nodes,
+                restart=self._go,
+                ending_on_error=self._ending_on_error,
             )
             self._begin(method, seed)
         except BaseException:
@@ -299,11 +310,7 @@ class DistributedOptimizer(Optimizer):
         if self._has_left:
             return self._user.state_dict()
         self._require_going_on("state_dict()")
-        with (
-            self._ending_on_error(bears_loss=True),
-            self._local.quiescence.standstill("state_dict()"),
-        ):
-            return packed(self._local, self._settings.now, self._user, self._gradients.scaled_steps)
+        return self._checkpoints.save()
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Resume from a saved state and load its parameters into the module.
@@ -319,20 +326,7 @@ class DistributedOptimizer(Optimizer):
             self._user.load_state_dict(dict(state_dict))
             return
         self._require_going_on("load_state_dict()")
-        if self._log is not None:
-            raise ValueError("a recorded job cannot be resumed; call distribute() without record")
-        saved = unpacked(state_dict, self._channel, self._user)
-        restored = self._local.checkpointer.restored(self._new_nodes(), saved)
-        with self._ending_on_error():
-            require_one_save(self._channel, state_dict)
-        with self._ending_on_error(), self._local.quiescence.standstill("load_state_dict()"):
-            for group, settings in zip(self.param_groups, state_dict["param_groups"], strict=True):
-                group.update(settings)
-            self._local.checkpointer.replace(restored)
-            # A scheduler may have changed them since the last step before they were saved.
-            self._settings.restore(state_dict["changed"])
-        self._gradients.scaled_steps = state_dict["scaled_steps"]
-        self._go()
+        self._checkpoints.load(state_dict)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
