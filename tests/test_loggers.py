@@ -4,6 +4,7 @@ import sys
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.plugins.hparams import metadata
 
 from offbeat import Budget, Cluster, simulate
 from offbeat.cli import main
@@ -57,18 +58,29 @@ def test_the_command_logs_into_the_run_directory(tmp_path):
     stored = events_of(tmp_path / "run/tensorboard")
     assert stored.Scalars("loss")
     assert stored.Tags()["tensors"] == ["settings/text_summary"]
+    content = stored.PluginTagToContent("hparams")[metadata.SESSION_START_INFO_TAG]
+    hyperparameters = metadata.parse_session_start_info_plugin_data(content).hparams
+    assert hyperparameters["cluster.workers"].number_value == 2
+    assert hyperparameters["method"].string_value.endswith("SGD")
 
 
-def test_wandb_offline_writes_its_file_and_calls_no_one(tmp_path, monkeypatch):
+def test_wandb_offline_writes_its_file_and_leaves_the_active_run_alone(tmp_path, monkeypatch):
     import wandb
 
     monkeypatch.setenv("WANDB_SILENT", "true")
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    (tmp_path / "active").mkdir()
+    quiet = wandb.Settings(console="off", x_disable_stats=True)
+    active = wandb.init(mode="offline", dir=tmp_path / "active", settings=quiet)
     logged = WeightsAndBiases(project="test", directory=tmp_path)
     try:
         run = simulate(SGD(), LeastSquares(), progress=logged, **SMALL)
         summary = dict(logged._run.summary)
-    finally:
         logged.close()
+        assert wandb.run is active
+        active.log({"own": 1})
+        assert "loss" not in dict(active.summary)
+    finally:
         wandb.teardown()
     last = run.metrics[-1]
     assert (summary["samples"], summary["seconds"]) == (last.samples, last.seconds)

@@ -49,7 +49,7 @@ class TensorBoard(Logger):
 
     Args:
         directory: Directory for the event files.
-        experiment: If given, its settings are logged as a text table.
+        experiment: If given, its settings are logged as hyperparameters and as a text table.
 
     Raises:
         ValueError: If TensorBoard is not installed.
@@ -72,8 +72,21 @@ class TensorBoard(Logger):
         return writer
 
     def __call__(self, row: Metrics) -> None:
+        if self._experiment is not None and "_writer" not in self.__dict__:
+            self._log_hyperparameters(self._experiment, row)
         for name, value in _finite(row).items():
             self._writer.add_scalar(name, value, row.samples, walltime=row.seconds)
+
+    def _log_hyperparameters(self, experiment: Experiment, row: Metrics) -> None:
+        """Log them in this run. `SummaryWriter.add_hparams` would create a second one."""
+        from torch.utils.tensorboard.summary import hparams
+
+        values = {
+            name: value if isinstance(value, int | float | str) else str(value)
+            for name, value in settings(experiment).items()
+        }
+        for summary in hparams(values, dict.fromkeys((*LOGGED, *row.extra))):
+            self._writer.file_writer.add_summary(summary, walltime=0)
 
     def close(self) -> None:
         if "_writer" in self.__dict__:
@@ -82,6 +95,8 @@ class TensorBoard(Logger):
 
 class WeightsAndBiases(Logger):
     """Log to a Weights & Biases run, with samples or seconds as the x-axis.
+
+    The logger creates its own run. A run that is already active is left untouched.
 
     Args:
         project: The project name.
@@ -105,6 +120,7 @@ class WeightsAndBiases(Logger):
         self._run = wandb.init(
             project=project,
             mode=mode,
+            reinit="create_new",
             dir=None if directory is None else str(directory),
             config={} if experiment is None else settings(experiment),
             # The system's load says nothing of virtual time, and output is the user's.
