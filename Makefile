@@ -5,6 +5,7 @@ BIN := .venv/bin
 READY := .venv/.ready
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 UV := $(BIN)/uv pip install --quiet --python $(BIN)/python
+CURVLINOPS := curvlinops-for-pytorch einconv einops linear-operator
 
 # Packages are installed without bytecode, so let Python cache it on first import.
 unexport PYTHONDONTWRITEBYTECODE
@@ -21,6 +22,8 @@ $(READY): pyproject.toml constraints.txt $(shell find src -name '*.c')
 	$(UV) -c constraints.txt -e '.[dev]' || $(PIP) -c constraints.txt -e '.[dev]'
 	# Tests use timm's optimizers as a reference. Those need none of timm's dependencies.
 	$(UV) -c constraints.txt --no-deps timm
+	# The analysis extra, without the unused dependencies that would install torchvision.
+	$(UV) -c constraints.txt --no-deps $(CURVLINOPS) || $(PIP) -c constraints.txt --no-deps $(CURVLINOPS)
 	touch $(READY)
 
 # Compare methods of every family in the simulator and write a report, then run one method as real

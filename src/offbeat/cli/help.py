@@ -131,6 +131,11 @@ COMMANDS = {
         synopsis="DIR ... [--out FILE]",
         examples=("runs/adpsgd", "runs/adpsgd runs/async --out both.html"),
     ),
+    "analyze": CommandHelp(
+        summary="Measure the sharpness and shape of the minima that runs reached.",
+        synopsis="RUN ... [OPTIONS]",
+        examples=("runs/adpsgd", "runs/adpsgd runs/async --eigenvalues 10 --out minima"),
+    ),
     "export": CommandHelp(
         summary="Export a run's trace for Perfetto or as CSV tables.",
         synopsis="DIR [OPTIONS]",

@@ -1,0 +1,110 @@
+"""Sharpness averaged over a ball, with a test of whether all directions are alike."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from .hessian import top_eigenpairs
+from .objective import Array, Batches, LossFunction, objective, require_at_least, require_positive
+
+RADII = (0.03, 0.1, 0.3, 1.0)
+MAX_SPREAD, MAX_TOP_RATIO = 0.25, 2.0
+"""A minimum is isotropic if it stays within these limits at every radius."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class BallSharpness:
+    """Means over points `w + e` of a p-norm ball. Each array has one entry per radius.
+
+    Args:
+        loss_change: the mean of `L(w + e) - L(w)`.
+        gradient_change: the mean of `|grad L(w + e) - grad L(w)|`, in the Euclidean norm.
+        spread: the coefficient of variation, over directions, of the gradient change per distance.
+        top_ratio: the gradient change along the top Hessian eigenvector, at the points' mean
+            Euclidean distance, divided by `gradient_change`.
+    """
+
+    p: float
+    radii: Array
+    loss_change: Array
+    gradient_change: Array
+    spread: Array
+    top_ratio: Array
+
+    @property
+    def verdict(self) -> str:
+        """One of "isotropic", "anisotropic" and, if the gradient overflowed, "undetermined"."""
+        if (self.spread > MAX_SPREAD).any() or (self.top_ratio > MAX_TOP_RATIO).any():
+            return "anisotropic"
+        return "isotropic" if np.isfinite(self.spread + self.top_ratio).all() else "undetermined"
+
+
+def ball_sharpness(
+    model: nn.Module,
+    loss_function: LossFunction,
+    batches: Batches,
+    radius: float | Sequence[float] | None = None,
+    p: float = 2.0,
+    *,
+    directions: int = 8,
+    seed: int = 0,
+) -> BallSharpness:
+    """Return the mean change of the loss and gradient over a ball around the parameters.
+
+    Points are uniform in the ball, and come in opposite pairs so the slope of the loss cancels.
+
+    Args:
+        radius: one or more radii, returned in ascending order. The default is 0.03 to 1, times
+            `d^(1/p - 1/2)` for `d` parameters, which gives similar distances for every `p`.
+        p: the order of the ball's norm, from 1 to `math.inf`.
+        directions: the number of pairs of points. All radii use the same directions.
+    """
+    require_at_least(1, p=p)
+    require_at_least(2, directions=directions)
+    radii = np.unique(np.asarray(RADII if radius is None else radius, dtype=np.float64))
+    require_positive("radius", *radii)
+    with objective(model, loss_function, batches, seed) as f:
+        if radius is None:
+            radii *= f.size ** (1 / p - 1 / 2)
+        center_loss, center_gradient = f.loss_and_gradient(f.center)
+
+        def changes(offset: Tensor) -> Array:
+            result = np.zeros((2, len(radii)))
+            for k, r in enumerate(radii.tolist()):
+                for step in (r, -r):
+                    loss, gradient = f.loss_and_gradient(f.center + step * offset)
+                    result[:, k] += loss - center_loss, float((gradient - center_gradient).norm())
+            return result / 2
+
+        generator = np.random.default_rng(seed)
+        lengths = np.zeros((directions, 1))
+        losses, gradients = np.zeros((2, directions, len(radii)))
+        for k in range(directions):
+            point = _point_in_unit_ball(f.size, p, generator)
+            lengths[k] = np.linalg.norm(point)
+            losses[k], gradients[k] = changes(torch.from_numpy(point).to(f.center))
+        _, top = changes(float(lengths.mean()) * top_eigenpairs(f, 1, 1e-2)[1])
+    slopes, mean = gradients / lengths, gradients.mean(0)
+    with np.errstate(divide="ignore", invalid="ignore"):
+        return BallSharpness(
+            p=p,
+            radii=radii,
+            loss_change=losses.mean(0),
+            gradient_change=mean,
+            spread=np.where(mean == 0, 0.0, slopes.std(0, ddof=1) / slopes.mean(0)),
+            top_ratio=np.where(top + mean == 0, 1.0, top / mean),
+        )
+
+
+def _point_in_unit_ball(size: int, p: float, generator: np.random.Generator) -> Array:
+    point = generator.uniform(-1, 1, size)
+    if math.isinf(p):
+        return point
+    point *= generator.gamma(1 + 1 / p, size=size) ** (1 / p)  # density exp(-|x|^p)
+    return point / ((np.abs(point) ** p).sum() + generator.exponential()) ** (1 / p)

@@ -1,0 +1,90 @@
+"""Sensitivity of the gradient to each standardized coefficient."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import ExitStack
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from .objective import Batches, LossFunction, Objective, objective, require_at_least
+
+MAX_COORDINATES = 256
+"""Models with more parameters are measured by layer by default."""
+
+
+def sensitivity(
+    model: nn.Module,
+    loss_function: LossFunction,
+    batches: Batches,
+    *,
+    by: Literal["coordinate", "layer"] | None = None,
+    probes: int = 8,
+    seed: int = 0,
+) -> dict[str, float]:
+    """Return how fast the gradient norm grows from a minimum along each standardized coefficient.
+
+    A weight of a linear or convolutional layer is standardized by multiplying it by the root mean
+    square `s` of its input (the standard deviation, for centered inputs), so the units of the
+    inputs do not matter. Other parameters have `s = 1`. With `D = diag(1 / s)`, the sensitivity of
+    coordinate `j` is `|D H D e_j|`.
+
+    Args:
+        by: "coordinate" gives keys such as `"fc.weight[0,3]"`. "layer" gives the root mean square
+            over each parameter tensor, and is the default above 256 parameters.
+        probes: the number of random vectors that estimate the values by layer.
+    """
+    if by not in (None, "coordinate", "layer"):
+        raise ValueError(f"by must be 'coordinate' or 'layer', not {by!r}")
+    require_at_least(1, probes=probes)
+    with objective(model, loss_function, batches, seed) as f:
+        inverse = _inverse_scales(f)
+        result: dict[str, float] = {}
+        if by == "layer" or (by is None and f.size > MAX_COORDINATES):
+            # For symmetric A and random signs z, the mean of (A z)_j^2 is |A e_j|^2.
+            squares = torch.zeros_like(inverse)
+            for _ in range(probes):
+                signs = 2 * torch.randint_like(inverse, 2) - 1
+                squares += (inverse * f.hessian_product(inverse * signs)).square() / probes
+            return {name: float(part.mean().sqrt()) for name, part in f.views(squares).items()}
+        unit = torch.zeros_like(inverse)
+        for name, part in f.views(unit).items():
+            for index in np.ndindex(*part.shape):
+                part[index] = 1
+                key = f"{name}[{','.join(map(str, index))}]" if index else name
+                result[key] = float((inverse * f.hessian_product(inverse * unit)).norm())
+                part[index] = 0
+        return result
+
+
+def _inverse_scales(f: Objective) -> Tensor:
+    """Return `1 / s` of shape (d,), with 0 for weights whose input is always zero."""
+    names = {id(parameter): name for name, parameter in f.parameters.items()}
+    squares = f.views(torch.zeros_like(f.center))
+    counts: Counter[str] = Counter()
+
+    def record(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
+        name, weight = names[id(layer.weight)], layer.weight
+        inputs = (*args, *kwargs.values())[0].detach().movedim(1 - weight.ndim, -1)
+        rows = inputs.reshape(-1, inputs.shape[-1])  # (positions, channels)
+        groups = getattr(layer, "groups", 1)
+        grouped = squares[name].view(groups, len(weight) // groups, weight.shape[1], -1)
+        grouped += rows.square().sum(0).view(groups, 1, -1, 1)
+        counts[name] += len(rows)
+
+    with ExitStack() as hooks:
+        for layer in f.model.modules():
+            standard = isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
+            if standard and id(layer.weight) in names:
+                hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
+        # With gradients enabled, Transformer layers do not take their fused path around the hooks.
+        for _ in f.batch_losses(f.center):
+            pass
+    inverse = torch.ones_like(f.center)
+    for name, part in f.views(inverse).items():
+        if counts[name]:
+            part.copy_((squares[name] / counts[name]).rsqrt().nan_to_num(posinf=0.0))
+    return inverse

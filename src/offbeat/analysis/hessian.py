@@ -1,0 +1,155 @@
+"""Eigenvalues, trace and spectral density of the Hessian, from Hessian-vector products."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from .objective import (
+    Array,
+    Batches,
+    LossFunction,
+    NotFinite,
+    Objective,
+    objective,
+    require_at_least,
+    require_positive,
+)
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """A Monte Carlo estimate."""
+
+    value: float
+    standard_error: float
+
+
+@dataclass(frozen=True, eq=False)
+class SpectralDensity:
+    """A smoothed density of eigenvalues that integrates to 1 over `grid`."""
+
+    grid: Array
+    density: Array
+
+
+def hessian_eigenvalues(
+    model: nn.Module,
+    loss_function: LossFunction,
+    batches: Batches,
+    k: int = 1,
+    *,
+    tolerance: float = 1e-3,
+    seed: int = 0,
+) -> Array:
+    """Return the `k` largest eigenvalues of the Hessian in descending order.
+
+    Uses restarted Lanczos iteration with a basis of `2k + 8` vectors. `tolerance` is relative.
+    """
+    require_at_least(1, k=k)
+    require_positive("tolerance", tolerance)
+    with objective(model, loss_function, batches, seed) as f:
+        return top_eigenpairs(f, k, tolerance)[0]
+
+
+def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array, Tensor]:
+    """Return the `k` largest eigenvalues, descending, and the first one's unit eigenvector."""
+    from scipy.sparse import linalg
+
+    if k > f.size:
+        raise ValueError(f"k must be at most the number of parameters, {f.size}, not {k}")
+
+    def multiply(vector: Array) -> Array:
+        return f.hessian_product(torch.tensor(vector.ravel()).to(f.center)).cpu().double().numpy()
+
+    basis = 2 * k + 8
+    if f.size <= 2 * basis:
+        values, vectors = np.linalg.eigh(np.stack([multiply(row) for row in np.eye(f.size)]))
+    else:
+        start = F.normalize(torch.randn(f.size, dtype=torch.float64), dim=0).numpy()
+        # A relative tolerance cannot be met at an eigenvalue of zero, so shift the spectrum.
+        shift = float(np.linalg.norm(multiply(start))) or 1.0
+        arpack: Any = linalg
+        shifted = arpack.LinearOperator(
+            (f.size, f.size), matvec=lambda x: multiply(x) + shift * x.ravel(), dtype=np.float64
+        )
+        values, vectors = arpack.eigsh(shifted, k, which="LA", v0=start, ncv=basis, tol=tolerance)
+        values = values - shift
+    order = np.argsort(-values)[:k]
+    return values[order], torch.tensor(vectors[:, order[0]]).to(f.center)
+
+
+def hessian_trace(
+    model: nn.Module,
+    loss_function: LossFunction,
+    batches: Batches,
+    *,
+    probes: int = 32,
+    seed: int = 0,
+) -> Estimate:
+    """Estimate the trace of the Hessian with Hutchinson's method. Requires curvlinops.
+
+    The result is exact if the model has at most `probes` parameters.
+    """
+    from .operator import HessianOperator, hutchinson_trace
+
+    require_at_least(2, probes=probes)
+    with objective(model, loss_function, batches, seed) as f:
+        hessian = HessianOperator(f)
+        if f.size <= probes:
+            units = (F.one_hot(k, f.size).to(f.center) for k in torch.arange(f.size))
+            return Estimate(sum(float(unit @ f.hessian_product(unit)) for unit in units), 0.0)
+        # One probe per call keeps the memory independent of `probes`.
+        values = np.array([float(hutchinson_trace(hessian, 1)) for _ in range(probes)])
+    return Estimate(float(values.mean()), float(values.std(ddof=1) / probes**0.5))
+
+
+def spectral_density(
+    model: nn.Module,
+    loss_function: LossFunction,
+    batches: Batches,
+    *,
+    steps: int = 32,
+    probes: int = 2,
+    seed: int = 0,
+) -> SpectralDensity:
+    """Estimate the density of the Hessian's eigenvalues. Requires curvlinops.
+
+    Uses stochastic Lanczos quadrature. More `steps` resolve finer detail; more `probes` reduce the
+    variance.
+    """
+    from .operator import HessianOperator, spectrum
+
+    require_at_least(2, steps=steps)
+    require_at_least(1, probes=probes)
+
+    def quadrature(hessian: HessianOperator) -> tuple[Tensor, Tensor]:
+        # Lanczos iteration can divide by zero once it has found every distinct eigenvalue.
+        for count in range(min(steps, hessian.shape[0]), 1, -1):
+            with suppress(NotFinite):
+                return spectrum.fast_lanczos(hessian, count)
+        return spectrum.fast_lanczos(hessian, 1)
+
+    with objective(model, loss_function, batches, seed) as f:
+        rules = [quadrature(HessianOperator(f)) for _ in range(probes)]
+    low = min(0.0, *(float(nodes.min()) for nodes, _ in rules))
+    high = max(0.0, *(float(nodes.max()) for nodes, _ in rules))
+    curves = [
+        spectrum.lanczos_approximate_spectrum_from_iter(
+            # The number of nodes sets the kernel's width, so pad with nodes of zero weight.
+            (F.pad(nodes, (0, steps - len(nodes))), F.pad(vectors, (0, steps - len(nodes)))),
+            boundaries=(low, high) if low < high else (-1.0, 1.0),
+            num_points=16 * steps,
+            kappa=3.0,
+            margin=2 / steps,
+        )
+        for nodes, vectors in rules
+    ]
+    density = torch.stack([density for _, density in curves]).mean(0)
+    return SpectralDensity(curves[0][0].cpu().double().numpy(), density.cpu().double().numpy())

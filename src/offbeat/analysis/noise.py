@@ -1,0 +1,55 @@
+"""The gradient noise scale."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from .objective import Batches, LossFunction, objective
+
+
+@dataclass(frozen=True, kw_only=True)
+class GradientNoise:
+    """The noise and signal of the stochastic gradient.
+
+    Args:
+        variance: the trace of the covariance of one sample's gradient.
+        squared_norm: the squared norm of the full gradient.
+        scale: their ratio, the batch size at which noise and signal are equal. It is infinite if
+            the full gradient cannot be distinguished from zero.
+    """
+
+    variance: float
+    squared_norm: float
+    scale: float
+
+
+def gradient_noise_scale(
+    model: nn.Module, loss_function: LossFunction, batches: Batches, *, fraction: float = 0.0
+) -> GradientNoise:
+    """Estimate the gradient noise scale from the variation between shuffled batches.
+
+    Many small batches give the best estimate. With one target per token, the unit is tokens.
+
+    Args:
+        fraction: the fraction of the dataset that the batches cover; 0 for independent samples.
+    """
+    if not 0 <= fraction <= 1:
+        raise ValueError(f"fraction must be between 0 and 1, not {fraction}")
+    with objective(model, loss_function, batches) as f:
+        mean, squares, samples, count = torch.zeros_like(f.center), 0.0, 0.0, 0
+        for loss, weight in f.batch_losses(f.center):  # Welford's algorithm, weighted
+            deviation = f.differentiate(loss) - mean
+            squares += float(deviation.square().sum()) * weight * samples / (samples + weight)
+            samples += weight
+            count += 1
+            mean.add_(deviation, alpha=weight / samples)
+    if count < 2:
+        raise ValueError("the gradient noise scale needs at least 2 batches; use smaller batches")
+    variance = squares / (count - 1)
+    signal = max(float(mean.square().sum()) - (1 - fraction) * variance / samples, 0.0)
+    scale = variance / signal if signal else math.inf
+    return GradientNoise(variance=variance, squared_norm=signal, scale=scale)

@@ -1,0 +1,171 @@
+"""A model's mean loss over fixed batches, as a function of one flat parameter vector."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from ..problems import Problem
+from ..problems.batch import IGNORED, as_batch, call_model, leaves, to_device
+
+LossFunction = Callable[[Any, Any], Tensor]
+Batches = Iterable[Any]
+Array = NDArray[np.float64]
+
+
+class NotFinite(ValueError):
+    """The loss or one of its derivatives is infinite or NaN."""
+
+
+class Objective:
+    """The loss, gradient and Hessian-vector product. Create one with `objective`."""
+
+    def __init__(self, model: nn.Module, loss_function: LossFunction, batches: Batches) -> None:
+        self.model, self.loss_function = model, loss_function
+        self.parameters = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        if not self.parameters:
+            raise ValueError("the model has no parameters that require gradients")
+        for name, parameter in self.parameters.items():
+            if parameter.dtype not in (torch.float32, torch.float64):
+                raise ValueError(
+                    f"parameter {name} is {parameter.dtype}; convert the model to float32"
+                )
+        self.center = torch.cat([p.detach().reshape(-1) for p in self.parameters.values()])
+        self.size = self.center.numel()
+        self.batches = [as_batch(batch) for batch in batches]
+        self.center_loss = self.loss(self.center)
+        if not math.isfinite(self.center_loss):
+            raise NotFinite(f"the loss is {self.center_loss}; a diverged model cannot be analyzed")
+
+    def views(self, vector: Tensor) -> dict[str, Tensor]:
+        """Split a (d,) vector into views with the names and shapes of the parameters."""
+        parts = vector.split([p.numel() for p in self.parameters.values()])
+        named = zip(self.parameters.items(), parts, strict=True)
+        return {name: part.view(p.shape) for (name, p), part in named}
+
+    def batch_losses(self, point: Tensor) -> Iterator[tuple[Tensor, float]]:
+        """Yield each batch's mean loss at `point`, and the number of terms in that mean."""
+        for name, view in self.views(point).items():
+            self.parameters[name].data = view.to(self.parameters[name].dtype)
+        empty = True
+        for batch in self.batches:
+            inputs, targets = to_device(batch, str(point.device))
+            outputs = call_model(self.model, inputs)
+            loss = self.loss_function(outputs, targets)
+            if loss.numel() != 1:
+                raise ValueError(
+                    f"loss_function returned shape {tuple(loss.shape)}; return the mean loss"
+                )
+            if weight := self._weight(inputs, outputs, targets):
+                empty = False
+                yield loss.sum(), weight
+        if empty:
+            raise ValueError(
+                "batches has no samples; pass a list or DataLoader of (inputs, targets)"
+            )
+
+    def loss(self, point: Tensor) -> float:
+        with torch.no_grad():
+            terms = [(loss.item(), weight) for loss, weight in self.batch_losses(point)]
+        return sum(loss * weight for loss, weight in terms) / sum(weight for _, weight in terms)
+
+    def loss_and_gradient(self, point: Tensor) -> tuple[float, Tensor]:
+        total, count, gradient = 0.0, 0.0, torch.zeros_like(point)
+        for loss, weight in self.batch_losses(point):
+            gradient.add_(self.differentiate(loss), alpha=weight)
+            total += weight * loss.item()
+            count += weight
+        return total / count, gradient.div_(count)
+
+    def hessian_product(self, vector: Tensor) -> Tensor:
+        count, product = 0.0, torch.zeros_like(self.center)
+        # Fused attention has no second derivative.
+        with sdpa_kernel(SDPBackend.MATH):
+            for loss, weight in self.batch_losses(self.center):
+                slope = self.differentiate(loss, create_graph=True) @ vector
+                if slope.requires_grad:
+                    product.add_(self.differentiate(slope), alpha=weight)
+                count += weight
+        if not product.isfinite().all():
+            raise NotFinite("the Hessian is not finite; check that training did not diverge")
+        return product.div_(count)
+
+    def differentiate(self, scalar: Tensor, *, create_graph: bool = False) -> Tensor:
+        """Return the (d,) gradient of `scalar` without changing any `.grad`."""
+        parts = torch.autograd.grad(
+            scalar, [*self.parameters.values()], create_graph=create_graph, materialize_grads=True
+        )
+        return torch.cat([part.reshape(-1) for part in parts])
+
+    def _weight(self, inputs: Any, outputs: Any, targets: Any) -> float:
+        problem = getattr(self.loss_function, "__self__", None)
+        if isinstance(problem, Problem):
+            if (weight := problem.evaluation_weight(outputs, targets)) is not None:
+                return weight
+        elif isinstance(targets, Tensor) and targets.dtype == torch.int64:
+            return int((targets != IGNORED).sum())
+        tensors = (x for x in leaves([targets, inputs]) if isinstance(x, Tensor) and x.ndim)
+        return next(map(len, tensors), 1)
+
+
+@contextmanager
+def objective(
+    model: nn.Module, loss_function: LossFunction, batches: Batches, seed: int = 0
+) -> Generator[Objective]:
+    """Yield the model's objective with torch seeded, then restore the model and random state.
+
+    Parameters and buffers point to other storage in the block, so theirs is never written.
+    """
+    require_at_least(0, seed=seed)
+    # Directions drawn with the seed that initialized the model would correlate with its weights.
+    seed = zlib.crc32(f"analysis {seed}".encode())
+    with ExitStack() as stack:
+
+        def override(owner: object, name: str, value: object) -> None:
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+
+        gpus = sorted({p.get_device() for p in model.parameters() if p.is_cuda})
+        stack.enter_context(torch.random.fork_rng(devices=gpus))
+        for generator in (
+            torch.default_generator,
+            *(torch.cuda.default_generators[k] for k in gpus),
+        ):
+            generator.manual_seed(seed)
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.enable_grad())
+        for parameter in model.parameters():
+            override(parameter, "data", parameter.data)
+        for buffer in model.buffers():
+            override(buffer, "data", buffer.data.clone())
+        for module in model.modules():
+            override(module, "training", False)
+            if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+                override(module, "sparse", False)
+            if isinstance(module, nn.RNNBase):
+                # cuDNN's recurrent kernels cannot be differentiated in eval mode.
+                override(torch.backends.cudnn, "enabled", False)
+        yield Objective(model, loss_function, batches)
+
+
+def require_at_least(minimum: int, **values: float) -> None:
+    for name, value in values.items():
+        if not value >= minimum:
+            raise ValueError(f"{name} must be at least {minimum}, not {value}")
+
+
+def require_positive(name: str, *values: float) -> None:
+    if not values:
+        raise ValueError(f"{name} is empty; pass at least one value")
+    for value in values:
+        if not 0 < value < math.inf:
+            raise ValueError(f"{name} must be positive and finite, not {value}")

@@ -1,0 +1,49 @@
+"""The Hessian as a curvlinops operator. Importing this module requires the `analysis` extra."""
+
+from __future__ import annotations
+
+import warnings
+
+import torch
+from torch import Tensor
+
+from .objective import Objective
+
+try:
+    # Its dependency linear_operator uses the deprecated torch.jit.script.
+    with warnings.catch_warnings(action="ignore"):
+        from curvlinops import hutchinson_trace
+        from curvlinops._torch_base import PyTorchLinearOperator
+        from curvlinops.papyan2020traces import spectrum
+except ImportError as error:
+    raise ImportError(
+        "the Hessian trace and spectral density require curvlinops: "
+        "pip install 'offbeat[analysis]'",
+        name="curvlinops",
+    ) from error
+
+__all__ = ["HessianOperator", "hutchinson_trace", "spectrum"]
+
+
+class HessianOperator(PyTorchLinearOperator):
+    """Multiplies by double backward.
+
+    curvlinops' own `HessianLinearOperator` uses `torch.func`, which fewer models support.
+    """
+
+    SELF_ADJOINT = True
+
+    def __init__(self, objective: Objective) -> None:
+        super().__init__([(objective.size,)], [(objective.size,)])
+        self.objective = objective
+
+    def _matmat(self, X: list[Tensor]) -> list[Tensor]:
+        return [torch.stack([self.objective.hessian_product(x) for x in X[0].T], dim=1)]
+
+    @property
+    def device(self) -> torch.device:
+        return self.objective.center.device
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self.objective.center.dtype

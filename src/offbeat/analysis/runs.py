@@ -1,0 +1,207 @@
+"""Apply every measure to the final model of a run."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Literal, TypeVar, get_args
+
+import torch
+from torch import nn
+
+from ..experiments.runs import Run
+from ..problems.batch import Batch
+from ..problems.evaluation import evaluation_batch_size, mean_metrics
+from ..problems.samples import Samples
+from ..problems.seeding import GlobalRandomState
+from ..runtime.training.models import Models
+from .ball import BallSharpness, ball_sharpness
+from .coordinates import sensitivity
+from .hessian import Estimate, SpectralDensity, hessian_eigenvalues, hessian_trace, spectral_density
+from .noise import GradientNoise, gradient_noise_scale
+from .objective import Array, NotFinite, require_at_least, require_positive
+from .slices import LossPath, LossSlice, loss_path, loss_slice
+
+T = TypeVar("T")
+Measure = Literal[
+    "eigenvalues", "trace", "density", "ball", "sensitivity", "noise", "slice", "surface", "path"
+]
+SplitName = Literal["train", "validation", "test"]
+MEASURES: tuple[Measure, ...] = get_args(Measure)
+NOISE_BATCHES = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """What to measure, and on which data.
+
+    Args:
+        measures: Measures to compute, such as [eigenvalues,ball].
+        split: Data split that defines the loss.
+        samples: Maximum number of samples of the split.
+        batch_size: Samples per forward pass. Lower it to save memory.
+        eigenvalues: Number of top Hessian eigenvalues.
+        radii: Radii of the ball, such as [0.1,1]. Defaults to 0.03 to 1 for p = 2.
+        p: Order of the ball's norm, from 1 to inf.
+        directions: Number of random directions in the ball.
+        probes: Number of random vectors for the Hessian trace.
+        seed: Seed of the random directions.
+        device: Device to compute on.
+    """
+
+    measures: tuple[Measure, ...] = MEASURES
+    split: SplitName = "train"
+    samples: int = 1024
+    batch_size: int | None = None
+    eigenvalues: int = 5
+    radii: tuple[float, ...] | None = None
+    p: float | Literal["inf"] = 2.0
+    directions: int = 8
+    probes: int = 32
+    seed: int = 0
+    device: str = "cpu"
+
+    def __post_init__(self) -> None:
+        if not self.measures or set(self.measures) - set(MEASURES):
+            raise ValueError(
+                f"measures must list some of {', '.join(MEASURES)}; got {self.measures}"
+            )
+        if self.split not in get_args(SplitName):
+            raise ValueError(f"split must be train, validation or test, not {self.split!r}")
+        require_at_least(0, seed=self.seed)
+        require_at_least(1, eigenvalues=self.eigenvalues, p=float(self.p))
+        require_at_least(2, samples=self.samples, directions=self.directions, probes=self.probes)
+        if self.batch_size is not None:
+            require_at_least(1, batch_size=self.batch_size)
+        if self.radii is not None:
+            require_positive("radii", *self.radii)
+        try:
+            torch.zeros(1, device=self.device).item()
+        except (AssertionError, ImportError, RuntimeError) as error:
+            raise ValueError(f"device {self.device!r} is not available; use cpu") from error
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Analysis:
+    """The measures of one model on `samples` samples. Measures that were not computed are None."""
+
+    samples: int
+    loss: float
+    parameter_norm: float
+    eigenvalues: Array | None
+    trace: Estimate | None
+    density: SpectralDensity | None
+    ball: BallSharpness | None
+    sensitivity: dict[str, float] | None
+    noise: GradientNoise | None
+    slice: LossSlice | None
+    surface: LossSlice | None
+    notes: list[str]
+
+    def summary(self) -> dict[str, Any]:
+        """Return the scalar results. Those of the ball are for its largest radius."""
+        row: dict[str, Any] = {"loss": self.loss, "parameter_norm": self.parameter_norm}
+        if self.eigenvalues is not None:
+            row["top_eigenvalue"] = float(self.eigenvalues[0])
+        if self.trace:
+            row |= {"trace": self.trace.value, "trace_error": self.trace.standard_error}
+        if self.ball:
+            row["radius"] = float(self.ball.radii[-1])
+            for name in ("loss_change", "gradient_change", "spread", "top_ratio"):
+                row[name] = float(getattr(self.ball, name)[-1])
+            row["verdict"] = self.ball.verdict
+        if self.sensitivity:
+            name, value = max(self.sensitivity.items(), key=lambda item: item[1])
+            row |= {"max_sensitivity": value, "most_sensitive": name}
+        if self.noise:
+            row["noise_scale"] = self.noise.scale
+        return row
+
+
+def analyze(
+    run: Run, settings: Settings | None = None, progress: Callable[[str], object] | None = None
+) -> Analysis:
+    """Measure the shape of the loss around the final model of a run.
+
+    A measure that needs a missing package, or a derivative that the model lacks, is skipped and
+    explained in `notes`. `progress` receives the name of each measure before it starts.
+
+    Raises:
+        ValueError: if the run diverged, or its parameters no longer fit its problem's model.
+    """
+    settings = settings or Settings()
+    problem, seed = run.experiment.problem, settings.seed
+    model, samples, size = _prepare(run, settings)
+    with torch.no_grad(), GlobalRandomState(seed).active():
+        loss = mean_metrics(problem, model, samples, size)["loss"]
+    if not math.isfinite(loss):
+        raise NotFinite(f"the loss is {loss}; a diverged model cannot be analyzed")
+    batches = _batches(samples, size, seed)
+    notes: list[str] = []
+
+    def measure(name: Measure, function: Callable[..., T], **options: Any) -> T | None:
+        if name not in settings.measures:
+            return None
+        if progress:
+            progress(name)
+        data = batches
+        if name == "noise":
+            data = _batches(samples, min(size, math.ceil(len(samples) / NOISE_BATCHES)), seed)
+        try:
+            return function(model, problem.loss, data, **options)
+        except (ImportError, RuntimeError, NotFinite) as error:
+            notes.append(f"skipped {name}: {' '.join(str(error).split())}")
+            return None
+
+    k = min(settings.eigenvalues, len(run.vector))
+    fraction = len(samples) / len(getattr(problem.data(), settings.split))
+    ball = {"radius": settings.radii, "p": float(settings.p), "directions": settings.directions}
+    return Analysis(
+        samples=len(samples),
+        loss=loss,
+        parameter_norm=float(run.vector.double().norm()),
+        eigenvalues=measure("eigenvalues", hessian_eigenvalues, k=k, seed=seed),
+        trace=measure("trace", hessian_trace, probes=settings.probes, seed=seed),
+        density=measure("density", spectral_density, seed=seed),
+        ball=measure("ball", ball_sharpness, seed=seed, **ball),
+        sensitivity=measure("sensitivity", sensitivity, seed=seed),
+        noise=measure("noise", gradient_noise_scale, fraction=fraction),
+        slice=measure("slice", loss_slice, seed=seed),
+        surface=measure("surface", loss_slice, dimensions=2, points=11, seed=seed),
+        notes=notes,
+    )
+
+
+def path_between(first: Run, second: Run, settings: Settings | None = None) -> LossPath:
+    """Return the first run's loss on the line between the final models of two runs."""
+    settings = settings or Settings()
+    model, samples, size = _prepare(first, settings)
+    batches = _batches(samples, size, settings.seed)
+    return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
+
+
+def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
+    """Return the final model, a shuffled sample of the data and the batch size."""
+    problem = run.experiment.problem
+    with GlobalRandomState(settings.seed).active():
+        model = Models(problem, run.experiment.seed, torch.device(settings.device)).make().eval()
+        try:
+            model.load_state_dict(run.state_dict)
+        except RuntimeError as error:
+            raise ValueError(
+                "the saved parameters do not fit the problem's model; restore the code that the "
+                f"run used ({' '.join(str(error).split())})"
+            ) from error
+        samples: Samples = getattr(problem.data(), settings.split).sample(settings.samples)
+        if not len(samples):
+            raise ValueError(f"the {settings.split} split is empty; choose another split")
+        if not samples.sequential:
+            samples = samples.take(torch.randperm(len(samples)))
+        samples = samples.to(settings.device)
+        return model, samples, settings.batch_size or evaluation_batch_size(problem, model, samples)
+
+
+def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:
+    with GlobalRandomState(seed).active():
+        return list(samples.batches(size))

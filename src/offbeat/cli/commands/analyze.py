@@ -1,0 +1,101 @@
+"""`offbeat analyze RUN...`"""
+
+from __future__ import annotations
+
+import dataclasses
+import shlex
+from collections import Counter
+from collections.abc import Sequence
+
+from rich.table import Table
+from rich.text import Text
+
+from ... import analysis
+from ...experiments.runs import Run
+from ...report.analysis import Results, write_page
+from ...report.html.names import problem_key
+from ...report.html.sources import find_runs, named_runs
+from ...util.notices import say
+from ..directories import output_directory
+from ..errors import UsageError, one_line
+from ..output import console, progress_bar
+from ..parsers import command_parser, parsed_options, usage_error
+
+RUNS_PER_TABLE = 4
+
+
+def analyze(options: Sequence[str]) -> int:
+    """Run `offbeat analyze` and return its exit code."""
+    parser = command_parser("analyze")
+    parser.add_argument(
+        "directories",
+        type=str,
+        nargs="*",
+        default=[],
+        help="Run directories, or directories that contain runs. Imports the code that they name.",
+    )
+    parser.add_argument(
+        "--out", type=str | None, help="Output directory. Defaults to one in runs/."
+    )
+    parser.add_class_arguments(analysis.Settings, as_group=False)
+    parsed = parsed_options(parser, parser.parse_args, options)
+    if not parsed.directories:
+        raise UsageError("nothing to analyze; specify at least one run directory")
+    with output_directory(parsed.out, "analysis") as out:
+        fields = dataclasses.fields(analysis.Settings)
+        results = Results(analysis.Settings(**{field.name: parsed[field.name] for field in fields}))
+        entries = named_runs(find_runs(parsed.directories))
+        counts = Counter(entry.name for entry in entries)
+        runs: dict[str, Run] = {}
+        for entry in entries:
+            name = entry.name if counts[entry.name] == 1 else f"{entry.name} ({entry.directory})"
+            runs[name], results.directories[name] = entry.run, str(entry.directory)
+        _measure(runs, results)
+        if not results.analyses:
+            raise UsageError("; ".join(results.notes))
+        results.save(out)
+        write_page(results, out / "report.html", shlex.join(["offbeat", "analyze", *options]))
+    _print(results)
+    print(f"wrote report.html, analysis.csv and analysis.json to {out}")
+    return 0 if len(results.analyses) == len(runs) else 1
+
+
+def _measure(runs: dict[str, Run], results: Results) -> None:
+    """Analyze each run, and its path from the first run of the same problem."""
+    settings, origins = results.settings, dict[str, str]()
+    with progress_bar("analyze", len(runs), "runs") as bar:
+
+        def show(measure: str) -> None:
+            if bar:
+                bar.update(bar.task_ids[0], completed=len(results.analyses), now=measure)
+
+        for name, run in runs.items():
+            try:
+                result = results.analyses[name] = analysis.analyze(run, settings, show)
+                origin = origins.setdefault(problem_key(run), name)
+                if origin != name and "path" in settings.measures:
+                    results.paths[origin, name] = analysis.path_between(runs[origin], run, settings)
+            except Exception as error:
+                reason = usage_error(error, one_line)
+                results.notes.append(f"cannot analyze {results.directories[name]}: {reason}")
+                continue
+            results.notes += [note for note in result.notes if note not in results.notes]
+            if run.error:
+                results.notes.append(f"{name} ended with an error: {one_line(run.error)}")
+    if len(origins) > 1:
+        results.notes.append("the runs use different problems, so their losses are not comparable")
+
+
+def _print(results: Results) -> None:
+    names, rows = list(results.analyses), results.table()
+    for start in range(0, len(names), RUNS_PER_TABLE):
+        columns = slice(start, start + RUNS_PER_TABLE)
+        table = Table(box=None, pad_edge=False)
+        table.add_column(no_wrap=True)
+        for name in names[columns]:
+            table.add_column(Text(name), justify="right", overflow="fold")
+        for title, cells in rows.items():
+            table.add_row(title, *map(Text, cells[columns]))
+        console().print(table, "")
+    for note in results.notes:
+        say(note)

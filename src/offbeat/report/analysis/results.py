@@ -1,0 +1,93 @@
+"""Analyses of several runs as a table, CSV and JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ...analysis import Analysis, LossPath, Settings
+from ...util.csv_output import write_rows
+from ...util.files import whole
+
+TITLES = {
+    "loss": "loss",
+    "parameter_norm": "parameter norm",
+    "top_eigenvalue": "top Hessian eigenvalue",
+    "trace": "Hessian trace",
+    "trace_error": "trace standard error",
+    "radius": "ball radius",
+    "loss_change": "mean loss change",
+    "gradient_change": "mean gradient change",
+    "spread": "spread over directions",
+    "top_ratio": "top direction / mean",
+    "verdict": "shape",
+    "max_sensitivity": "largest sensitivity",
+    "most_sensitive": "most sensitive",
+    "noise_scale": "gradient noise scale",
+    "distance": "distance to first run",
+    "barrier": "barrier to first run",
+}
+
+
+@dataclass
+class Results:
+    """Analyses and directories by run name, and paths by the names of their two ends."""
+
+    settings: Settings
+    analyses: dict[str, Analysis] = field(default_factory=dict[str, Analysis])
+    paths: dict[tuple[str, str], LossPath] = field(default_factory=dict[tuple[str, str], LossPath])
+    directories: dict[str, str] = field(default_factory=dict[str, str])
+    notes: list[str] = field(default_factory=list[str])
+
+    def columns(self) -> dict[str, list[Any]]:
+        """Return each scalar result for all runs, with None where it is missing."""
+        rows = {name: analysis.summary() for name, analysis in self.analyses.items()}
+        for (_, name), path in self.paths.items():
+            rows[name] |= {"distance": path.distance, "barrier": path.barrier}
+        keys = [key for key in TITLES if any(key in row for row in rows.values())]
+        return {key: [row.get(key) for row in rows.values()] for key in keys}
+
+    def table(self) -> dict[str, list[str]]:
+        """Return `columns`, titled and formatted for display."""
+        return {TITLES[key]: list(map(_cell, values)) for key, values in self.columns().items()}
+
+    def save(self, directory: Path) -> None:
+        """Write the scalars to analysis.csv, and all results to analysis.json."""
+        columns = {
+            "run": list(self.analyses),
+            "directory": [self.directories.get(name) for name in self.analyses],
+            **self.columns(),
+        }
+        write_rows(directory / "analysis.csv", columns, zip(*columns.values(), strict=True))
+        document = {
+            "settings": asdict(self.settings),
+            "runs": [
+                {"run": name, "directory": self.directories.get(name), "summary": result.summary()}
+                | asdict(result)
+                for name, result in self.analyses.items()
+            ],
+            "paths": [{"from": a, "to": b} | asdict(path) for (a, b), path in self.paths.items()],
+            "notes": self.notes,
+        }
+        with whole(directory / "analysis.json") as path:
+            path.write_text(json.dumps(_plain(document), indent=1) + "\n", encoding="utf-8")
+
+
+def _cell(value: float | str | None) -> str:
+    if value is None or isinstance(value, str):
+        return value or "-"
+    return f"{value:,.0f}" if 100 <= abs(value) < 1e6 else f"{value:.3g}"
+
+
+def _plain(value: Any) -> Any:
+    """Convert to standard JSON, which needs the strings "inf" and "nan" for those numbers."""
+    if isinstance(value, dict):
+        return {key: _plain(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | np.ndarray):
+        return [_plain(item) for item in value]
+    return str(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,0 +1,270 @@
+"""The measures against closed forms and dense Hessians."""
+
+import copy
+import math
+import weakref
+from functools import partial
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from offbeat.analysis import (
+    ball_sharpness,
+    gradient_noise_scale,
+    hessian_eigenvalues,
+    hessian_trace,
+    loss_path,
+    loss_slice,
+    sensitivity,
+    spectral_density,
+)
+
+MEASURES = [
+    partial(ball_sharpness, radius=0.1, directions=2),
+    gradient_noise_scale,
+    hessian_eigenvalues,
+    partial(hessian_trace, probes=2),
+    partial(loss_slice, points=3),
+    partial(sensitivity, by="layer", probes=1),
+    partial(spectral_density, steps=3, probes=1),
+]
+
+
+@pytest.fixture(autouse=True)
+def seeded():
+    torch.manual_seed(0)
+
+
+class Point(nn.Module):
+    def __init__(self, values):
+        super().__init__()
+        self.w = nn.Parameter(torch.as_tensor(values, dtype=torch.float64))
+
+    def forward(self, x):
+        return self.w - x
+
+
+def quadratic(curvatures, at=0.0):
+    h = torch.tensor(curvatures, dtype=torch.float64)
+    return Point(torch.full_like(h, at)), lambda w, _: (h * w * w).sum() / 2, [torch.zeros(1)]
+
+
+def network():
+    """Return the arguments of a measure, with uneven batches, and the dense Hessian."""
+    model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()
+    x, y = torch.randn(30, 4).double(), torch.randint(3, (30,))
+    y[3:9] = y[-2:] = -100
+
+    def loss(flat):
+        a, b, c, d = flat.split([24, 6, 18, 3])
+        return F.cross_entropy(F.linear(F.linear(x, a.view(6, 4), b).tanh(), c.view(3, 6), d), y)
+
+    dense = torch.autograd.functional.hessian(
+        loss, nn.utils.parameters_to_vector(model.parameters())
+    )
+    batches = list(zip(x.split([23, 5, 2]), y.split([23, 5, 2]), strict=True))
+    return (model, F.cross_entropy, batches), dense.numpy()
+
+
+@pytest.mark.parametrize(
+    "curvatures",
+    [[3.0], [1, -9, 4], [-90, *range(50)], [2.0] * 64, [0.0] * 50, [5.0] + [0.0] * 50],
+    ids=["scalar", "small", "indefinite", "identity", "zero", "rank one"],
+)
+def test_spectrum_of_a_quadratic(curvatures):
+    arguments, top = quadratic(curvatures), sorted(curvatures, reverse=True)[:3]
+    assert hessian_eigenvalues(*arguments, len(top)) == pytest.approx(top, rel=1e-3, abs=1e-8)
+    assert hessian_trace(*arguments, probes=4).value == pytest.approx(sum(curvatures))
+    result = spectral_density(*arguments, steps=12)
+    assert np.trapezoid(result.density, result.grid) == pytest.approx(1, abs=0.01)
+
+
+def test_spectrum_matches_the_dense_hessian():
+    arguments, dense = network()
+    exact = np.linalg.eigvalsh(dense)[::-1]
+    assert hessian_eigenvalues(*arguments, 4, tolerance=1e-6) == pytest.approx(exact[:4])
+    assert hessian_trace(*arguments, probes=51).value == pytest.approx(exact.sum())
+    trace = hessian_trace(*arguments, probes=50)
+    error = math.sqrt(2 * ((dense**2).sum() - (np.diag(dense) ** 2).sum()) / 50)
+    assert trace.value == pytest.approx(exact.sum(), abs=3 * error)
+    assert trace.standard_error == pytest.approx(error, rel=0.4)
+
+
+def test_density_has_the_mass_of_each_cluster():
+    result = spectral_density(*quadratic([1.0] * 3000 + [5.0] * 1000))
+    for center, mass in (1, 0.75), (3, 0), (5, 0.25):
+        near = abs(result.grid - center) < 0.5
+        assert np.trapezoid(result.density * near, result.grid) == pytest.approx(mass, abs=0.03)
+
+
+@pytest.mark.parametrize(("p", "mean_square"), [(1, 3 / 10), (2, 3 / 5), (math.inf, 1)])
+def test_ball_around_an_isotropic_quadratic(p, mean_square):
+    ball = ball_sharpness(*quadratic([4.0] * 3, at=9.0), [2, 1], p, directions=300)
+    assert ball.loss_change == pytest.approx(2 * mean_square * np.array([1, 4]), rel=0.08)
+    if p == 2:
+        assert ball.gradient_change == pytest.approx([3, 6], rel=0.04)
+    assert ball.spread == pytest.approx([0, 0], abs=1e-9)
+    assert ball.top_ratio == pytest.approx([1, 1])
+    assert ball.verdict == "isotropic"
+
+
+def test_top_ratio_finds_a_direction_that_random_ones_miss():
+    ball = ball_sharpness(*quadratic([10.0] + [1.0] * 9999), 1.0)
+    assert ball.spread[0] < 0.05
+    assert ball.top_ratio == pytest.approx([10], rel=0.02)
+    assert ball.verdict == "anisotropic"
+
+
+def test_spread_of_a_valley():
+    ball = ball_sharpness(*quadratic([1.0, 0.0]), 1.0, directions=300)
+    assert ball.spread == pytest.approx([math.sqrt(math.pi**2 / 8 - 1)], rel=0.1)
+    assert ball.verdict == "anisotropic"
+
+
+def test_sensitivity_of_least_squares():
+    x = torch.randn(40, 3) * torch.tensor([1e-3, 1, 1e3])
+    z = x / x.square().mean(0).sqrt()
+    expected = (2 * z.T @ z / 40).norm(dim=0).tolist()
+    batches = [(F.pad(x, (0, 1)), torch.zeros(40, 1))]
+    result = sensitivity(nn.Linear(4, 1, bias=False), F.mse_loss, batches)
+    assert result == pytest.approx(
+        {f"weight[0,{k}]": v for k, v in enumerate([*expected, 0])}, rel=1e-4
+    )
+
+
+@pytest.mark.parametrize("by", ["coordinate", "layer"])
+@pytest.mark.parametrize("convolution", [False, True])
+def test_sensitivity_is_unchanged_by_rescaling_inputs(by, convolution):
+    first = nn.Conv1d(4, 2, 3, groups=2) if convolution else nn.Linear(4, 2)
+    model = nn.Sequential(first, nn.Tanh(), nn.Flatten(), nn.Linear(2, 1))
+    x, y = torch.randn((20, 4, 3) if convolution else (20, 4)), torch.randn(20, 1)
+    before = sensitivity(model, F.mse_loss, [(x, y)], by=by)
+    units = torch.tensor([0.01, 1, 30, 500])
+    first.weight.data /= units.view(2, 2, 1) if convolution else units
+    x = x * (units[:, None] if convolution else units)
+    assert sensitivity(model, F.mse_loss, [(x, y)], by=by) == pytest.approx(before, rel=1e-3)
+
+
+def test_layer_sensitivity_is_the_root_mean_square_of_its_coordinates():
+    arguments, _ = network()
+    exact = sensitivity(*arguments)
+    for layer, value in sensitivity(*arguments, by="layer", probes=100).items():
+        squares = [v * v for name, v in exact.items() if name.startswith(layer)]
+        assert value == pytest.approx(np.mean(squares) ** 0.5, rel=0.15)
+
+
+def test_noise_scale_of_estimating_a_mean():
+    x = 3 * torch.randn(200, 50).double() + 1
+    model, loss = Point([0.0] * 50), lambda r, _: r.square().sum(1).mean() / 2
+    exact = gradient_noise_scale(model, loss, x.split(1), fraction=1)
+    assert exact.scale == pytest.approx(float(x.var(0).sum() / x.mean(0).square().sum()))
+    assert gradient_noise_scale(model, loss, x.split(7)).scale == pytest.approx(9, rel=0.15)
+    assert gradient_noise_scale(Point(x.mean(0)), loss, x.split(7)).scale == math.inf
+
+
+def test_slices_move_each_filter_by_its_own_norm():
+    w = torch.tensor([[3.0, 4.0], [0.0, 100.0]])
+    arguments = Point(w), lambda r, _: r[0].square().sum(), [w]
+    line, plane = (loss_slice(*arguments, dimensions=n, points=5) for n in (1, 2))
+    assert line.losses == pytest.approx(25 * line.steps**2)
+    assert plane.losses[2] == pytest.approx(line.losses)
+    assert plane.losses[:, 2] == pytest.approx(line.losses)
+
+
+def test_path_across_a_double_well():
+    path = loss_path(
+        Point([-1.0]), lambda w, _: (w * w - 1) ** 2 + w, [torch.zeros(1)], Point([1.0])
+    )
+    assert (path.barrier, path.distance, *path.losses[[0, -1]]) == pytest.approx((1, 2, -1, 1))
+
+
+class Mixed(nn.Module):
+    """Has state, randomness, fused kernels, and tied, frozen, sparse and unused parameters."""
+
+    def __init__(self):
+        super().__init__()
+        self.embedding = nn.Embedding(5, 4, sparse=True)
+        self.lstm = nn.LSTM(4, 4, batch_first=True)
+        self.attention = nn.TransformerEncoderLayer(4, 2, 4, batch_first=True)
+        self.norm, self.head, self.unused = nn.BatchNorm1d(4), nn.Linear(4, 5), nn.Linear(1, 1)
+        self.head.weight = self.embedding.weight
+        self.head.bias.requires_grad = False
+
+    def forward(self, tokens):
+        return self.head(self.norm(self.attention(self.lstm(self.embedding(tokens))[0]).mean(1)))
+
+
+def test_measures_are_repeatable_and_leave_the_model_unchanged():
+    model, other = Mixed(), Mixed()
+    tokens, labels = torch.randint(5, (8, 3)), torch.randint(5, (8,))
+    batches = [{"tokens": tokens[k::2], "labels": labels[k::2]} for k in range(2)]
+    other(tokens)
+    model.lstm.eval()
+    state, rng = copy.deepcopy(model.state_dict()), torch.get_rng_state()
+
+    def identity():
+        return [m.training for m in model.modules()], [p.data_ptr() for p in model.parameters()]
+
+    before = identity()
+    for measure in MEASURES:
+        first = measure(model, F.cross_entropy, iter(batches))
+        with torch.no_grad():
+            assert repr(measure(model, F.cross_entropy, batches)) == repr(first)
+        with pytest.raises(ZeroDivisionError):
+            measure(model, lambda *_: 1 / 0, batches)
+    end = loss_path(model, F.cross_entropy, batches, other, points=3).losses[-1]
+    assert end == pytest.approx(F.cross_entropy(other.eval()(tokens), labels).item(), rel=1e-5)
+    torch.testing.assert_close(model.state_dict(), state, rtol=0, atol=0)
+    assert identity() == before
+    assert model.embedding.sparse
+    assert all(p.grad is None for p in model.parameters())
+    assert torch.equal(torch.get_rng_state(), rng)
+
+
+class PeakMemory(TorchDispatchMode):
+    def __init__(self):
+        super().__init__()
+        self.live, self.bytes = weakref.WeakSet(), 0
+
+    def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+        result = function(*args, **(kwargs or {}))
+        if isinstance(result, torch.Tensor):
+            self.live.add(result.untyped_storage())
+            self.bytes = max(self.bytes, sum(storage.nbytes() for storage in self.live))
+        return result
+
+
+def test_memory_is_a_fixed_number_of_vectors():
+    model, loss, batches = quadratic(np.geomspace(1, 100, 20_000))
+    with PeakMemory() as peak:
+        ball_sharpness(model, loss, batches, 1.0, directions=25)
+        hessian_trace(model, loss, batches, probes=25)
+        spectral_density(model, loss, batches, steps=25, probes=1)
+        sensitivity(model, loss, batches, probes=25)
+        gradient_noise_scale(model, loss, batches * 25)
+    assert 3 < peak.bytes / model.w.nbytes < 20
+
+
+@pytest.mark.parametrize(
+    ("function", "changes", "message"),
+    [
+        (ball_sharpness, {"radius": [1, math.nan]}, "radius must be positive and finite, not nan"),
+        (ball_sharpness, {"p": 0.5}, "p must be at least 1, not 0.5"),
+        (hessian_eigenvalues, {"k": 3}, "at most the number of parameters, 2, not 3"),
+        (gradient_noise_scale, {}, "at least 2 batches"),
+        (loss_path, {"other": Point([1.0])}, r"no w of shape \(2,\)"),
+        (loss_slice, {"batches": []}, "no samples"),
+        (loss_slice, {"loss_function": lambda w, _: w}, "return the mean loss"),
+        (sensitivity, {"model": Point([math.nan, 0])}, "diverged"),
+        (sensitivity, {"model": Point([0, 0]).half()}, "convert the model to float32"),
+        (sensitivity, {"model": nn.ReLU()}, "no parameters"),
+    ],
+)
+def test_invalid_arguments(function, changes, message):
+    arguments = dict(zip(("model", "loss_function", "batches"), quadratic([1, 2]), strict=True))
+    with pytest.raises(ValueError, match=message):
+        function(**arguments | changes)
