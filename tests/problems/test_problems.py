@@ -112,13 +112,17 @@ def test_problems_can_be_built_by_name_and_fields():
         "LIBSVM",
         "CharacterText",
         "Translation",
+        "CausalLM",
+        "ImageFolder",
+        "CSV",
     ]
     for problem in PROBLEMS.values():
         assert issubclass(problem, Problem)
-        assert problem() == problem()
-        assert hash(problem()) == hash(problem())
         fields = inspect.signature(problem).parameters
-        assert problem(batch_size=3).batch_size == 3
+        required = {"path": "unread"} if "path" in fields else {}
+        assert problem(**required) == problem(**required)
+        assert hash(problem(**required)) == hash(problem(**required))
+        assert problem(**required, batch_size=3).batch_size == 3
         assert all(field.kind is field.KEYWORD_ONLY for field in fields.values())
 
 

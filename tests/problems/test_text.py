@@ -67,18 +67,18 @@ def test_loss_and_accuracy_are_those_of_a_character():
             "ab" * 40,
             "has 80 characters, 7 of them in its smallest split, too few for a sequence of 9",
         ),
-        (b"ab\xff", "is not UTF-8: invalid start byte at byte 2"),
+        (b"ab\0\xff", "is not a text file"),
     ],
 )
 def test_texts_that_cannot_be_used_are_named(tmp_path, content, text):
     path = written(tmp_path, content)
     with pytest.raises(DataError) as caught:
         CharacterText(text=path, length=9).data()
-    assert one_line(caught).startswith(f"{path} {text}")
+    assert f"{path} {text}" in one_line(caught)
 
 
 def test_a_missing_text_is_named(tmp_path):
-    with pytest.raises(DataError, match=r"cannot read text .*/none: No such file"):
+    with pytest.raises(DataError, match=r"text .*/none does not exist"):
         CharacterText(text=str(tmp_path / "none")).model()
 
 

@@ -14,6 +14,9 @@ from offbeat.problems.partition import IID, Batches, ByLabel, Dirichlet, Partiti
 from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.samples import Samples, Split
 from offbeat.problems.supervised import Supervised
+from offbeat.problems.tasks.causal_lm import CausalLM
+from offbeat.problems.tasks.image_folder import ImageFolder
+from offbeat.problems.tasks.tabular import CSV
 from offbeat.problems.tasks.translation import Translation
 from offbeat.problems.text import CharacterText
 
@@ -29,6 +32,9 @@ PROBLEMS: dict[str, type[Problem]] = {
         LIBSVM,
         CharacterText,
         Translation,
+        CausalLM,
+        ImageFolder,
+        CSV,
     )
 }
 """Problems available by name in config files and on the command line."""
@@ -36,12 +42,14 @@ PROBLEMS: dict[str, type[Problem]] = {
 __all__ = [
     "CIFAR10",
     "CIFAR100",
+    "CSV",
     "IID",
     "LIBSVM",
     "MNIST",
     "PROBLEMS",
     "Batches",
     "ByLabel",
+    "CausalLM",
     "CharacterText",
     "Classification",
     "Data",
@@ -50,6 +58,7 @@ __all__ = [
     "Digits",
     "Dirichlet",
     "FashionMNIST",
+    "ImageFolder",
     "LeastSquares",
     "Partition",
     "Problem",

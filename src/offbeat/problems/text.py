@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 from functools import lru_cache
-from pathlib import Path
 from typing import ClassVar, Literal
 
 import numpy as np
@@ -14,6 +13,7 @@ from offbeat.problems.classification import Classification
 from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Split, Summary
+from offbeat.util.text import read_text
 
 TEST_FRACTION = 0.1
 
@@ -39,7 +39,7 @@ class CharacterText(Classification):
     Networks" (2015).
 
     Args:
-        text: path of a UTF-8 text file. Default: Tiny Shakespeare.
+        text: path of a text file. Default: Tiny Shakespeare.
         data_dir: directory containing input.txt of Tiny Shakespeare, directly or in
             tinyshakespeare. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat/tinyshakespeare, where a missing file is downloaded.
@@ -81,11 +81,7 @@ class CharacterText(Classification):
                 raise ValueError(f"{name} must be at least 1, not {value}")
         if self.network == "transformer":
             check_heads(self.width)
-        if self.text is not None and self.data_dir is not None:
-            raise ValueError(
-                f"data_dir {self.data_dir} applies to Tiny Shakespeare and conflicts with text: "
-                "set only one of them"
-            )
+        check_corpus(self.text, self.data_dir)
 
     def model(self) -> nn.Module:
         symbols = TINY_SHAKESPEARE_CHARACTERS
@@ -101,25 +97,35 @@ class CharacterText(Classification):
         return _divide(self.text, self.data_dir, self.length, self.validation, self.evaluated)
 
     def available(self) -> bool:
-        folders = folders_of("tinyshakespeare", self.data_dir, SUBFOLDERS)
-        return self.text is not None or present([TINY_SHAKESPEARE], folders)
+        return corpus_available(self.text, self.data_dir)
+
+
+def check_corpus(text: str | None, data_dir: str | None) -> None:
+    """Raise ValueError if both a text file and Tiny Shakespeare's directory are given."""
+    if text is not None and data_dir is not None:
+        raise ValueError(
+            f"data_dir {data_dir} applies to Tiny Shakespeare and conflicts with text: "
+            "set only one of them"
+        )
+
+
+def corpus_available(text: str | None, data_dir: str | None) -> bool:
+    folders = folders_of("tinyshakespeare", data_dir, SUBFOLDERS)
+    return text is not None or present([TINY_SHAKESPEARE], folders)
+
+
+def read_corpus(text: str | None, data_dir: str | None, *, keep_newlines: bool = False) -> str:
+    """Return the contents of the file `text`, or of Tiny Shakespeare if it is None."""
+    if text is not None:
+        return read_text(text, "text", keep_newlines=keep_newlines)
+    [path] = obtain("tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS)
+    return read_text(path, "text")
 
 
 @lru_cache(maxsize=4)
 def _read(text: str | None, data_dir: str | None) -> tuple[str, Tensor]:
     """The characters in order, and the text as their numbers (n,)."""
-    if text is None:
-        [path] = obtain(
-            "tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS
-        )
-    else:
-        path = Path(text).expanduser()
-    try:
-        content = path.read_bytes().decode()
-    except OSError as error:
-        raise DataError(f"cannot read text {path}: {error.strerror}") from error
-    except UnicodeDecodeError as error:
-        raise DataError(f"{path} is not UTF-8: {error.reason} at byte {error.start}") from error
+    content = read_corpus(text, data_dir, keep_newlines=True)
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, numbers = np.unique(points, return_inverse=True)
     return "".join(map(chr, alphabet.tolist())), torch.from_numpy(numbers.astype(np.int64))
@@ -130,17 +136,30 @@ def _divide(
     text: str | None, data_dir: str | None, length: int, validation: float, evaluated: int | None
 ) -> Data:
     numbers = _read(text, data_dir)[1]
+    return Data(*split_corpus(numbers, length, validation, evaluated, text=text, unit="characters"))
+
+
+def split_corpus(
+    numbers: Tensor,
+    length: int,
+    validation: float,
+    evaluated: int | None,
+    *,
+    text: str | None,
+    unit: str,
+) -> tuple[Split, Split, Split]:
+    """Cut tokens (n,) into training, validation and test sequences, in that order."""
     test = round(TEST_FRACTION * len(numbers))
     held = round(validation * (len(numbers) - test))
     parts = numbers.split([len(numbers) - test - held, held, test])
     if min(map(len, parts)) <= length:
         raise DataError(
-            f"{text or 'Tiny Shakespeare'} has {len(numbers)} characters, "
+            f"{text or 'Tiny Shakespeare'} has {len(numbers)} {unit}, "
             f"{min(map(len, parts))} of them in its smallest split, too few for a sequence of "
             f"{length} plus its target: use a shorter length or a longer text"
         )
     train, kept, tested = (windows(part, length) for part in parts)
-    return Data(train=train, validation=_thinned(kept, evaluated), test=_thinned(tested, evaluated))
+    return train, _thinned(kept, evaluated), _thinned(tested, evaluated)
 
 
 def windows(numbers: Tensor, length: int) -> Split:

@@ -10,6 +10,7 @@ import torch
 from rich.table import Table
 
 from ...problems import PROBLEMS, Problem
+from ...problems.tasks.common import VARIES
 from ...report.columns import Column, fitted
 from ..output import console
 from ..parsers import take_no_options
@@ -32,16 +33,21 @@ def problems_tables(width: int) -> list[Table]:
     titles += ("network", "parameters")
     lines: list[tuple[str, ...]] = []
     for name, made in PROBLEMS.items():
-        problem, about = made(), made.summary
+        about = made.summary
         assert about is not None
-        rows = [(network, f"{size:,}") for network, size in networks(problem)]
+        if about.classes == VARIES:
+            local, rows = "-", [(network, "-") for network in network_names(made) or ["-"]]
+        else:
+            problem = made()
+            local = "yes" if problem.available() else "no"
+            rows = [(network, f"{size:,}") for network, size in networks(problem)]
         lines.append(
             (
                 name,
                 about.samples,
                 about.inputs,
                 about.classes,
-                "yes" if problem.available() else "no",
+                local,
                 about.source,
                 "\n".join(network for network, _ in rows),
                 "\n".join(size for _, size in rows),
@@ -59,12 +65,17 @@ def networks(problem: Any) -> list[tuple[str, int]]:
 
     Where there is no choice the one network has the name "-".
     """
-    default = getattr(problem, "network", None)
-    if default is None:
+    if not (ordered := network_names(type(problem))):
         return [("-", parameters(problem))]
-    named: tuple[str, ...] = get_args(get_type_hints(type(problem))["network"])
-    ordered = [default, *(name for name in named if name != default)]
     return [(name, parameters(dataclasses.replace(problem, network=name))) for name in ordered]
+
+
+def network_names(problem: type) -> list[str]:
+    """Return the choices for a problem's `network` field, starting with the default."""
+    if (default := getattr(problem, "network", None)) is None:
+        return []
+    named: tuple[str, ...] = get_args(get_type_hints(problem)["network"])
+    return [default, *(name for name in named if name != default)]
 
 
 def parameters(problem: Problem) -> int:

@@ -1,11 +1,17 @@
 """Argument checks, optional imports and metrics shared by the tasks."""
 
 import importlib
+import multiprocessing
 import os
 from collections.abc import Mapping
 from typing import Any
 
 import torch
+
+from offbeat.util.notices import say
+
+VARIES = "any"
+"""The classes in the summary of a problem whose model depends on the user's files."""
 
 
 def check_at_least(minimum: int, **settings: int | None) -> None:
@@ -23,6 +29,19 @@ def import_extra(package: str, extra: str) -> Any:
         return importlib.import_module(package)
     except ImportError as error:
         raise ValueError(f"cannot import {package}: pip install 'offbeat[{extra}]'") from error
+
+
+def store_paths_as_text(problem: object) -> None:
+    """Convert the `Path` fields of a frozen dataclass to strings, which configs can store."""
+    for name, value in vars(problem).items():
+        if isinstance(value, os.PathLike):
+            object.__setattr__(problem, name, os.fspath(value))
+
+
+def note(text: str) -> None:
+    """Tell the user how data was interpreted, without repeating it in every worker."""
+    if multiprocessing.parent_process() is None:
+        say(text)
 
 
 def perplexity(means: Mapping[str, float]) -> dict[str, float]:

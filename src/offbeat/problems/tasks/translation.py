@@ -18,7 +18,12 @@ from offbeat.problems.holdout import hold_out
 from offbeat.problems.problem import Data, DataError, Problem, Summary
 from offbeat.problems.samples import Samples, Split
 from offbeat.problems.tasks import multi30k
-from offbeat.problems.tasks.common import check_at_least, import_extra, perplexity
+from offbeat.problems.tasks.common import (
+    check_at_least,
+    import_extra,
+    perplexity,
+    store_paths_as_text,
+)
 from offbeat.problems.tasks.parallel_text import (
     MIN_VOCABULARY,
     SentencePairs,
@@ -88,6 +93,7 @@ class Translation(Problem):
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        store_paths_as_text(self)
         check_at_least(1, length=self.length, width=self.width, layers=self.layers)
         check_at_least(1, heads=self.heads, limit=self.limit, evaluated=self.evaluated)
         check_at_least(0, bleu_sentences=self.bleu_sentences)
