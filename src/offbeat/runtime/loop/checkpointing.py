@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,7 +35,19 @@ class Checkpoints:
     ending_on_error: Callable[..., AbstractContextManager[None]]
     """Ends training on this rank if its block raises `RunError`."""
 
-    def save(self) -> dict[str, Any]:
+    def __post_init__(self) -> None:
+        self.stepping: AbstractContextManager[Any] = nullcontext()
+        """Entered while the training loop drives the nodes."""
+
+    def collective(self) -> AbstractContextManager[Any]:
+        """Return the context in which this rank runs other collectives."""
+        return nullcontext()
+
+    def live_state(self) -> Any:
+        """Return the value of `DistributedOptimizer.state`."""
+        return self.optimizer.state
+
+    def save(self, *, exact: bool | None = None) -> dict[str, Any]:
         local = self.local
         with self.ending_on_error(bears_loss=True), local.quiescence.standstill("state_dict()"):
             return packed(local, self.settings.now, self.optimizer, self.gradients.scaled_steps)

@@ -92,7 +92,6 @@ class DistributedOptimizer(Optimizer):
         self._ended = self._has_left = self._gave_back = self._shows_common = False
         # The base class's constructor would wrap the groups anew; they stay the user's own.
         self.defaults = optimizer.defaults
-        self.state = optimizer.state
         self.param_groups = optimizer.param_groups
         for hooks in ("step", "state_dict", "load_state_dict"):
             for when in ("pre", "post"):
@@ -194,16 +193,17 @@ class DistributedOptimizer(Optimizer):
         self._require_going_on("step()")
         assert self._current is not None
         self._user._opt_called = True  # pyright: ignore[reportAttributeAccessIssue]  # For schedulers on it.
-        if self._skipped():
-            return loss
-        self._settings.follow()
-        self._guard.require_untouched()
-        device = self.buffer.flat.device
-        if device.type == "cuda" or torch.is_autocast_enabled(device.type):
-            with as_in_any_thread(device):
+        with self._checkpoints.stepping:
+            if self._skipped():
+                return loss
+            self._settings.follow()
+            self._guard.require_untouched()
+            device = self.buffer.flat.device
+            if device.type == "cuda" or torch.is_autocast_enabled(device.type):
+                with as_in_any_thread(device):
+                    self._hand_over(*self._current, loss)
+            else:
                 self._hand_over(*self._current, loss)
-        else:
-            self._hand_over(*self._current, loss)
         return loss
 
     def _hand_over(self, task: Task, request: GradientRequest, loss: Any) -> None:
@@ -295,7 +295,12 @@ class DistributedOptimizer(Optimizer):
 
     # Saving
 
-    def state_dict(self) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+    @property
+    def state(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The optimizer state of each parameter."""
+        return self._user.state if self._ended else self._checkpoints.live_state()
+
+    def state_dict(self, *, exact: bool | None = None) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return this rank's training state, for `torch.save`.
 
         This is a collective: every rank must call it after the same number of steps and save its
@@ -310,7 +315,7 @@ class DistributedOptimizer(Optimizer):
         if self._has_left:
             return self._user.state_dict()
         self._require_going_on("state_dict()")
-        return self._checkpoints.save()
+        return self._checkpoints.save(exact=exact)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Resume from a saved state and load its parameters into the module.
@@ -350,7 +355,7 @@ class DistributedOptimizer(Optimizer):
         self._require_going_on("consensus()")
         module = self._trained.whole
         buffers = [buffer.clone() for buffer in module.buffers()]
-        with self._ending_on_error():
+        with self._ending_on_error(), self._checkpoints.collective():
             self._local.quiescence.settle("consensus()")
             common = common_model(self._channel, "consensus()")
         self._shows_common = True
@@ -383,11 +388,12 @@ class DistributedOptimizer(Optimizer):
     def _leave(self) -> None:
         self._ended = True
         self._channel.require_alive()
-        self._local.departures.leave_loop()
-        self._local.quiescence.settle_last("the final synchronization")
-        self.buffer.load(common_model(self._channel, "the final synchronization"))
-        found = memories(self._channel)
-        self._local.departures.hang_up()
+        with self._checkpoints.collective():
+            self._local.departures.leave_loop()
+            self._local.quiescence.settle_last("the final synchronization")
+            self.buffer.load(common_model(self._channel, "the final synchronization"))
+            found = memories(self._channel)
+            self._local.departures.hang_up()
         self._give_back(found)
         self._has_left = True
 

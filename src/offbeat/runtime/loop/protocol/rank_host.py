@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,8 @@ class RankHost:
     ) -> None:
         self._user = threading.current_thread()
         """In which the loop runs; the main one may end before."""
+        self.listeners: list[Callable[[int, Any], None]] = []
+        """Called under the lock with the sender of each control message and the message."""
         self.host: Host = Host(
             method,
             [*range(size), *range(method.server_count)],
@@ -69,6 +71,8 @@ class RankHost:
     def _on_word(self, rank: int, word: Any) -> None:
         self.channel.put(rank, word)
         self.departures.handle(rank, word)
+        for listener in self.listeners:
+            listener(rank, word)
 
     def _end_with_program(self) -> None:
         """A program that leaves no `with` block must not wait for the transport's thread."""
