@@ -3,27 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import plotly.graph_objects as go
-from jinja2 import Environment, PackageLoader, StrictUndefined
-from markupsafe import Markup
-from plotly.offline import get_plotlyjs
 
-from ...experiments.runs import versions
 from ...hogwild import Outcome
-from ...util.files import whole
+from ..html.document import embed, line_style, write_document
 from . import published
-from .figures import COLOURS, Chart, Map, charts, maps
+from .figures import Chart, Map, charts, maps
 from .plots import LEAST, MOST, draw_chart, draw_maps
 from .table import about, by_problem, columns, notes, rows
-
-INK, GRID = "#808891", "rgba(128, 136, 145, 0.25)"
-"""Readable on a light page and on a dark one."""
-DASHES = ("solid", "dash", "dot")
 
 
 def write_pages(outcomes: Sequence[Outcome], directory: Path | str, command: str) -> list[Path]:
@@ -50,13 +41,6 @@ def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | Non
     """
     path = Path(path)
     every = rows(outcomes)
-    environment = Environment(
-        loader=PackageLoader("offbeat.report.hogwild", "assets"),
-        autoescape=True,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        undefined=StrictUndefined,
-    )
     groups = list[dict[str, Any]]()
     for problem, group in by_problem(outcomes).items():
         titles, lines = columns(group)
@@ -69,21 +53,15 @@ def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | Non
                 "notes": notes(group),
             }
         )
-    text = environment.get_template("page.html.jinja").render(
-        version=versions()["offbeat"],
+    return write_document(
+        "offbeat.report.hogwild",
+        path,
         groups=groups,
-        charts=[(chart, _figure(_chart(chart))) for chart in charts(every)],
-        maps=[(shown.title, _figure(_map(shown))) for shown in maps(every)],
+        charts=[(chart, embed(_chart(chart))) for chart in charts(every)],
+        maps=[(shown.title, embed(_map(shown))) for shown in maps(every)],
         published=published,
         command=command,
-        css=Markup(
-            files("offbeat.report.html").joinpath("assets", "report.css").read_text("utf-8")
-        ),
-        plotly=Markup(get_plotlyjs()),
     )
-    with whole(path) as part:
-        part.write_text(text, encoding="utf-8")
-    return path
 
 
 def _chart(chart: Chart) -> go.Figure:
@@ -94,11 +72,7 @@ def _chart(chart: Chart) -> go.Figure:
             y=line.y,
             name=line.name,
             mode="lines+markers",
-            line={
-                "color": COLOURS[k % len(COLOURS)],
-                "dash": DASHES[k // len(COLOURS) % len(DASHES)],
-                "width": 2,
-            },
+            line=line_style(k),
             marker={"size": 5},
         )
     positive = all(y > 0 for line in chart.lines for y in line.y)
@@ -135,16 +109,3 @@ def _map(shown: Map) -> go.Figure:
     figure.update_yaxes(visible=False, scaleanchor="x", autorange="reversed", constrain="domain")
     figure.update_layout(height=380)
     return figure
-
-
-def _figure(figure: go.Figure) -> Markup:
-    figure.update_xaxes(gridcolor=GRID, zeroline=False)
-    figure.update_yaxes(gridcolor=GRID, zeroline=False)
-    figure.update_layout(
-        paper_bgcolor="rgba(0,0,0,0)",
-        plot_bgcolor="rgba(0,0,0,0)",
-        font={"color": INK, "size": 12},
-        margin={"l": 58, "r": 14, "t": 10, "b": 44},
-    )
-    config = {"displaylogo": False, "responsive": True, "showSendToCloud": False}
-    return Markup(figure.to_html(full_html=False, include_plotlyjs=False, config=config))
