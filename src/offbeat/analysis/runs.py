@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any, Literal, TypeVar, get_args
 
 import torch
@@ -205,3 +206,29 @@ def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
 def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:
     with GlobalRandomState(seed).active():
         return list(samples.batches(size))
+
+
+def sharpness(run: Run) -> dict[str, float]:
+    """Return the scalar measures that studies use. All are NaN if the run missed its target loss.
+
+    "normalized" is the mean loss increase at step 0.25 along filter-normalized directions.
+    """
+    settings = Settings(
+        measures=("eigenvalues", "ball", "sensitivity"), eigenvalues=1, radii=(1.0,), directions=16
+    )
+    names = [
+        "top_eigenvalue",
+        "loss_change",
+        "gradient_change",
+        "spread",
+        "top_ratio",
+        "max_sensitivity",
+    ]
+    if run.experiment.budget.train_loss is not None and run.stop != "train_loss":
+        return dict.fromkeys([*names, "normalized"], math.nan)
+    summary = analyze(run, settings).summary()
+    model, samples, size = _prepare(run, settings)
+    arguments = model, run.experiment.problem.loss, _batches(samples, size, settings.seed)
+    lines = [loss_slice(*arguments, extent=0.25, points=3, seed=k).losses for k in range(32)]
+    normalized = fmean((left + right) / 2 - center for left, center, right in lines)
+    return {name: summary.get(name, math.nan) for name in names} | {"normalized": normalized}

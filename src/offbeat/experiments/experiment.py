@@ -19,6 +19,7 @@ from ..schedule import Constant, Schedule
 from ..tensors.flat_optimizer import UNUSABLE
 from ..util.arguments import require_made
 from ..util.fields import OMIT_DEFAULT
+from .metrics import Metrics
 
 OptimizerClass = Callable[[Iterable[Any]], Optimizer]
 """A `torch.optim` class with its settings bound: `functools.partial(torch.optim.SGD, lr=0.1)`.
@@ -40,15 +41,17 @@ class Budget:
         epochs: passes over the training set by all workers together; may be fractional.
         seconds: virtual time, or wall-clock time in a real run.
         accuracy: stop at the first evaluation that reaches this accuracy.
+        train_loss: stop at the first evaluation with at most this training loss.
     """
 
     samples: int | None = None
     epochs: float | None = field(default=None, metadata=OMIT_DEFAULT)
     seconds: float | None = None
     accuracy: float | None = None
+    train_loss: float | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
-        for name in ("samples", "epochs", "seconds", "accuracy"):
+        for name in ("samples", "epochs", "seconds", "accuracy", "train_loss"):
             value = getattr(self, name)
             if value is not None and not value > 0:
                 raise ValueError(f"budget.{name} is {value:g}; it must be positive")
@@ -58,6 +61,14 @@ class Budget:
             raise ValueError(
                 "the budget has no limit: set budget.samples, budget.epochs or budget.seconds"
             )
+
+    def target_reached(self, row: Metrics) -> str | None:
+        """Return "accuracy" or "train_loss" if an evaluation reaches that limit."""
+        if self.accuracy is not None and row.accuracy >= self.accuracy:
+            return "accuracy"
+        if self.train_loss is not None and row.train_loss <= self.train_loss:
+            return "train_loss"
+        return None
 
 
 _PARTS = {
@@ -134,6 +145,8 @@ class Experiment:
         for name in ("evaluate_train", "delay", "delay_std"):
             if not 0 <= (value := getattr(self, name) or 0) < math.inf:
                 raise ValueError(f"{name} is {value:g}; it must be finite and not negative")
+        if self.budget.train_loss is not None and self.evaluate_train == 0:
+            raise ValueError("budget.train_loss is set but evaluate_train is 0; remove one of them")
         if self.threads < 1:
             raise ValueError(f"threads is {self.threads}; it must be at least 1")
         if self.evaluate_every is not None and self.evaluate_every < 1:

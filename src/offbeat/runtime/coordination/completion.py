@@ -45,13 +45,11 @@ class Completion:
         return math.inf if end is None or seconds > end else end - seconds
 
     def limit_reached(self) -> str | None:
-        """What ends the run before its samples are computed, "seconds" or "accuracy"."""
+        """Return the limit that ends the run early: "seconds", "accuracy" or "train_loss"."""
         budget, metrics = self._experiment.budget, self._evaluations.metrics
         if budget.seconds is not None and self._course.seconds >= budget.seconds:
             return "seconds"
-        if budget.accuracy is not None and metrics and metrics[-1].accuracy >= budget.accuracy:
-            return "accuracy"
-        return None
+        return budget.target_reached(metrics[-1]) if metrics else None
 
     def require_members(self) -> None:
         """Somebody takes part, and all of them can go on.

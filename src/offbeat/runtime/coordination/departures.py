@@ -64,7 +64,7 @@ class Departures:
         course.note(f"{seat.names} ({kind}) {seat.gone} at {course.seconds:.2f} s")
         ending = course.is_over or course.stop in ("interrupted", "error")
         if seat.snapshots is None and not ending and arrivals.can_replace(seat):
-            if course.stop in ("samples", "accuracy"):
+            if course.stop in ("samples", "accuracy", "train_loss"):
                 course.stop = None  # What has reached it is to be computed again.
             self._checkpointing.expect_end()
             arrivals.replace(seat)

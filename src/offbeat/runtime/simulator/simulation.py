@@ -277,9 +277,8 @@ class Simulation(Executor):
         self._next_evaluation = samples + self._interval
         if self._progress is not None:
             self._progress(row)
-        goal = self.experiment.budget.accuracy
-        if goal is not None and row.accuracy >= goal:
-            self._end("accuracy")
+        if target := self.experiment.budget.target_reached(row):
+            self._end(target)
 
     def _time_is_up(self, _: None) -> None:
         if self.clock.idle:
