@@ -158,14 +158,16 @@ def run(
 def replay(directory: Path | str) -> Run:
     """Replay a real run in the simulator from the journals in its run directory.
 
+    This imports the code that the run names, after listing it on standard error.
+
     Raises:
         ValueError: If the directory does not contain a real run or cannot be read.
     """
-    from .experiments.config import load_experiment
+    from .experiments.saved import import_experiment
     from .runtime.recording.replay import replay_run
 
     where = Path(directory)
-    return replay_run(load_experiment(where / "experiment.yaml"), where / "journals")
+    return replay_run(import_experiment(where / "experiment.yaml"), where / "journals")
 
 
 def simulate_experiment(

@@ -619,7 +619,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             "column 1 of the mixing matrix sums to 0.6, not 1",
         ),
         ([*SIMULATE, "--optimizer", "LAM"], "unknown optimizer LAM; did you mean LAMB"),
-        ([*SIMULATE, "--optimizer", "Delayed", "--optimizer.delay", "3"], "Delayed wraps an opti"),
+        ([*SIMULATE, "--optimizer", "Delayed", "--optimizer.delay", "3"], "Delayed wraps another"),
         ([*SIMULATE, "--optimizer", "LBFGS"], "optimizer LBFGS cannot be used: it evaluates"),
         (
             [*SIMULATE, "--optimizer", "SparseAdam"],
@@ -675,7 +675,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
             "config file broken.yaml, line 2 is not valid YAML",
         ),
         ([*SIMULATE, "--config", "text.yaml"], "config file text.yaml must be a mapping"),
-        ([*SIMULATE, "--config", "typo.yaml"], "unknown option --sed; did you mean --seed"),
+        ([*SIMULATE, "--config", "typo.yaml"], "has no option sed; did you mean seed"),
         (
             [*SIMULATE, "--config", "number.yaml"],
             "cluster must be a mapping of its settings, not 3",
@@ -685,7 +685,10 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--out", "."], "--out . is not empty; choose another directory"),
         (["run", "--method", "SGD", "--workers", "0"], "cluster.workers is 0; it must be"),
         ([*SIMULATE, "--workers", "9" * 20], "it must be at most 1,000,000"),
-        ([*SIMULATE, "--config", "loop.yaml"], "loop.yaml contains a circular reference"),
+        (
+            [*SIMULATE, "--config", "loop.yaml"],
+            "loop.yaml, line 1: it contains a circular reference",
+        ),
         (["replay", "nowhere"], "nowhere has no run.json"),
         (["simulate", "--config", "{seed: ["], "config text, line 1 is not valid YAML: "),
         (["methods", "--all"], "unknown option --all; `offbeat methods --help` lists all options"),

@@ -103,6 +103,14 @@ def test_recorded_times_come_in_their_order_from_a_place_that_the_seed_decides()
     assert len(starts) > 4
 
 
+@pytest.mark.parametrize(
+    "text", ["\ufeffseconds\n0.012\n0.25", ",0\n0,0.012\n1,0.25", "step;seconds\n1;0,012\n2;0,25"]
+)
+def test_recorded_times_in_other_layouts(tmp_path, text):
+    (tmp_path / "times").write_text(text, encoding="utf-8")
+    assert Recorded(seconds=str(tmp_path / "times")).times == (0.012, 0.25)
+
+
 def test_recorded_times_are_read_from_a_file_once(tmp_path):
     path = tmp_path / "times.csv"
     path.write_text("seconds\n0.25\n\n1e-2,\n 3\n")
@@ -115,11 +123,11 @@ def test_recorded_times_are_read_from_a_file_once(tmp_path):
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        (None, "cannot read compute.seconds from .*times.csv: No such file"),
+        (None, "compute.seconds file .*times.csv does not exist"),
         ("", "compute.seconds is empty"),
-        ("0.1\nfast\n", "times.csv, line 2: expected a number of seconds, got 'fast'"),
+        ("0.1\nfast\n", "times.csv, line 2: expected a number in column 1, got 'fast'"),
         ("0.1\n-2\n", r"compute.seconds\[1\] is -2; it must be a positive number"),
-        ("0.1\nnan\n", r"compute.seconds\[1\] is nan"),
+        ("0.1\nnan\n", r"line 2: expected a number in column 1, got 'nan'"),
     ],
 )
 def test_a_file_of_times_that_cannot_be_is_refused(text, told, tmp_path):

@@ -198,8 +198,7 @@ def test_a_run_with_a_named_cluster_is_repeated_from_its_directory(here, capsys)
         ),
         (
             ["--cluster", "spot-instances", "--method", "AllReduceSGD"],
-            "AllReduceSGD lets no worker join late; drop the fault or use a method of which "
-            "`offbeat methods` says that it survives a loss",
+            "AllReduceSGD does not support late joins",
         ),
     ],
 )

@@ -1,5 +1,7 @@
 """Ratings, graphs, images and LIBSVM files: what is read, and what is refused."""
 
+import re
+
 import numpy as np
 import pytest
 from PIL import Image
@@ -18,7 +20,20 @@ def _entries(found):
     return zip(found.row, found.column, found.values, strict=True)
 
 
-@pytest.mark.parametrize("text", [TABBED, COLONS, COMMAS], ids=["u.data", "dat", "csv"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        TABBED,
+        COLONS,
+        COMMAS,
+        "\ufeff" + COMMAS,
+        COMMAS.replace(",", ";"),
+        re.sub(r"([\w.]+)", r'"\1"', COMMAS),
+        "index,userId,movieId,rating\n0,196,242,3\n1,186,302,3\n2,196,302,5\n",
+        "Rating,Item,User\n3,a,y\n3,b,x\n5,b,y\n",
+    ],
+    ids=["u.data", "dat", "csv", "bom", "semicolons", "quoted", "index", "reordered"],
+)
 def test_movielens_formats(tmp_path, text):
     path = tmp_path / "ratings"
     path.write_text(text)
@@ -32,10 +47,10 @@ def test_movielens_formats(tmp_path, text):
     ("text", "said"),
     [
         (TABBED + "7\t8\t6\t1\n", r"line 4: rating 6 is outside the range 0.5 to 5"),
-        (COMMAS + "7,8,nan,1\n", r"line 5: rating nan is outside the range 0.5 to 5"),
-        (COLONS + "7::8\n", r"line 4: expected user, item and rating, got '7.*8'"),
-        (TABBED + "7\teight\t3\t1\n", r"line 4: expected user, item and rating"),
-        (TABBED + "7.5\t8\t3\t1\n", r"line 4: expected user, item and rating"),
+        (COMMAS + "7,8,nan,1\n", r"line 5: expected a number in column 'rating', got 'nan'"),
+        (COLONS + "7::8\n", r"line 4: expected a number in column 3, got ''"),
+        (TABBED + "7\teight\t3\t1\n", r"line 4: expected a number in column 2"),
+        (TABBED + "7.5\t8\t3\t1\n", r"line 4: '7.5' is not a valid user or item ID"),
         (TABBED + "196\t242\t4\t1\n", r"line 4: user 196 already rated item 242 on line 1"),
         ("", "has no ratings"),
         ("\n\n", "has no ratings"),
@@ -50,7 +65,7 @@ def test_ratings_that_are_refused(tmp_path, text, said):
 
 
 def test_ratings_that_are_not_there(tmp_path):
-    with pytest.raises(DataError, match="file not found"):
+    with pytest.raises(DataError, match="does not exist"):
         read_ratings(tmp_path / "none", 0.5, 5)
 
 
@@ -161,12 +176,12 @@ def test_a_file_of_samples(tmp_path):
 @pytest.mark.parametrize(
     ("text", "said"),
     [
-        (GOOD + "+1 2:x\n", r"line 4: '2:x' is no index:value"),
+        (GOOD + "+1 2:x\n", r"line 4: '2:x' is not an index:value pair"),
         (GOOD + "+1 3:1 2:1\n", r"line 4: index 2 comes after 3: indices must increase"),
         (GOOD + "+1 2:1 2:1\n", r"line 4: index 2 is repeated"),
         (GOOD + "3 2:1\n", r"line 4: label 3 is neither"),
-        ("+1 1:1\n+1 2:1\n", r"one label only, 1, and two classes are wanted"),
-        (GOOD + "# nothing\n+1\n", r"line 5: a sample without any feature"),
+        ("+1 1:1\n+1 2:1\n", r"only one label, 1"),
+        (GOOD + "# nothing\n+1\n", r"line 5: the sample has no features"),
         ("", "no samples"),
     ],
 )

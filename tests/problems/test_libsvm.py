@@ -2,13 +2,17 @@ import bz2
 import gzip
 import lzma
 import math
+import tracemalloc
 
 import numpy as np
 import pytest
 import torch
 
+import offbeat
+from offbeat.methods import SGD
+from offbeat.models import SparseLinear
 from offbeat.problems import LIBSVM, DataError
-from offbeat.problems.svmlight import pack, read_svmlight
+from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight
 from tests.support.published import REAL_DATA, one_line
 
 LINES = "-1 1:1 3:0.5 4:-2\n+1 2:3\n\n-1 # nothing is known\n+1 1:1e-1 4:2 # a note\n"
@@ -50,12 +54,12 @@ def test_samples_without_any_feature_can_be_packed(tmp_path):
         ("1 1:1\n-1 1:x\n", "line 2: '1:x' is not an index:value pair"),
         ("1 1:1\n\n# note\n-1 1:1 1:2\n", "line 4: index 1 is repeated: indices must increase"),
         ("1 2:1 1:2\n-1 1:1\n", "line 1: index 1 comes after 2: indices must increase"),
-        ("1 0:1\n-1 1:1\n", "line 1: index 0 is below 1"),
+        ("1 -1:1\n-1 1:1\n", "line 1: index -1 is negative"),
         ("1 1:1\n-1 6:1\n", "line 2: index 6 exceeds the 5 features"),
         ("1 1:1\n-1 1:nan\n", "line 2: '1:nan' has a non-finite value"),
         ("1 1:1\nyes 1:1\n", "line 2: 'yes' is not a label: a line must start with a number"),
         ("nan 1:1\n-1 1:1\n", "line 1: label nan is not finite"),
-        ("1 1:1\n-1 1:1\n3 1:1\n", "line 3: label 3 is neither 1 nor -1: expected two classes"),
+        ("1\n-1\n3.5\n", "line 3: label 3.5 is not an integer; regression is not supported"),
     ],
 )
 def test_faults_are_named_with_their_line(tmp_path, content, text):
@@ -74,8 +78,8 @@ def test_an_index_that_a_float_cannot_hold_is_refused(tmp_path):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("", "f has no samples; expected two classes"),
-        ("1 1:1\n1 2:1\n", "f has only one label, 1; expected two classes"),
+        ("", "f has no samples"),
+        ("1 1:1\n1 2:1\n", "f has only one label, 1; expected at least two classes"),
     ],
 )
 def test_files_of_fewer_than_two_classes_are_named(tmp_path, content, text):
@@ -103,7 +107,9 @@ def test_the_test_file_has_the_classes_and_features_of_the_training_file(tmp_pat
     with pytest.raises(DataError, match=r"test, line 1: index 7 exceeds the 4 features"):
         LIBSVM(train=str(train), test=str(test), features=4).data()
     other = written(tmp_path, "+1 1:1\n0 1:1\n", "other")
-    with pytest.raises(DataError, match=r"other, line 2: label 0 is neither -1 nor 1"):
+    with pytest.raises(
+        DataError, match=r"other, line 2: label 0 does not occur in the training data"
+    ):
         LIBSVM(train=str(train), test=str(other)).data()
 
 
@@ -151,6 +157,52 @@ def test_a_file_of_a_known_data_set_is_named_where_it_is_missing(tmp_path, home)
     (tmp_path / "a9a.t").write_text(LINES)
     assert LIBSVM(data_dir=str(tmp_path)).available()
     assert LIBSVM(data_dir=str(tmp_path)).model().weights.weight.shape == (123, 1)
+
+
+def test_byte_order_marks_and_zero_based_indices(tmp_path):
+    expected = [[0.5, 0, 1.25, 0], [0, 0.75, 0, 1]]
+    for text in ("\ufeff+1 1:0.5 3:1.25\r\n-1 2:0.75 4:1", "1 0:0.5 2:1.25\n-1 1:0.75 3:1\n"):
+        assert read_svmlight(written(tmp_path, text)).matrix.toarray().tolist() == expected
+    # The test file has no index 0, but is numbered like the training file.
+    problem = LIBSVM(train=str(tmp_path / "f"), test=str(written(tmp_path, "1 3:7\n", "test")))
+    assert problem.data().test.inputs.tolist() == [[[3, 7]]]
+
+
+@pytest.mark.parametrize("objective", ["logistic", "hinge"])
+def test_multiclass_files_train(tmp_path, objective):
+    path = written(tmp_path, "7 1:1 4:1\n-2 2:1 4:1\n3 3:1\n" * 40)
+    problem = LIBSVM(train=str(path), objective=objective)
+    assert read_svmlight(path).classes[:3].tolist() == [2, 0, 1]
+    run = offbeat.simulate(SGD(), problem, offbeat.Cluster(workers=1), samples=960)
+    assert run.parameters["weights.weight"].shape == (4, 3)
+    assert run.metrics[0].loss == pytest.approx(math.log(3) if objective == "logistic" else 2 / 3)
+    assert run.metrics[-1].accuracy == 1
+
+
+@pytest.mark.parametrize("outputs", [1, 3])
+def test_unpadded_batches_match_a_dense_product(tmp_path, outputs):
+    rows = read_svmlight(written(tmp_path, LINES))
+    model, order = SparseLinear(4, outputs), torch.tensor([3, 0, 2, 0])
+    weights = torch.nn.init.normal_(model.weights.weight, generator=torch.Generator())
+    expected = (torch.tensor(rows.matrix.toarray()).float()[order] @ weights).squeeze(-1)
+    torch.testing.assert_close(model(*RaggedSplit(rows).batch(order)[0]), expected)
+    torch.testing.assert_close(model(pack(rows).batch(order)[0]), expected)
+
+
+def test_one_long_row_does_not_multiply_memory(tmp_path):
+    long = "1 " + " ".join(f"{k}:0.01" for k in range(1, 3001))
+    path = written(tmp_path, "1 1:1\n-1 2:1\n" * 1500 + long)
+    nonzeros, problem = read_svmlight(path).matrix.nnz, LIBSVM(train=str(path))
+    tracemalloc.start()
+    try:
+        problem.data()
+        assert tracemalloc.get_traced_memory()[1] < 300 * nonzeros  # Padding takes 12,000.
+    finally:
+        tracemalloc.stop()
+    for budget in ({"samples": 320}, {"epochs": 2, "full_batch": True}):
+        run = offbeat.simulate(SGD(), problem, offbeat.Cluster(workers=1), **budget)
+        assert run.metrics[0].loss == pytest.approx(math.log(2))
+        assert run.metrics[-1].accuracy > 0.99
 
 
 needs_libsvm = pytest.mark.skipif(

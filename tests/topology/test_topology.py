@@ -552,9 +552,9 @@ def test_settings_that_are_refused(make, text):
 @pytest.mark.parametrize(
     ("content", "text"),
     [
-        ("0 1\n1 two\n", "line 2 is '1 two': expected two ranks such as `0 1`"),
-        ("0 1\n\n# x\n1 2 3\n", "line 4 is '1 2 3'"),
-        ("0 -1\n", "line 1 is '0 -1'"),
+        ("0 1\n1 two\n", "line 2: expected a number in column 2, got 'two'"),
+        ("0 1\n\n# x\n1 2 3\n", "line 4: 3 values; expected 2"),
+        ("0 -1\n", "line 1: expected two ranks such as `0 1`, got 0 and -1"),
         ("# nothing\n", "has no edges"),
     ],
 )
@@ -563,7 +563,7 @@ def test_edge_lists_that_cannot_be_read(tmp_path, content, text):
     path.write_text(content)
     with pytest.raises(ValueError, match=text):
         EdgeList(path=str(path))
-    with pytest.raises(ValueError, match="edge list not found"):
+    with pytest.raises(ValueError, match=r"edge list .* does not exist"):
         EdgeList(path=str(tmp_path / "none.txt"))
 
 
@@ -571,3 +571,18 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
     (tmp_path / "edges.txt").write_text("0 1\n1 7  # far\n")
     with pytest.raises(ValueError, match=r"edges.txt has an edge \(1, 7\) but 3 workers"):
         EdgeList(path=str(tmp_path / "edges.txt")).validate(3)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "source,target\n0,1\n1,2\n",
+        "\ufeffTarget;Source;Weight\r\n1;0;5\r\n2;1;5",
+        "0 1 {}\n1 2 {'color': '#fff', 'weight': 2}\n",
+        ",0,1\n0,0,1\n1,1,2\n",
+        "0\t1\n1, 2 # mixed\n",
+    ],
+)
+def test_edge_list_layouts(tmp_path, text):
+    (tmp_path / "edges").write_text(text, encoding="utf-8")
+    assert EdgeList(path=str(tmp_path / "edges")).edges == ((0, 1), (1, 2))

@@ -6,6 +6,7 @@ from typing import Any, TypeVar
 
 from jsonargparse import ArgumentParser
 
+from ..experiments.config import imported_in
 from ..util.call_syntax import config_of
 from .errors import UsageError
 from .parsers import parsed_options
@@ -19,12 +20,18 @@ def spec_of(text: str, base: type[T]) -> T:
     Raises:
         UsageError: in one line, for what cannot be read or built.
     """
-    key = base.__name__.lower()
-    parser = ArgumentParser(exit_on_error=False)
-    parser.add_argument(f"--{key}", type=base)
     try:
         config = config_of(text)
     except ValueError as error:
         raise UsageError(str(error)) from error
+    return instance_of(config, base)
+
+
+def instance_of(config: Any, base: type[T]) -> T:
+    """Build the instance of a subclass of `base` that a setting of a config file describes."""
+    key = base.__name__.lower()
+    parser = ArgumentParser(exit_on_error=False)
+    parser.add_argument(f"--{key}", type=base)
+    config = parsed_options(parser, imported_in, config)
     parsed: Any = parsed_options(parser, parser.parse_object, {key: config})
     return parsed_options(parser, parser.instantiate, parsed)[key]

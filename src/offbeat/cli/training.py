@@ -38,8 +38,8 @@ def training_parser(command: str) -> ArgumentParser:
     parser.add_argument("--plots", action="store_true", help="Also save plots of the run.")
     parser.add_argument(
         "--log",
-        type=Literal["tensorboard", "wandb"] | None,
-        help="Also log metrics to the output directory, for TensorBoard or wandb (offline).",
+        type=Literal["tensorboard", "wandb", "wandb-online"] | None,
+        help="Also log metrics for TensorBoard or wandb. Only wandb-online uploads them.",
     )
     return parser
 
@@ -92,7 +92,8 @@ def logged(
     if log == "tensorboard":
         logger = TensorBoard(directory / "tensorboard", experiment)
     else:
-        logger = WeightsAndBiases(directory=directory, experiment=experiment)
+        mode = "online" if log == "wandb-online" else "offline"
+        logger = WeightsAndBiases(mode=mode, directory=directory, experiment=experiment)
 
     def both(row: Metrics) -> None:
         logger(row)

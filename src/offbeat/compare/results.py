@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Literal
 import numpy as np
 
 from ..experiments.curves import plot_curves
-from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
+from ..experiments.saved import LazyExperiment
 from .target import Mode, Target
 from .target import incomplete as incomplete
 
@@ -152,7 +152,7 @@ class Comparison:
     """
 
     entries: list[Entry]
-    experiment: Experiment
+    experiment: LazyExperiment = LazyExperiment()
     rates: tuple[float, ...]
     seeds: tuple[int, ...]
     target: float
@@ -198,7 +198,7 @@ class Comparison:
             {
                 "method": entry.label,
                 "family": entry.family,
-                "seed": run.experiment.seed,
+                "seed": run.description.seed,
                 "rate": entry.rate,
                 "rate_at_edge": entry.at_edge,
                 **entry.varying,

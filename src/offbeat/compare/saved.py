@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from ..experiments.config_diff import differing, settings, shown, within
-from ..experiments.labels import label
 from ..experiments.runs import Run, load_run, run_directories
-from ..experiments.serialization import to_config
+from ..experiments.saved import held_experiment
 from .kept import kept_of, kept_target
-from .methods import check_goals, learning_rate
+from .methods import check_goals
 from .results import Comparison, Entry, common_seconds, incomplete
 from .target import DEFAULT_TARGET, Target
 
@@ -92,13 +91,13 @@ def compare_runs(
     ]
     return Comparison(
         entries=entries,
-        experiment=first.run.experiment,
+        experiment=held_experiment(first.run),
         rates=(),
-        seeds=tuple(dict.fromkeys(saved.run.experiment.seed for saved in found)),
+        seeds=tuple(dict.fromkeys(saved.run.description.seed for saved in found)),
         target=goal.value,
         metric=goal.metric,
         mode=goal.mode,
-        judged_on=first.run.experiment.evaluate_on,
+        judged_on=first.run.description.evaluate_on,
         seconds=seconds if seconds is not None else common_seconds(entries),
         notes=[f"{name} differs between runs" for name in noted],
     )
@@ -130,9 +129,7 @@ def _read(where: Path) -> _Saved:
     run = load_run(where)
     if not run.metrics:
         raise ValueError(f"the run in {where} has no evaluations")
-    return _Saved(
-        where=where, run=run, flat={"mode": run.mode} | settings(to_config(run.experiment))
-    )
+    return _Saved(where=where, run=run, flat={"mode": run.mode} | settings(run.description.config))
 
 
 def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
@@ -162,14 +159,14 @@ def _groups(found: Sequence[_Saved]) -> list[list[_Saved]]:
     for group in groups.values():
         by_seed: dict[int, Path] = {}
         for saved in group:
-            twin = by_seed.setdefault(saved.run.experiment.seed, saved.where)
+            twin = by_seed.setdefault(saved.run.description.seed, saved.where)
             if twin is not saved.where and saved.run.mode == "simulated":
                 raise ValueError(f"{twin} and {saved.where} have the same experiment and seed")
     return list(groups.values())
 
 
 def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
-    seeds = [sorted(saved.run.experiment.seed for saved in group) for group in groups]
+    seeds = [sorted(saved.run.description.seed for saved in group) for group in groups]
     for group, others in zip(groups, seeds, strict=True):
         if others != seeds[0]:
             one, other = (", ".join(map(str, some)) for some in (seeds[0], others))
@@ -185,11 +182,11 @@ def _entry(
 ) -> Entry:
     """One method's; `kept` is what its comparison tells of it."""
     runs = [saved.run for saved in group]
-    experiment, flat = runs[0].experiment, group[0].flat
+    about, flat = runs[0].description, group[0].flat
     return Entry(
-        label=label(experiment.method),
-        family=experiment.method.family,
-        rate=learning_rate(experiment),
+        label=about.label,
+        family=about.family,
+        rate=about.learning_rate,
         at_edge=kept is not None and kept.at_edge,
         trials=kept.trials if kept else [],
         runs=runs,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import platform
 import shutil
@@ -24,13 +23,15 @@ from torch import Tensor
 from ..core.trace import Trace
 from ..tensors.parameters import Layout
 from ..util import yaml12
+from ..util.csv_output import read_rows, write_rows
 from ..util.files import PART, whole
 from ..util.version import __version__
+from .config_file import read_settings
 from .curves import main_metric, plot_curves
-from .experiment import Experiment
+from .description import Description, describe, describe_saved
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
-from .serialization import to_config
+from .saved import LazyExperiment, SavedExperiment, held_experiment
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -42,6 +43,8 @@ class Run:
     """The results of a finished run. A failed run keeps its partial results.
 
     Args:
+        experiment: what was run. For a loaded run, the first access imports the code that the run
+            names; `description` has the settings without importing anything.
         mode: "simulated", "processes" or "replay".
         metrics: one row per evaluation.
         trace: the timeline of events.
@@ -54,7 +57,7 @@ class Run:
         notes: warnings and remarks, one line each.
     """
 
-    experiment: Experiment
+    experiment: LazyExperiment = LazyExperiment()
     mode: str
     metrics: list[Metrics]
     trace: Trace
@@ -66,6 +69,17 @@ class Run:
     notes: list[str] = field(default_factory=list[str])
     buffers: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
+
+    @property
+    def description(self) -> Description:
+        """The experiment's settings as plain data."""
+        held = held_experiment(self)
+        if isinstance(held, SavedExperiment):
+            return held.description
+        cached = vars(self).get("_described")
+        if cached is None or cached[0] is not held:
+            cached = vars(self)["_described"] = (held, describe(held))
+        return cached[1]
 
     @property
     def parameters(self) -> dict[str, Tensor]:
@@ -95,7 +109,7 @@ class Run:
         Measured from the first traced gradient; a resumed run's trace starts at its checkpoint.
         """
         table = self.trace.gradients
-        spent = np.zeros(self.experiment.cluster.workers)
+        spent = np.zeros(self.description.workers)
         np.add.at(spent, table["node"], (table["end_ns"] - table["start_ns"]) / 1e9)
         seconds = self.traced - table["start_ns"].min(initial=np.iinfo(np.int64).max) / 1e9
         return spent / seconds if seconds > 0 else spent
@@ -106,11 +120,11 @@ class Run:
         return next((row for row in self.metrics if sign * row[metric] >= sign * accuracy), None)
 
     def __repr__(self) -> str:
-        experiment = self.experiment
+        about = self.description
         parts = [
-            f"{type(experiment.method).__name__} on {type(experiment.problem).__name__}",
+            f"{about.method} on {about.problem}",
             self.mode,
-            f"workers={experiment.cluster.workers}",
+            f"workers={about.workers}",
             f"seconds={self.seconds:.4g}",
         ]
         if self.metrics:
@@ -143,7 +157,7 @@ class Run:
             x: the horizontal axis: "seconds", "samples", "epoch", "steps" or "bytes".
             ax: the axes to draw on. Defaults to a new figure.
         """
-        return plot_curves({type(self.experiment.method).__name__: [self.metrics]}, metric, x, ax)
+        return plot_curves({self.description.method: [self.metrics]}, metric, x, ax)
 
     def save(self, directory: Path | str) -> None:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
@@ -154,16 +168,10 @@ class Run:
         directory.mkdir(parents=True, exist_ok=True)
         (directory / "run.json").unlink(missing_ok=True)
         with whole(directory / "experiment.yaml") as path:
-            config = to_config(self.experiment) | self.resolved
+            config = self.description.config | self.resolved
             path.write_text(yaml12.dump(config), encoding="utf-8")
-        with (
-            whole(directory / "metrics.csv") as path,
-            path.open("w", newline="", encoding="utf-8") as file,
-        ):
-            writer = csv.writer(file)
-            names = [*COLUMNS, *dict.fromkeys(name for row in self.metrics for name in row.extra)]
-            writer.writerow(names)
-            writer.writerows([[row.get(name) for name in names] for row in self.metrics])
+        names = [*COLUMNS, *dict.fromkeys(name for row in self.metrics for name in row.extra)]
+        write_rows(directory / "metrics.csv", names, (map(row.get, names) for row in self.metrics))
         with whole(directory / "trace.npz") as path:
             self.trace.save(path)
         with whole(directory / "model.safetensors") as path:
@@ -176,6 +184,7 @@ class Run:
             "stop": self.stop,
             "error": self.error,
             "notes": self.notes,
+            "description": self.description.record(),
             "versions": versions(),
             "layout": {"names": self.layout.names, "shapes": self.layout.shapes},
             "bytes": {name: (directory / name).stat().st_size for name in FILES},
@@ -189,13 +198,11 @@ FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
 
 
 def load_run(directory: Path | str) -> Run:
-    """Load a run saved by `Run.save`.
+    """Load a run saved by `Run.save`, without importing any code that it names.
 
     Raises:
         ValueError: if a file is missing or corrupt.
     """
-    from .config import load_experiment
-
     folder = Path(directory)
     require_finished(folder)
     with _readable(folder / "run.json") as path:
@@ -205,7 +212,8 @@ def load_run(directory: Path | str) -> Run:
         sizes = summary["bytes"]
         ended = {name: summary[name] for name in ("mode", "seconds", "stop", "error", "notes")}
     with _readable(folder / "experiment.yaml", sizes) as path:
-        experiment = load_experiment(path)
+        description = describe_saved(read_settings(path), summary.get("description"))
+        experiment = SavedExperiment(path, description)
     with _readable(folder / "metrics.csv", sizes) as path:
         metrics = _read_metrics(path)
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
@@ -262,14 +270,7 @@ def load_parameters(directory: Path, layout: Layout) -> Tensor:
 
 
 def _read_metrics(path: Path) -> list[Metrics]:
-    with path.open(newline="", encoding="utf-8") as file:
-        header, *rows = csv.reader(file)
-    if missing := [name for name in REQUIRED_COLUMNS if name not in header]:
-        raise ValueError(f"missing columns {', '.join(missing)}")
-    for line, row in enumerate(rows, 2):
-        if len(row) != len(header):
-            raise ValueError(f"line {line} has {len(row)} values; expected {len(header)}")
-    return [Metrics.from_dict(dict(zip(header, row, strict=True))) for row in rows]
+    return [Metrics.from_dict(row) for row in read_rows(path, REQUIRED_COLUMNS, complete=True)]
 
 
 @contextmanager

@@ -36,6 +36,7 @@ LOCKED: dict[Scheme, int] = {
 UNWATCHED: tuple[Scheme, ...] = ("hogwild++", "averaging")
 """Threads under these share no one x."""
 Adds = Literal["plain", "atomic"]
+MAX_WORKERS = 65_536
 MOST_CLUSTERS = 4
 """Of "hogwild++", if their number is not given."""
 LONGEST = 3600.0
@@ -98,6 +99,8 @@ class Settings:
             value = getattr(self, name)
             if value is not None and value < 1:
                 raise ValueError(f"{name} is {value}; it must be at least 1")
+        if self.workers > MAX_WORKERS:
+            raise ValueError(f"workers is {self.workers}; it must be at most {MAX_WORKERS:,}")
         too_many = self.clusters is not None and self.clusters > self.workers
         if self.scheme == "hogwild++" and too_many:
             raise ValueError(

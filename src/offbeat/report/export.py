@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import math
 from collections.abc import Iterator
@@ -11,6 +10,7 @@ from typing import Any
 
 from ..core.trace import FAULT_KINDS, LOST, TABLES
 from ..experiments.runs import Run
+from ..util.csv_output import write_rows
 from ..util.files import whole
 from .html.progress import node_names
 
@@ -38,8 +38,8 @@ def write_perfetto(run: Run, path: Path | str) -> Path:
 
 def trace_events(run: Run) -> Iterator[dict[str, Any]]:
     """Yield the events that `write_perfetto` writes."""
-    name = type(run.experiment.method).__name__
-    yield _metadata("process_name", 0, f"{name} on {type(run.experiment.problem).__name__}")
+    name = run.description.method
+    yield _metadata("process_name", 0, f"{name} on {run.description.problem}")
     names, trace = node_names(run), run.trace
     threads = _Threads(names)
     work = [
@@ -106,12 +106,9 @@ def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
     written: list[Path] = []
     for name, columns in TABLES.items():
         path = directory / f"{name}.csv"
-        with path.open("w", newline="", encoding="utf-8") as file:
-            writer = csv.writer(file)
-            names = [column for column, _ in columns]
-            writer.writerow(names)
-            for row in run.trace.table(name).tolist():
-                writer.writerow(_worded(name, dict(zip(names, row, strict=True)), run).values())
+        names = [column for column, _ in columns]
+        rows = (dict(zip(names, row, strict=True)) for row in run.trace.table(name).tolist())
+        write_rows(path, names, (_worded(name, row, run).values() for row in rows))
         written.append(path)
     return written
 

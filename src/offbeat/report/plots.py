@@ -54,7 +54,7 @@ GRADIENTS = 36
 
 def plot_run(run: Run, directory: Path | str) -> list[Path]:
     """Write a run's accuracy.png (or loss.png) and timeline.png."""
-    name = type(run.experiment.method).__name__
+    name = run.description.method
     return [plot_metric({name: [run]}, directory), plot_timelines({name: run}, directory)]
 
 
@@ -103,7 +103,7 @@ def plot_metric(
             axes.xaxis.set_minor_formatter(NullFormatter())
         mode = next(iter(runs.values()))[0].mode
         axes.set_xlabel("virtual seconds" if mode == "simulated" else "seconds")
-        part = next(iter(runs.values()))[0].experiment.evaluate_on
+        part = next(iter(runs.values()))[0].description.evaluate_on
         values = [row.get(metric) for run in every for row in run.metrics]
         if metric == "accuracy":
             _accuracy_scale(axes, max(values))
@@ -152,7 +152,7 @@ def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
 
 
 def _timeline(axes: Axes, run: Run, span: float) -> None:
-    workers = run.experiment.cluster.workers
+    workers = run.description.workers
     shown = min(_nodes(run), ROWS)
     trace, start = run.trace, _begin(run)
     for table, colour in ((trace.waits, WAITING), (trace.gradients, COMPUTING)):
@@ -175,7 +175,7 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
     names = {rank: str(rank) for rank in range(0, min(workers, shown), every)}
     if shown > workers and every > 1:
         names = {rank: name for rank, name in names.items() if rank < workers - 1}
-    alone = run.experiment.method.server_count == 1
+    alone = run.description.servers == 1
     names |= {k: "server" if alone else f"server {k - workers}" for k in range(workers, shown)}
     axes.set_yticks(list(names), list(names.values()))
     axes.set_ylabel("worker")
@@ -212,7 +212,7 @@ def _span(run: Run) -> float:
 
 
 def _nodes(run: Run) -> int:
-    return run.experiment.cluster.workers + run.experiment.method.server_count
+    return run.description.workers + run.description.servers
 
 
 def _styles(runs: Mapping[str, Sequence[Run]]) -> dict[str, dict[str, Any]]:
@@ -220,7 +220,7 @@ def _styles(runs: Mapping[str, Sequence[Run]]) -> dict[str, dict[str, Any]]:
     used: dict[str, int] = {}
     styles: dict[str, dict[str, Any]] = {}
     for label, several in runs.items():
-        family = several[0].experiment.method.family
+        family = several[0].description.family
         k = used.get(family, 0)
         used[family] = k + 1
         colour = FAMILY_COLOURS.get(family, FAMILY_COLOURS["user"])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -15,6 +14,7 @@ from ..compare import Comparison, Entry
 from ..compare.results import deviation, evaluation_at
 from ..compare.target import metric_label
 from ..experiments.curves import FRACTIONS
+from ..util.csv_output import write_rows
 from .columns import Column, fitted
 
 
@@ -100,10 +100,7 @@ def write_csv(comparison: Comparison, directory: Path | str) -> None:
 
 def _write(path: Path, rows: Sequence[Mapping[str, object]]) -> None:
     names = list(dict.fromkeys(name for row in rows for name in row))
-    with path.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.DictWriter(file, names)
-        writer.writeheader()
-        writer.writerows(rows)
+    write_rows(path, names, (map(row.get, names) for row in rows))
 
 
 def _titles(comparison: Comparison) -> list[str]:

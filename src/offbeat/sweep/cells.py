@@ -6,7 +6,9 @@ import dataclasses
 import functools
 import itertools
 import json
+import math
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -15,6 +17,7 @@ from ..experiments.experiment import Experiment
 from ..experiments.labels import label
 from ..experiments.serialization import to_config
 
+MAX_CELLS = 100_000
 NAME_LENGTH = 150
 """Characters of a cell's directory name; file systems bear 255."""
 
@@ -43,6 +46,7 @@ def grid(experiment: Experiment, over: Mapping[str, Sequence[Any]]) -> list[Cell
     Raises:
         ValueError: if a setting name or value is invalid.
     """
+    check_size(over)
     labels = {name: [label(value) for value in values] for name, values in over.items()}
     check_over(labels)
     cells: list[Cell] = []
@@ -92,14 +96,23 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
     return dataclasses.replace(part, **own)
 
 
+def check_size(over: Mapping[str, Sequence[Any]]) -> None:
+    """Raise ValueError if the values have more than `MAX_CELLS` combinations."""
+    if (count := math.prod(map(len, over.values()))) > MAX_CELLS:
+        raise ValueError(
+            f"the sweep has {count:,} cells; the limit is {MAX_CELLS:,}, so sweep fewer values"
+        )
+
+
 def check_over(labels: Mapping[str, Sequence[str]]) -> None:
-    """Raise ValueError if there are no settings, no values or duplicate values."""
+    """Raise ValueError if there are no settings, no values, duplicates or too many cells."""
     if not labels:
         raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
+    check_size(labels)
     for name, values in labels.items():
         if not values:
             raise ValueError(f"--over {name} has no values")
-        twice = next((value for k, value in enumerate(values) if value in values[:k]), None)
+        twice = next((value for value, count in Counter(values).items() if count > 1), None)
         if twice is not None:
             raise ValueError(f"--over {name} lists {twice} twice")
 

@@ -23,6 +23,7 @@ from ..system.parallel import shared
 from ..util import yaml12
 from ..util.files import PART, hold, whole
 from ..util.progress import count_runs
+from ..util.text import read_text
 from .cells import Cell, grid
 from .results import Row, columns_of, write_csv
 
@@ -157,8 +158,8 @@ def _require_same(directory: Path, cells: Sequence[Cell]) -> None:
 def _read(path: Path, mine: dict[str, Any]) -> tuple[dict[str, Any], ...]:
     """What a file holds; its settings by name, and those of `mine` as they would be read."""
     try:
-        theirs = yaml.safe_load(path.read_text(encoding="utf-8"))
-        return theirs, settings(theirs), settings(yaml.safe_load(yaml12.dump(mine)))
+        theirs = yaml12.load(read_text(path))
+        return theirs, settings(theirs), settings(yaml12.load(yaml12.dump(mine)))
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -11,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from ..compare.results import deviation
-from ..util.files import whole
+from ..util.csv_output import write_rows
 from .cells import Cell
 
 SEED = "seed"
@@ -75,10 +74,5 @@ def write_csv(rows: Sequence[Row], path: Path | str) -> None:
     """Write one CSV row per cell with its settings, metrics and error."""
     path = Path(path)
     measured = [f.name for f in fields(Row) if f.name not in ("cell", "values")]
-    with whole(path) as part, part.open("w", newline="", encoding="utf-8") as file:
-        writer = csv.writer(file)
-        writer.writerow(["cell", *rows[0].values, *measured])
-        for row in rows:
-            found = [getattr(row, name) for name in measured]
-            told = ["" if value is None else value for value in found]
-            writer.writerow([row.cell, *row.values.values(), *told])
+    cells = ([row.cell, *row.values.values(), *(getattr(row, n) for n in measured)] for row in rows)
+    write_rows(path, ["cell", *rows[0].values, *measured], cells)

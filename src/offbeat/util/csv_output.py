@@ -9,6 +9,7 @@ from pathlib import Path
 
 from .files import whole
 from .tables import read_table
+from .text import DataError
 
 # Leading apostrophes are matched so that escaping can be undone exactly.
 _FORMULA = re.compile(r"'*(\s*[-+=@]|[\t\r])")
@@ -23,15 +24,24 @@ def write_rows(path: Path, names: Iterable[str], rows: Iterable[Iterable[object]
         writer.writerows(map(_escape, row) for row in rows)
 
 
-def read_rows(path: Path) -> list[dict[str, str]]:
+def read_rows(
+    path: Path, required: Iterable[str] = (), *, complete: bool = False
+) -> list[dict[str, str]]:
     """Read a file that `write_rows` wrote, with the original text of each cell.
 
     Raises:
-        DataError: if the file is missing or malformed.
+        DataError: if the file is missing or malformed, lacks a `required` column, or has an empty
+            cell although it should be `complete`.
     """
     table = read_table(path, header=True)
     names = [_unescape(name) for name in table.names]
-    rows = zip(*(table.text(k) for k in range(len(names))), strict=True)
+    if missing := [name for name in required if name not in names]:
+        raise DataError(f"missing columns {', '.join(missing)}")
+    rows = list(zip(*(table.text(k) for k in range(len(names))), strict=True))
+    for k, row in enumerate(rows):
+        if complete and "" in row:
+            count = len(row) - row.count("")
+            raise DataError(f"line {table.line(k)} has {count} values; expected {len(names)}")
     return [dict(zip(names, map(_unescape, row), strict=True)) for row in rows]
 
 

@@ -15,9 +15,12 @@ from ...compare import compare as compare_methods
 from ...compare.methods import run_count
 from ...compare.target import DEFAULT_TARGET
 from ...core.method import Method
-from ...experiments.config import DEFAULTS, build, experiment_parser, parse
+from ...experiments.config import build, experiment_parser, parse
+from ...experiments.config_file import Config, configs_in, merged
 from ...experiments.experiment import Experiment
 from ...experiments.labels import file_name
+from ...experiments.labels import label as label_of
+from ...experiments.options import value_of
 from ...methods import METHODS
 from ...report.tables import comparison_tables, footnotes, write_csv
 from ...system.cores import cores_here
@@ -29,8 +32,8 @@ from ..errors import UsageError, one_line
 from ..main import INTERRUPTED
 from ..output import console, progress_bar
 from ..parsers import HelpFormatter, parsed_options
-from ..spec import spec_of
-from ..training import checked, prepare_jobs
+from ..spec import instance_of, spec_of
+from ..training import checked, prepare_jobs, with_config_options
 
 OWN = ("method", "evaluate_on", "seed")
 """Fields of an experiment that a comparison decides itself."""
@@ -45,20 +48,35 @@ OF_METHODS = ("rates", "tune", "tune_for", "trials", "seeds", "jobs")
 def compare(options: Sequence[str]) -> int:
     """Run `offbeat compare` and return its exit code."""
     parser = _parser()
+    options = with_config_options(parser, options, (*OWN, "methods"))
     parsed: Namespace = parsed_options(
-        parser, functools.partial(parse, parser, defaults=DEFAULTS, ignored=OWN), options
+        parser, functools.partial(parse, parser, ignored=(*OWN, "methods")), options
     )
-    directories = [text for text in parsed.methods if names_directory(text)]
+    files, options = configs_in(options)
+    settings: Config = functools.reduce(merged, files, {})
+    listed = settings.pop("methods", None) or []
+    if listed and settings.get("method"):
+        raise UsageError("the config file sets both method and methods; remove one of them")
+    listed = listed or settings.get("method") or []
+    chosen: list[Any] = parsed.methods or (listed if isinstance(listed, list) else [listed])
+    directories = [text for text in chosen if isinstance(text, str) and names_directory(text)]
     if not directories:
-        return _compare_methods(parser, parsed)
-    others = [text for text in parsed.methods if text not in directories]
+        if settings.get("evaluate_on", "test") != "test":
+            raise UsageError(
+                "a comparison tunes on the validation set and reports on the test set; remove "
+                "evaluate_on from the config file"
+            )
+        if "seed" in settings and value_of("--seeds", options) is None:
+            parsed.seeds = str(settings["seed"])
+        return _compare_methods(parser, parsed, chosen)
+    others = [text for text in chosen if text not in directories]
     if others:
         raise UsageError(
             f"{others[0]} is a method but {directories[0]} is a directory; compare either methods "
             "or saved runs"
         )
     allowed = [f"--{name}" for name in OF_SAVED]
-    for option in options:
+    for option in [*options, *(f"--{key}" for key in settings)]:
         name = option.partition("=")[0]
         if name.startswith("--") and name not in allowed:
             raise UsageError(
@@ -146,12 +164,19 @@ def names_directory(text: str) -> bool:
     return Path(text).exists() or "/" in text or os.sep in text
 
 
-def _compare_methods(parser: ArgumentParser, parsed: Namespace) -> int:
+def _labeled_method(given: object) -> tuple[str, Method]:
+    if isinstance(given, str):
+        return given, spec_of(given, Method)
+    method = instance_of(given, Method)
+    return label_of(method), method
+
+
+def _compare_methods(parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object]) -> int:
     if parsed.varying:
         raise UsageError(
             "--varying applies only to saved runs; methods are compared with identical settings"
         )
-    methods = {text: spec_of(text, Method) for text in parsed.methods or METHODS}
+    methods = dict(map(_labeled_method, chosen or METHODS))
     rates, seeds = numbers("--rates", parsed.rates, float), numbers("--seeds", parsed.seeds, int)
     if parsed.jobs < 1:
         raise UsageError(f"--jobs is {parsed.jobs}; it must be at least 1")

@@ -10,6 +10,7 @@ from jsonargparse import Namespace
 
 from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
+from ...runtime.coordination.processes import require_fits_one_machine
 from ...runtime.launch import torchrun
 from ...runtime.training.validation import require_device
 from ...system.forks import fork_server_of_forks
@@ -40,6 +41,8 @@ def run(options: Sequence[str]) -> int:
     parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
     try:
         require_device(experiment.device)
+        if parsed.nodes is None and not machines.are_to_come(parsed):
+            require_fits_one_machine(experiment)
     except ValueError as error:
         raise UsageError(str(error)) from error
     over = resumed.over(parsed.resume or parsed.out, experiment)

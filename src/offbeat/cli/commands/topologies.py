@@ -16,6 +16,9 @@ from ..spec import spec_of
 
 DIGITS = 2410
 """Parameters of the default problem's model."""
+MAX_WORKERS = 16_384
+"""The diameter takes time and memory quadratic in the number of workers."""
+MAX_EDGES = 4096**2
 SUFFIXES = (".png", ".svg")
 
 
@@ -30,7 +33,9 @@ def topologies(options: Sequence[str]) -> int:
         help="Topologies, such as Ring 'Torus(rows=4)' my_file.py:MyTopology. Defaults to all "
         "that have no required settings.",
     )
-    parser.add_argument("--workers", type=int, default=16, help="Number of workers.")
+    parser.add_argument(
+        "--workers", type=int, default=16, help=f"Number of workers, up to {MAX_WORKERS:,}."
+    )
     parser.add_argument(
         "--parameters", type=int, default=DIGITS, help="Message size in 4-byte parameters."
     )
@@ -47,6 +52,8 @@ def topologies(options: Sequence[str]) -> int:
         value = parsed[option]
         if value is not None and value < least:
             raise UsageError(f"--{option} is {value}; it must be at least {least}")
+    if size > MAX_WORKERS:
+        raise UsageError(f"--workers is {size}; it must be at most {MAX_WORKERS:,}")
     path = None if parsed.draw is None else Path(parsed.draw)
     if path is not None and path.suffix not in SUFFIXES:
         raise UsageError(f"--draw {path}: the path must end in {' or '.join(SUFFIXES)}")
@@ -80,6 +87,7 @@ def _looked_at(
     reasons: list[str] = []
     for label, topology in chosen.items():
         try:
+            _require_few_edges(topology, size)
             known[label] = properties(topology, size)
         except ValueError as error:
             known[label] = None
@@ -87,6 +95,15 @@ def _looked_at(
     if not any(known.values()):
         raise UsageError("; ".join(reasons).removeprefix(f"{next(iter(chosen))}: "))
     return known, reasons
+
+
+def _require_few_edges(topology: Topology, size: int) -> None:
+    if size * size > MAX_EDGES:
+        topology.require_size(size)
+        # The smaller of two degrees, because one of the workers may be a hub.
+        edges = size * min(len(topology.out_neighbors(rank, size, 0)) for rank in (0, size - 1))
+        if edges > MAX_EDGES:
+            raise ValueError(f"{edges:,} edges exceed the limit of {MAX_EDGES:,}; lower --workers")
 
 
 def _without_settings() -> list[str]:

@@ -14,6 +14,7 @@ from ...encoding import EncodingError
 from ...experiments.experiment import Experiment
 from ...experiments.options import value_of
 from ...experiments.runs import Run, load_run
+from ...experiments.saved import announce_imports
 from ...runtime.coordination.processes import run_processes
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.launch import torchrun
@@ -238,7 +239,12 @@ def resumption(options: Sequence[str]) -> tuple[Resumption, list[str]]:
     found = _latest(Path(named))
     assert found.checkpoint is not None
     assert found.checkpoint.path is not None
-    return found, ["--config", str(found.checkpoint.path / "experiment.yaml"), *options]
+    path = found.checkpoint.path / "experiment.yaml"
+    try:
+        announce_imports(path, dict(found.checkpoint.experiment))
+    except ValueError as error:
+        raise UsageError(one_line(error)) from error
+    return found, ["--config", str(path), *options]
 
 
 def _latest(directory: Path) -> Resumption:

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from ...experiments.config_diff import differing, settings, shown
 from ...experiments.labels import label
 from ...experiments.runs import Run
-from ...experiments.serialization import to_config
 
 UNNAMED = ("evaluator", "threads", "device")
 """Settings that say how a run was computed, not what it is."""
@@ -23,8 +22,8 @@ TOLD = 4
 
 def run_names(runs: Sequence[Run]) -> list[str]:
     """The methods, with the settings in which runs of one method and problem differ."""
-    names = [label(run.experiment.method) for run in runs]
-    flat = [settings(to_config(run.experiment)) for run in runs]
+    names = [run.description.label for run in runs]
+    flat = [settings(run.description.config) for run in runs]
     groups = list(zip(names, map(problem_key, runs), strict=True))
     for group, count in Counter(groups).items():
         if count == 1:
@@ -47,10 +46,9 @@ def marked(name: str, run: Run) -> str:
 
 def problem_key(run: Run) -> str:
     """Equal for runs whose metrics may share an axis: of one problem, judged on the same part."""
-    experiment = run.experiment
-    flat = settings({"problem": to_config(experiment.problem)})
+    flat = settings({"problem": run.description.config["problem"]})
     flat.pop("problem.batch_size", None)
-    return json.dumps([experiment.evaluate_on, flat], default=str)
+    return json.dumps([run.description.evaluate_on, flat], default=str)
 
 
 def _told(flat: dict[str, object], name: str) -> str:

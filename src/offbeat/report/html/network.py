@@ -44,6 +44,6 @@ def network_data(run: Run) -> dict[str, Any] | None:
 
 def _hosts(run: Run) -> list[int]:
     """The host of each node: a colocated server is on that of the worker with its number."""
-    method, workers = run.experiment.method, run.experiment.cluster.workers
-    first = 0 if method.colocate else workers
-    return [*range(workers), *(first + k for k in range(method.server_count))]
+    about, workers = run.description, run.description.workers
+    first = 0 if about.colocated else workers
+    return [*range(workers), *(first + k for k in range(about.servers))]

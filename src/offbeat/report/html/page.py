@@ -18,7 +18,6 @@ from ...compare import Comparison
 from ...compare.kept import kept_of
 from ...compare.target import Target
 from ...experiments.curves import recorded
-from ...experiments.labels import label
 from ...experiments.runs import Run, versions
 from ...util.files import whole
 from ..tables import rate_notes
@@ -156,7 +155,7 @@ def _group_view(
     entries: Sequence[Named], ranking: Ranking, comparison: Comparison | None
 ) -> dict[str, Any]:
     """What the template writes."""
-    experiment = entries[0].run.experiment
+    about = entries[0].run.description
     known, without = kept_of(entry.directory for entry in entries if entry.directory)
     edges = {directory for directory, kept in known.items() if kept.at_edge}
     tuned = comparison.entries if comparison else [*known.values(), *without]
@@ -169,7 +168,7 @@ def _group_view(
         "ranking": ranking_view(ranking, at_edge),
         "styles": looks,
         **progress_view([entry.run for entry in entries], ranking.target.metric),
-        "title": f"{type(experiment.problem).__name__}, {experiment.evaluate_on} set",
+        "title": f"{about.problem}, {about.evaluate_on} set",
         # Runs under several seeds have the same to tell.
         "notes": list(dict.fromkeys(rate_notes(tuned))),
         "runs": [
@@ -198,11 +197,11 @@ def _styles(ranking: Ranking) -> list[Style]:
 
 
 def _title(named: Sequence[Named], problems: int) -> str:
-    first = named[0].run.experiment
-    on = type(first.problem).__name__ if problems == 1 else f"{problems} problems"
+    first = named[0].run.description
+    on = first.problem if problems == 1 else f"{problems} problems"
     if len(named) == 1:
-        return f"{label(first.method)} on {on}"
-    methods = {type(entry.run.experiment.method).__name__ for entry in named}
+        return f"{first.label} on {on}"
+    methods = {entry.run.description.method for entry in named}
     if len(methods) == len(named):
         return f"{len(named)} methods on {on}"
     if len(methods) == 1:
@@ -211,10 +210,10 @@ def _title(named: Sequence[Named], problems: int) -> str:
 
 
 def _subtitle(named: Sequence[Named]) -> str:
-    counts = sorted({entry.run.experiment.cluster.workers for entry in named})
+    counts = sorted({entry.run.description.workers for entry in named})
     workers = f"{counts[0]} to {counts[-1]}" if len(counts) > 1 else str(counts[0])
     modes = sorted({MODES.get(entry.run.mode, entry.run.mode) for entry in named})
-    seeds = sorted({entry.run.experiment.seed for entry in named})
+    seeds = sorted({entry.run.description.seed for entry in named})
     parts = [
         f"{workers} worker{'s' * (counts[-1] != 1)}",
         "; ".join(modes),

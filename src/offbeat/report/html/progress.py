@@ -91,7 +91,7 @@ def fault_list(run: Run) -> list[dict[str, Any]]:
 
 def node_names(run: Run) -> list[str]:
     """ "worker 0", ..., and the servers after the workers."""
-    workers, servers = run.experiment.cluster.workers, run.experiment.method.server_count
+    workers, servers = run.description.workers, run.description.servers
     names = [f"worker {k}" for k in range(workers)]
     if servers == 1:
         return [*names, "server"]

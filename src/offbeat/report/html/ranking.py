@@ -15,9 +15,7 @@ from ...compare.saved import FREE, NOTED
 from ...compare.target import DEFAULT_TARGET, Target, incomplete, metric_label
 from ...experiments.config_diff import differing, settings, within
 from ...experiments.curves import main_metric, recorded
-from ...experiments.labels import label
 from ...experiments.runs import Run
-from ...experiments.serialization import to_config
 from ..tables import duration, measured, with_spread
 from .sources import Named
 from .summary import NONE, byte_text, rate_text
@@ -107,11 +105,11 @@ def rank(
     if asked is None or asked.metric not in recorded(rows):
         asked = Target.parse(main_metric(rows))
     elif not target and asked == Target.parse(DEFAULT_TARGET) and not any(map(asked.first, runs)):
-        missed = asked.describe(runs[0].experiment.evaluate_on)
+        missed = asked.describe(runs[0].description.evaluate_on)
         notes.append(f"No run reached the default target, {missed}.")
         asked = Target.parse(main_metric(rows))
     target = asked.resolve(runs)
-    flats = [{"mode": run.mode} | settings(to_config(run.experiment)) for run in runs]
+    flats = [{"mode": run.mode} | settings(run.description.config) for run in runs]
     groups: dict[tuple[str, str], dict[int, Run]] = {}
     for k, (entry, flat) in enumerate(zip(entries, flats, strict=True)):
         name = re.sub(r",? seed \d+| \(\d+\)$", "", entry.name)
@@ -128,10 +126,7 @@ def rank(
     ]
     ranked = sorted(series, key=Series.order)
     candidates = [one for one in ranked if one.name == baseline] + [
-        one
-        for name in BASELINES
-        for one in ranked
-        if label(one.first.experiment.method).partition("(")[0] == name
+        one for name in BASELINES for one in ranked if one.first.description.method == name
     ]
     if len(series) < len(runs):
         notes.append("Values are means ± the sample standard deviation over seeds.")
@@ -153,7 +148,7 @@ def rank(
 
 def ranking_view(ranking: Ranking, at_edge: Sequence[bool]) -> dict[str, Any]:
     """Return the headline and table. `at_edge` marks runs tuned to the edge of their grid."""
-    split = ranking.baseline.first.experiment.evaluate_on
+    split = ranking.baseline.first.description.evaluate_on
     return {
         "headline": _headline(ranking, split),
         "notes": ranking.notes,

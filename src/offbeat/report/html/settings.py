@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from pathlib import Path
 
-from ...experiments.serialization import to_config
 from ...util import yaml12
 from .sources import Named
 
@@ -14,7 +13,7 @@ def settings_text(named: Named) -> str:
     """The run's experiment.yaml."""
     if named.directory is not None:
         return (named.directory / "experiment.yaml").read_text(encoding="utf-8")
-    config = to_config(named.run.experiment) | named.run.resolved
+    config = named.run.description.config | named.run.resolved
     return yaml12.dump(config)
 
 

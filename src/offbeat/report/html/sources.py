@@ -80,7 +80,7 @@ def compared_runs(comparison: Comparison) -> list[Named]:
         raise ValueError("no runs to report; the comparison has no finished run")
     return [
         Named(
-            name=marked(f"{name} seed {run.experiment.seed}" if len(runs) > 1 else name, run),
+            name=marked(f"{name} seed {run.description.seed}" if len(runs) > 1 else name, run),
             run=run,
         )
         for name, runs in comparison.runs.items()

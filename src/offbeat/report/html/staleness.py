@@ -37,8 +37,8 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
         "total": packed(counts.sum(axis=0), "i4"),
         "nodes": [names[node] for node in shown.tolist()],
         "means": [round(float(steps["staleness"][owners == n].mean()), 3) for n in shown],
-        "averaging": run.experiment.method.family == "decentralized",
-        "by_worker": bool((shown < run.experiment.cluster.workers).all()),
+        "averaging": run.description.family == "decentralized",
+        "by_worker": bool((shown < run.description.workers).all()),
     }
 
 
@@ -50,8 +50,8 @@ def gradient_owners(run: Run) -> NDArray[np.int64]:
     """
     steps, messages = run.trace.steps, run.trace.messages
     owners = steps["node"].astype(np.int64)
-    first = run.experiment.cluster.workers
-    for server in range(first, first + run.experiment.method.server_count):
+    first = run.description.workers
+    for server in range(first, first + run.description.servers):
         mine = np.flatnonzero(steps["node"] == server)
         mine = mine[np.argsort(steps["version"][mine], kind="stable")]
         pushed = messages[(messages["to"] == server) & (messages["outcome"] == DELIVERED)]

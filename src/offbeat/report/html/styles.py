@@ -43,7 +43,7 @@ def styles(runs: Sequence[Run]) -> list[Style]:
     used: Counter[str] = Counter()
     found: list[Style] = []
     for run in runs:
-        family = run.experiment.method.family
+        family = run.description.family
         k = used[family]
         used[family] += 1
         # Three shades and four dashes make twelve pairs; the next twelve have the shades between.

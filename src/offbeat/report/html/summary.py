@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from ...compare.methods import learning_rate
 from ...experiments.runs import Metrics, Run
 
 MODES = {
@@ -58,8 +57,8 @@ TITLES = {
 
 def summary_cells(run: Run, *, at_edge: bool = False) -> list[str]:
     """The row of a run, a text for each of COLUMNS; `*` marks a rate at the edge of its grid."""
-    servers = run.experiment.method.server_count
-    workers = str(run.experiment.cluster.workers)
+    servers = run.description.servers
+    workers = str(run.description.workers)
     if servers:
         workers += f" + {servers} server{'s' * (servers != 1)}"
     last = run.metrics[-1] if run.metrics else None
@@ -91,10 +90,8 @@ def summary_cells(run: Run, *, at_edge: bool = False) -> list[str]:
 
 
 def rate_text(run: Run) -> str:
-    try:
-        return f"{learning_rate(run.experiment):g}"
-    except (KeyError, TypeError, ValueError):
-        return NONE  # A user's own optimizer may set its rate inside.
+    rate = run.description.learning_rate
+    return NONE if math.isnan(rate) else f"{rate:g}"
 
 
 def percent(share: float) -> str:

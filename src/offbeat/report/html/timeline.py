@@ -63,7 +63,7 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
     view = min(_view(run, tables, begin), end - start)
     return {
         "nodes": node_names(run),
-        "workers": run.experiment.cluster.workers,
+        "workers": run.description.workers,
         "seconds": total,
         "computing": packed(np.clip(shares["gradients"], 0, 1), "f4"),
         "waiting": packed(np.clip(shares["waits"], 0, 1), "f4"),
@@ -116,7 +116,7 @@ def _view(run: Run, tables: dict[str, NDArray[Any]], begin: float) -> float:
     gradients, messages = run.trace.gradients, tables["messages"]
     if not len(gradients):
         return max(run.traced, 1e-9)
-    workers = run.experiment.cluster.workers
+    workers = run.description.workers
     wanted, least, most_each = GRADIENTS
     each = min(max(wanted // workers, least), most_each)
     ended = [gradients["end_ns"][gradients["node"] == worker] / 1e9 for worker in range(workers)]

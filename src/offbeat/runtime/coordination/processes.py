@@ -12,6 +12,17 @@ from ..recording.checkpoint import Checkpoint
 from ..training.world import Progress
 from .coordinator import Coordinator
 
+MAX_LOCAL_WORKERS = 1024
+
+
+def require_fits_one_machine(experiment: Experiment) -> None:
+    """Raise ValueError if there are too many workers to start a local process for each."""
+    if (workers := experiment.cluster.workers) > MAX_LOCAL_WORKERS:
+        raise ValueError(
+            f"cluster.workers is {workers}; a real run on one machine supports at most "
+            f"{MAX_LOCAL_WORKERS:,}, so simulate it or use several machines"
+        )
+
 
 def run_processes(
     experiment: Experiment,
@@ -37,6 +48,8 @@ def run_processes(
         OSError: the listening address is not local, or is in use.
     """
     end_if_importing()
+    if gathering is None:
+        require_fits_one_machine(experiment)
     coordinator = Coordinator(
         experiment,
         directory,

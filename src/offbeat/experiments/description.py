@@ -1,0 +1,186 @@
+"""What reports and comparisons need to know about an experiment, as plain data."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import math
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from .. import methods as methods
+
+# Imported so that `_builtin` finds their classes.
+from ..cluster.description import MOST_WORKERS
+from ..util.moved import MOVED
+from .config_file import Config
+from .experiment import Experiment, optimizer_class
+from .labels import label
+from .serialization import to_config
+
+BUILTIN = ("offbeat.", "torch.optim.")
+"""The prefixes of class paths that are not the user's code."""
+
+_RECORDED = {"label": str, "family": str, "servers": int, "colocated": bool, "problem": str}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Description:
+    """The settings of a run. Reading them needs none of its code, data or devices.
+
+    Args:
+        config: all settings, in the form of experiment.yaml.
+        label: the method with its non-default settings, such as "LocalSGD(local_steps=4)".
+        family: the method's family, such as "decentralized".
+        problem: the name of the problem's class.
+        colocated: whether servers run in the workers' processes.
+        learning_rate: the base learning rate, or NaN if the optimizer does not expose it.
+    """
+
+    config: Config = field(repr=False)
+    label: str
+    family: str
+    problem: str
+    workers: int
+    servers: int
+    colocated: bool
+    learning_rate: float
+    seed: int
+    evaluate_on: Literal["validation", "test"]
+
+    @property
+    def method(self) -> str:
+        """The name of the method's class."""
+        return self.label.partition("(")[0]
+
+    def record(self) -> dict[str, Any]:
+        """Return the values that only the experiment's code can provide, for run.json."""
+        rate = self.learning_rate if math.isfinite(self.learning_rate) else None
+        return {name: getattr(self, name) for name in _RECORDED} | {"learning_rate": rate}
+
+
+def describe(experiment: Experiment) -> Description:
+    """Describe an experiment that is in memory."""
+    method, optimizer = experiment.method, experiment.optimizer
+    return Description(
+        config=to_config(experiment),
+        label=label(method),
+        family=method.family,
+        problem=type(experiment.problem).__name__,
+        workers=int(experiment.cluster.workers),
+        servers=int(method.server_count),
+        colocated=bool(method.colocate),
+        learning_rate=_learning_rate(
+            optimizer_class(optimizer), getattr(optimizer, "keywords", {})
+        ),
+        seed=experiment.seed,
+        evaluate_on=experiment.evaluate_on,
+    )
+
+
+def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Description:
+    """Describe a saved experiment from its settings and its `Description.record`, if it has one.
+
+    Raises:
+        KeyError, TypeError, ValueError: if they are incomplete or invalid.
+    """
+    config = _canonical(settings)
+    record = record or _inferred(config)
+    rate = record["learning_rate"]
+    recorded: dict[str, Any] = {name: kind(record[name]) for name, kind in _RECORDED.items()}
+    workers = int(config["cluster"]["workers"])
+    if not (1 <= workers <= MOST_WORKERS and 0 <= recorded["servers"] <= MOST_WORKERS):
+        raise ValueError(f"it has {workers} workers and {recorded['servers']} servers")
+    if config["evaluate_on"] not in ("validation", "test"):
+        raise ValueError(f"evaluate_on must be validation or test, not {config['evaluate_on']!r}")
+    return Description(
+        config=config,
+        workers=workers,
+        seed=int(config["seed"]),
+        evaluate_on=config["evaluate_on"],
+        learning_rate=math.nan if rate is None else float(rate),
+        **recorded,
+    )
+
+
+def _inferred(config: Config) -> dict[str, Any]:
+    """Reconstruct the record of a run that was saved without one."""
+    method, optimizer = config["method"], config["optimizer"]
+    arguments = _arguments(method)
+    servers = arguments.get("servers", 0) if "colocated" in arguments else 0
+    return {
+        "label": _label(method),
+        "family": getattr(_builtin(method), "family", "parameter server" if servers else "user"),
+        "servers": servers,
+        "colocated": arguments.get("colocated", False),
+        "problem": _name(config["problem"]),
+        "learning_rate": _learning_rate(_builtin(optimizer), _arguments(optimizer)),
+    }
+
+
+def _canonical(config: Any) -> Any:
+    """Spell built-in classes as this version does, so that equal settings compare equal."""
+    if isinstance(config, list):
+        return [_canonical(item) for item in config]
+    if not isinstance(config, dict):
+        return config
+    result = {key: _canonical(value) for key, value in config.items()}
+    if (made := _builtin(result)) is not None:
+        result["class_path"] = f"{made.__module__}.{made.__name__}"
+        if not dataclasses.is_dataclass(made):  # An optimizer, whose defaults are optional.
+            rate = {key: value for key, value in _arguments(result).items() if key == "lr"}
+            result["init_args"] = rate | _non_default(result)
+    return result
+
+
+def _builtin(config: Any) -> type | None:
+    """Return the built-in class that a setting selects. Nothing is imported or constructed."""
+    path = config.get("class_path") if isinstance(config, dict) else None
+    if not isinstance(path, str) or not path.startswith(BUILTIN):
+        return None
+    module, _, name = path.rpartition(".")
+    found = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(name)
+    return found if isinstance(found, type) else None
+
+
+def _arguments(config: Any) -> Config:
+    return config.get("init_args", {}) if isinstance(config, dict) else {}
+
+
+def _non_default(config: Config) -> Config:
+    made = _builtin(config)
+    defaults: Config = {}
+    if made is not None:
+        parameters = inspect.signature(made).parameters
+        defaults = {name: p.default for name, p in parameters.items() if p.default is not p.empty}
+        for own in dataclasses.fields(made) if dataclasses.is_dataclass(made) else ():
+            if own.default_factory is not dataclasses.MISSING:
+                defaults[own.name] = own.default_factory()
+    return {
+        key: value
+        for key, value in _arguments(config).items()
+        if key not in defaults or to_config(defaults[key]) != value
+    }
+
+
+def _name(config: Any) -> str:
+    return re.split(r"[.:]", config["class_path"] if isinstance(config, dict) else config)[-1]
+
+
+def _label(config: Any) -> str:
+    if not (isinstance(config, dict) and "class_path" in config):
+        return label(config)
+    arguments = ", ".join(f"{key}={_label(value)}" for key, value in _non_default(config).items())
+    return f"{_name(config)}({arguments})" if arguments else _name(config)
+
+
+def _learning_rate(made: Any, arguments: Mapping[str, Any]) -> float:
+    with suppress(KeyError, TypeError, ValueError):
+        if "lr" in arguments:
+            return float(arguments["lr"])
+        return float(inspect.signature(made).parameters["lr"].default)
+    return math.nan

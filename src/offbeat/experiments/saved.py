@@ -1,0 +1,98 @@
+"""Saved experiments, whose code is imported only on request and is named first."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from ..util.notices import say
+from ..util.userfile import is_reference
+from .command_options import FIELDS
+from .config import experiment_of
+from .config_file import Config, read_settings
+from .description import BUILTIN, Description
+from .experiment import Experiment
+
+
+@dataclass(frozen=True, eq=False)
+class SavedExperiment:
+    """The experiment of a loaded run, which was read from `path`."""
+
+    path: Path
+    description: Description
+
+    @cached_property
+    def experiment(self) -> Experiment:
+        return import_experiment(self.path, self.description.config)
+
+
+class LazyExperiment:
+    """A dataclass field that accepts a `SavedExperiment` and imports it on first access."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> Experiment:
+        if instance is None:
+            raise AttributeError("experiment")  # Tells `dataclass` that there is no default.
+        held = held_experiment(instance)
+        return held.experiment if isinstance(held, SavedExperiment) else held
+
+    def __set__(self, instance: object, value: Experiment | SavedExperiment) -> None:
+        vars(instance)["experiment"] = value
+
+
+def held_experiment(instance: object) -> Experiment | SavedExperiment:
+    """Return the value of a `LazyExperiment` field without importing it."""
+    return vars(instance)["experiment"]
+
+
+def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
+    """Name the code of a saved experiment, then import it and build the experiment.
+
+    Raises:
+        ValueError: if the settings are invalid or the code cannot be imported.
+    """
+    settings = read_settings(path) if settings is None else settings
+    announce_imports(path, settings)
+    return experiment_of(settings, path)
+
+
+def announce_imports(path: Path, settings: Config) -> None:
+    """Print the files and modules that building a saved experiment imports.
+
+    Raises:
+        ValueError: if it sets a command's option, such as `rsh`, which no run saves.
+    """
+    if others := [key for key in settings if key not in FIELDS]:
+        raise ValueError(f"{path} is not a valid experiment: unknown setting {others[0]}")
+    if names := dict.fromkeys(_code_in(settings)):
+        say(f"importing {', '.join(names)}, named by {path}")
+
+
+def _code_in(value: Any, key: object = None) -> Iterator[str]:
+    if isinstance(value, dict | list):
+        for name, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _code_in(item, name)
+    elif isinstance(value, str):
+        if is_reference(value):
+            yield value
+        elif key == "class_path" or key in FIELDS:
+            if "." in value and not value.startswith(BUILTIN):
+                yield value
+        elif "class_path" in value or _is_importable(value):
+            yield value
+
+
+def _is_importable(text: str) -> bool:
+    """Return whether a string setting may be the dotted name of something that is installed."""
+    if not re.fullmatch(r"[^\W\d]\w*(\.\w+)+", text) or os.path.exists(text):
+        return False
+    package = text.partition(".")[0]
+    # For a top-level name, `find_spec` imports nothing.
+    return package not in ("offbeat", "torch", "__main__") and bool(
+        importlib.util.find_spec(package)
+    )

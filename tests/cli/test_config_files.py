@@ -1,0 +1,152 @@
+"""Every key of a config file takes effect or is rejected by name, and limits are enforced."""
+
+import csv
+import os
+from pathlib import Path
+
+import pytest
+import yaml
+
+from offbeat.cli import main
+from offbeat.cli.launch import machines, nodes_file, resuming
+from offbeat.cli.training import training_parser, with_config_options
+from offbeat.experiments.config import load_experiment
+from offbeat.experiments.config_diff import settings
+from offbeat.util.csv_output import read_rows
+
+SIMULATE = "simulate --method AsyncSGD --config c.yaml"
+RUN = "run --method AsyncSGD --config c.yaml"
+CLUSTER = "simulate --method SGD --cluster c.yaml"
+SMALL = "workers: 2\nbudget: {samples: 64}\njobs: 1\nout: out\n"
+THOUSAND = ",".join(map(str, range(1, 1001)))
+ALIASES = "a0: &a0 [1]\n" + "".join(f"a{k + 1}: &a{k + 1} [*a{k}, *a{k}]\n" for k in range(40))
+
+
+@pytest.fixture
+def call(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+
+    def call(line, text="", code=0):
+        Path("c.yaml").write_text(text, encoding="utf-8")
+        returned = main(line.split())
+        out, err = capsys.readouterr()
+        assert returned == code, err
+        return err if code else out
+
+    return call
+
+
+@pytest.mark.parametrize(
+    ("line", "text", "expected"),
+    [
+        (SIMULATE, "\ufeffworkers: 2\nplots: true", {"cluster.workers": 2, "plots": True}),
+        (
+            f"{SIMULATE} --workers 3 --out b",
+            "workers: 2\nout: a",
+            {"cluster.workers": 3, "out": "b"},
+        ),
+        (f"{SIMULATE} --cluster one-straggler", "workers: 2", {"cluster.workers": 2}),
+        (SIMULATE, "budget: {samples: 1e3}", {"budget.samples": 1000}),
+        (
+            SIMULATE,
+            "budget.samples: 512\noptimizer.lr: 2",
+            {"budget.samples": 512, "optimizer.lr": 2},
+        ),
+        (SIMULATE, "method: {class_path: AsyncSGD, servers: 2}", {"method.servers": 2}),
+        (
+            RUN,
+            "checkpoint: 0.2\ntls: a\ntake-part: true",
+            {"checkpoint": 0.2, "tls": "a", "take_part": True},
+        ),
+        (CLUSTER, "cluster:\n  workers: 2", {"cluster.workers": 2}),
+        (
+            CLUSTER,
+            "preset: one-straggler\nworkers: 2",
+            {"cluster.workers": 2, "cluster.slow.0": 10},
+        ),
+        ("simulate --method SGD --budget c.yaml", "samples: 1e3", {"budget.samples": 1000}),
+    ],
+)
+def test_keys_take_effect(call, line, text, expected):
+    printed = settings(yaml.safe_load(call(f"{line} --print_config", text)))
+    assert {key: printed[key] for key in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "text", "message"),
+    [
+        (SIMULATE, "checkpoint: 1", "c.yaml: `offbeat simulate` has no option checkpoint"),
+        (SIMULATE, "config: other.yaml", "has no option config"),
+        (SIMULATE, "lr: 1", "did you mean optimizer.lr?"),
+        (SIMULATE, "cluster: {}\ncluster: {}", "line 2: duplicate key 'cluster'"),
+        (SIMULATE, "workers: 2\ncluster: {workers: 3}", "cluster.workers is set twice"),
+        (SIMULATE, "method:\n  class_path:", "method names no class"),
+        (SIMULATE, "seed: " + "[" * 2000 + "]" * 2000, "nested more than 64 levels"),
+        (SIMULATE, ALIASES, "aliases expand to more than 100,000 values"),
+        (SIMULATE + ' --budget {"samples":1,"samples":2}', "", "--budget: duplicate key"),
+        (RUN, "tls: certificates", "--tls requires --join"),
+        # The invalid interval prevents a launch even if the limit is broken.
+        (RUN, "workers: 1025\ncheckpoint: -1", "one machine supports at most 1,024"),
+        (RUN, "tls: true", "tls cannot be true"),
+        (RUN, "resume: nowhere", "--resume nowhere: no such directory"),
+        (CLUSTER, "workers: 2\nslow:\n\t0: 4.0", "c.yaml, line 3 is not valid YAML"),
+        (CLUSTER, "cluster: {}\nseed: 1", "pass the file with --config"),
+        ("sweep --config c.yaml", "log: wandb", "`offbeat sweep` has no option log"),
+        ("compare --config c.yaml", "evaluate_on: validation", "remove evaluate_on"),
+        ("compare . --config c.yaml", "seed: 1", "--seed does not apply to saved runs"),
+        (
+            "sweep --method SGD --out out --config c.yaml",
+            f"over: {{seed: [{THOUSAND}], delay: [{THOUSAND}], threads: [{THOUSAND}]}}",
+            "1,000,000,000 cells; the limit is 100,000",
+        ),
+        ("topologies --workers 10000000", "", "at most 16,384"),
+        ("topologies Complete --workers 10000", "", "99,990,000 edges exceed the limit"),
+        ("hogwild SparseSVM --workers 10000000", "", "at most 65,536"),
+        (SIMULATE, "workers: 1e7", "at most 1,000,000"),
+    ],
+    ids=lambda value: value[:24],
+)
+def test_rejected_in_one_line(call, line, text, message):
+    [error] = call(line, text, code=2).splitlines()
+    assert message in error
+    assert os.listdir() == ["c.yaml"]
+
+
+def test_printed_configs_are_accepted(call):
+    call(f"{SIMULATE} --print_config", call(f"{RUN} --print_config"))
+    printed = call("compare SGD --seeds 1,2 --print_config")
+    assert "seeds: 1,2" in call("compare --config c.yaml --print_config", printed)
+
+
+def test_optimizer_dict_kwargs_take_effect(tmp_path):
+    path = tmp_path / "c.yaml"
+    path.write_text("method: SGD\noptimizer: {class_path: SGD, dict_kwargs: {momentum: 0.5}}")
+    assert load_experiment(path).optimizer.keywords["momentum"] == 0.5
+
+
+def test_a_sweep_from_a_file_keeps_text_as_text(call):
+    Path("=1+1.yaml").write_text("latency: 0.5")
+    call(
+        "sweep --config c.yaml", SMALL + "method: SGD\nover: {cluster: ['=1+1.yaml'], seed: [1, 2]}"
+    )
+    rows = csv.DictReader(Path("out/sweep.csv").read_text().splitlines())
+    assert [(row["cluster"], row["seed"]) for row in rows] == [("'=1+1.yaml", s) for s in "12"]
+
+
+def test_a_comparison_uses_the_method_and_seed_of_a_file(call):
+    call(
+        "compare --config c.yaml",
+        SMALL + "method: LocalSGD\nmethod.local_steps: 2\nseed: 5\ntune: none",
+    )
+    [row] = read_rows(Path("out/comparison.csv"))
+    assert (row["method"], row["seed"]) == ("LocalSGD(local_steps=2)", "5")
+
+
+def test_launched_machines_receive_tls_but_not_the_coordinators_options(tmp_path):
+    path = tmp_path / "c.yaml"
+    path.write_text("nodes: hosts\ncheckpoint: 5\ntls: certificates\nseed: 3")
+    parser = training_parser("run")
+    machines.add_options(parser)
+    resuming.add_options(parser)
+    forwarded = nodes_file._without(with_config_options(parser, ["--config", str(path)]))
+    assert forwarded == ["--tls=certificates", "--config", "{seed: 3}"]
