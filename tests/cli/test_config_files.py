@@ -62,7 +62,7 @@ def call(tmp_path, monkeypatch, capsys):
         (
             CLUSTER,
             "preset: one-straggler\nworkers: 2",
-            {"cluster.workers": 2, "cluster.slow.0": 10},
+            {"cluster.workers": 2, "cluster.slow.0": 4},
         ),
         ("simulate --method SGD --budget c.yaml", "samples: 1e3", {"budget.samples": 1000}),
     ],

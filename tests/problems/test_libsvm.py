@@ -173,7 +173,9 @@ def test_multiclass_files_train(tmp_path, objective):
     path = written(tmp_path, "7 1:1 4:1\n-2 2:1 4:1\n3 3:1\n" * 40)
     problem = LIBSVM(train=str(path), objective=objective)
     assert read_svmlight(path).classes[:3].tolist() == [2, 0, 1]
-    run = offbeat.simulate(SGD(), problem, offbeat.Cluster(workers=1), samples=960)
+    run = offbeat.simulate(
+        SGD(), problem, offbeat.Cluster(workers=1), budget=offbeat.Budget(samples=960)
+    )
     assert run.parameters["weights.weight"].shape == (4, 3)
     assert run.metrics[0].loss == pytest.approx(math.log(3) if objective == "logistic" else 2 / 3)
     assert run.metrics[-1].accuracy == 1
@@ -199,8 +201,11 @@ def test_one_long_row_does_not_multiply_memory(tmp_path):
         assert tracemalloc.get_traced_memory()[1] < 300 * nonzeros  # Padding takes 12,000.
     finally:
         tracemalloc.stop()
-    for budget in ({"samples": 320}, {"epochs": 2, "full_batch": True}):
-        run = offbeat.simulate(SGD(), problem, offbeat.Cluster(workers=1), **budget)
+    budget = offbeat.Budget(epochs=1)
+    for full in (False, True):
+        run = offbeat.simulate(
+            SGD(), problem, offbeat.Cluster(workers=1), budget=budget, full_batch=full
+        )
         assert run.metrics[0].loss == pytest.approx(math.log(2))
         assert run.metrics[-1].accuracy > 0.99
 

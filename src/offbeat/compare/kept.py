@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..experiments.labels import file_name
 from ..experiments.runs import run_directories
+from ..util.csv_output import unescape
 from ..util.tables import read_table
 from .results import Entry, Trial
 from .target import Target
@@ -101,7 +102,9 @@ def _rows(path: Path, *required: str) -> list[dict[str, str]]:
     if not path.is_file():
         return []
     table = read_table(path, header=True)
-    columns = {name: table.text(name) for name in (*table.names, "method", *required) if name}
+    optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
+    names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
+    columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():
         if name in ("rate", "seed"):
             values = table.numbers(name, missing=name not in required)

@@ -34,7 +34,7 @@ def read_rows(
             cell although it should be `complete`.
     """
     table = read_table(path, header=True)
-    names = [_unescape(name) for name in table.names]
+    names = [unescape(name) for name in table.names]
     if missing := [name for name in required if name not in names]:
         raise DataError(f"missing columns {', '.join(missing)}")
     rows = list(zip(*(table.text(k) for k in range(len(names))), strict=True))
@@ -42,7 +42,7 @@ def read_rows(
         if complete and "" in row:
             count = len(row) - row.count("")
             raise DataError(f"line {table.line(k)} has {count} values; expected {len(names)}")
-    return [dict(zip(names, map(_unescape, row), strict=True)) for row in rows]
+    return [dict(zip(names, map(unescape, row), strict=True)) for row in rows]
 
 
 def _escape(cell: object) -> object:
@@ -52,5 +52,6 @@ def _escape(cell: object) -> object:
     return f"'{text}" if _FORMULA.match(text) and not _SIGNED_NUMBER.fullmatch(text) else text
 
 
-def _unescape(cell: str) -> str:
+def unescape(cell: str) -> str:
+    """Return the original text of a cell that `write_rows` wrote."""
     return cell.removeprefix("'") if _FORMULA.match(cell) else cell
