@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from ..analysis.runs import sharpness
 from ..experiments.runs import Run
 from ..topology.spectra import contraction
 
@@ -23,5 +24,6 @@ def spectral_gap(run: Run) -> float:
 
 
 PROBES: dict[str, Callable[..., Any]] = {
+    "sharpness": sharpness,
     "spectral_gap": spectral_gap,
 }
