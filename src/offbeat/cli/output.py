@@ -29,6 +29,7 @@ STOPS = {
     "samples": "sample budget reached",
     "seconds": "time budget reached",
     "accuracy": "target accuracy reached",
+    "train_loss": "target training loss reached",
     "finished": "all workers finished",
     "interrupted": "interrupted",
     "error": "error",

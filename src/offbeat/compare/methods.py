@@ -76,6 +76,11 @@ def compare(
             f"budget.accuracy is {experiment.budget.accuracy:g}, but methods are compared at "
             "equal budgets; use --target to measure the time to that accuracy"
         )
+    if experiment.budget.train_loss is not None:
+        raise ValueError(
+            f"budget.train_loss is {experiment.budget.train_loss:g}, but methods are compared at "
+            "equal budgets; use --target to measure the time to that loss"
+        )
     # Built before anything runs: what cannot work is refused here.
     for method in methods.values():
         for rate in tried_rates:

@@ -186,6 +186,8 @@ def is_over(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
     best = checkpoint.metrics[-1].accuracy if checkpoint.metrics else float("nan")
     if budget.accuracy is not None and best >= budget.accuracy:
         return f"reaching an accuracy of {best:.2%}"
+    if checkpoint.metrics and budget.target_reached(checkpoint.metrics[-1]):
+        return f"reaching a training loss of {checkpoint.metrics[-1].train_loss:.3g}"
     return None
 
 

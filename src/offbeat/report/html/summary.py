@@ -17,6 +17,7 @@ STOPS = {
     "samples": "samples",
     "seconds": "seconds",
     "accuracy": "accuracy reached",
+    "train_loss": "training loss reached",
     "finished": "method finished",
     "interrupted": "interrupted",
     "error": "error",
