@@ -107,7 +107,7 @@ def test_properties():
         (["Ring", "--draw", "no/ring.png"], "cannot write to --draw no/ring.png: No such file"),
         (["Ring", "--round", "1"], "--round requires --draw PATH"),
         (["SmallWorld(neighbors=3)"], "neighbors is 3: expected an even integer >= 2"),
-        (["EdgeList(path='none.txt')"], "edge list not found"),
+        (["EdgeList(path='none.txt')"], "none.txt does not exist"),
     ],
     ids=" ".join,
 )

@@ -174,7 +174,7 @@ def test_multiclass_files_train(tmp_path, objective):
     problem = LIBSVM(train=str(path), objective=objective)
     assert read_svmlight(path).classes[:3].tolist() == [2, 0, 1]
     run = offbeat.simulate(
-        SGD(), problem, offbeat.Cluster(workers=1), budget=offbeat.Budget(samples=960)
+        SGD(), problem, cluster=offbeat.Cluster(workers=1), budget=offbeat.Budget(samples=960)
     )
     assert run.parameters["weights.weight"].shape == (4, 3)
     assert run.metrics[0].loss == pytest.approx(math.log(3) if objective == "logistic" else 2 / 3)
@@ -204,7 +204,7 @@ def test_one_long_row_does_not_multiply_memory(tmp_path):
     budget = offbeat.Budget(epochs=1)
     for full in (False, True):
         run = offbeat.simulate(
-            SGD(), problem, offbeat.Cluster(workers=1), budget=budget, full_batch=full
+            SGD(), problem, cluster=offbeat.Cluster(workers=1), budget=budget, full_batch=full
         )
         assert run.metrics[0].loss == pytest.approx(math.log(2))
         assert run.metrics[-1].accuracy > 0.99

@@ -58,6 +58,7 @@ def test_lines_end_only_at_newlines(tmp_path):
         "Sizes\n" + PLAIN,
         "Sizes,,\nExported,today,\n,,\n" + PLAIN,
         "# " + PLAIN,
+        PLAIN.replace("ë", "e\u0308"),
         '"name","size"\n"Zoë","1,5"\n"Bo","-2"',
         ",name,size\n0,Zoë,1.5\n1,Bo,-2\n",
         '"name" "size"\n"1" "Zoë" 1.5\n"2" "Bo" -2\n',
@@ -79,6 +80,9 @@ def test_layouts(text):
         ("a,b\n1,2\n3,4,5\n", "line 3: 3 values; expected 2"),
         ('a,b\n1,2\n"3,4\n5,6\n', "line 3: a quote is never closed"),
         ("a;b\n1;1,234\n", "line 2: '1,234' in column 'b' is ambiguous; write 1234 or 1.234"),
+        ("b\nn/a\n1\n2\n", "line 2: expected a number in column 'b', got 'n/a'"),
+        ("a,b\n1,2,5\n2,3,5\n", "line 2: 3 values; expected 2"),
+        ("a,b\nx,1\ny,2\nTotal,3\n", "line 4: remove the 'Total' row"),
         ("b,b\n1,2\n", "2 columns named 'b'"),
         ("a,c\n1,2\n", "no column 'b'; its columns are a, c"),
     ],
@@ -102,3 +106,8 @@ def test_written_text_is_not_a_formula_and_reads_back(tmp_path):
         first = [row[0] for row in csv.reader(file)]
     assert first == ["'=name", *(f"'{text}" for text in texts[:6]), *texts[6:]]
     assert read_rows(tmp_path / "f") == [{"=name": text, "x": "-0.5"} for text in texts]
+
+
+def test_comments_leave_values_intact(tmp_path):
+    (tmp_path / "f").write_text('# note\n#,b\n1,C# # note\n2,"a #1"\n3,#N/A\n')
+    assert read_table(tmp_path / "f", comments=True).text("b") == ["C#", "a #1", "#N/A"]

@@ -85,7 +85,7 @@ def _columns(table: Table) -> list[int]:
     ]
     if None not in found:
         return [k for k in found if k is not None]
-    first = [k for k, name in enumerate(table.names) if name.lower() not in ("", "index")][:3]
+    first = [k for k, name in enumerate(table.names) if name.lower() not in ("", "#", "index")][:3]
     if len(first) < 3 or any(k not in (None, own) for k, own in zip(found, first, strict=True)):
         raise table.error(0, "expected columns user, item and rating, by name or in this order")
     return first

@@ -135,4 +135,5 @@ def _diameter(union: scipy.sparse.csr_array) -> int:
     edges = union.nnz - int((union.diagonal() != 0).sum())
     if edges == size * (size - 1):
         return int(size > 1)  # Thousands of workers have too many edges to walk.
-    return int(shortest_path(union.T, unweighted=True).max())
+    blocks = np.array_split(np.arange(size), -(-size // 1024))  # Bounds the memory.
+    return int(max(shortest_path(union.T, unweighted=True, indices=k).max() for k in blocks))

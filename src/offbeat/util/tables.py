@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import csv
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -31,6 +32,8 @@ _NUMBER = {
     ".": re.compile(r"[-+]?(([1-9]\d{0,2}([, ']\d{3})+|\d+)(\.\d*)?|\.\d+)([eE][-+]?\d+)?"),
     ",": re.compile(r"[-+]?(([1-9]\d{0,2}([. ']\d{3})+|\d+)(,\d*)?|,\d+)([eE][-+]?\d+)?"),
 }
+# The group is kept: quoted text, a column named "#", "C#" and spreadsheet errors such as #N/A.
+_COMMENT = re.compile(r'(?m)^"# .*|("[^"\n]*"|^#[,;]|[A-Za-z]#|#N/A|#[A-Z/0]+[!?])|#.*')
 _TYPOGRAPHY = str.maketrans("\u2212\u00a0\u202f\u2019", "-  '")
 _TO_PYTHON = {".": str.maketrans("", "", ", '"), ",": str.maketrans(",", ".", ". '")}
 
@@ -83,7 +86,11 @@ class Table:
         found = self.find(column) if isinstance(column, str) else column
         if found is None or not -len(self.names) <= found < len(self.names):
             names = ", ".join(self.names[:20]) + (", ..." if len(self.names) > 20 else "")
-            raise DataError(f"{self.source} has no column {column!r}; its columns are {names}")
+            raise DataError(
+                f"{self.source} has no column {column!r}; its columns are {names}"
+                if names
+                else f"{self.source} is empty"
+            )
         return found % len(self.names)
 
     def text(self, column: str | int) -> list[str]:
@@ -144,6 +151,12 @@ class Table:
                 raise DataError(
                     f"{self.source}, line {line}: {len(cells)} values; expected {len(self.names)}"
                 )
+        if len(rows) > 2 and re.fullmatch(r"(?i)(grand )?totals?:?|sum:?", rows[-1].cells[0]):
+            line, (word, *_) = rows[-1]
+            if all(row.cells[0] != word for row in rows[:-1]):
+                raise DataError(
+                    f"{self.source}, line {line}: remove the {word!r} row below the data"
+                )
         return rows
 
     @cached_property
@@ -194,8 +207,8 @@ def read_table(
 
 
 def without_comments(text: str) -> str:
-    """Remove `#` comments, keeping line numbers and spreadsheet errors such as #N/A."""
-    return re.sub(r'(?m)(?:^")?#(?!N/A|[A-Z/0]+[!?]).*', "", text) if "#" in text else text
+    """Remove `#` comments, keeping line numbers."""
+    return _COMMENT.sub(r"\1", text) if "#" in text else text
 
 
 def parse_table(
@@ -207,6 +220,8 @@ def parse_table(
     decimal: Decimal | None = None,
 ) -> Table:
     """Parse text as `read_table` does; `source` names it in error messages."""
+    # Otherwise, values that look the same would be different categories.
+    text = unicodedata.normalize("NFC", text).replace("\u00a0", " ")
     if hint := re.match(r'"?sep=(.)"?(?=\n)', text):  # Excel's declaration of the delimiter.
         text, delimiter = text[hint.end() :], delimiter or hint[1]
     if delimiter == "::" or (not delimiter and re.search(r"(?m)^\w+::\w+::", text[:4096])):
@@ -220,7 +235,11 @@ def parse_table(
     has_header = bool(rows) and (_is_header(rows[0].cells) if header is None else header)
     if has_header:
         names = [re.sub(r"^(# |Unnamed: \d+$)", "", name) for name in rows.pop(0).cells]
-        if len(names) == width - 1 and len({row.cells[0] for row in rows}) == len(rows) > 1:
+        if (
+            delimiter.isspace()
+            and len(names) == width - 1
+            and len({row.cells[0] for row in rows}) == len(rows) > 1
+        ):
             names.insert(0, "")  # R's write.table omits the name of the index.
     else:
         names = [str(k) for k in range(max(width, len(rows[0].cells) if rows else 0))]
@@ -299,7 +318,7 @@ def _count_titles(rows: Sequence[_Row], width: int) -> int:
         names_follow = _is_header(below.cells) and len(below.cells) >= width
         apart = below.line > line + 1 and any(map(_is_number, rows[-1].cells))
         if names_follow:
-            short = len(cells) < width or (width == 1 and _is_number(rows[-1].cells[0]))
+            short = len(cells) < width
         else:
             short = len(cells) == 1 < width or len(cells) < width - 1
         if (names_follow and apart) or (short and count == k):

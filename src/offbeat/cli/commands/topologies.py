@@ -17,7 +17,7 @@ from ..spec import spec_of
 DIGITS = 2410
 """Parameters of the default problem's model."""
 MAX_WORKERS = 16_384
-"""The diameter takes time and memory quadratic in the number of workers."""
+"""The diameter takes time quadratic in the number of workers."""
 MAX_EDGES = 4096**2
 SUFFIXES = (".png", ".svg")
 
