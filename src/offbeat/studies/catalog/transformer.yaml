@@ -1,0 +1,107 @@
+question: Is it staleness or the smaller batch that hurts an asynchronous Transformer, and does accumulation repair it?
+description: >-
+  With four workers, asynchronous Adam differs from synchronous Adam in two ways: gradients are three
+  updates old, and each update uses a quarter of the batch. "Small batch only" is a single worker.
+  "Stale only" accumulates four gradients on each worker. Global accumulation does so on the server,
+  which restores the batch size and cuts staleness to 0.75. All arms see the same number of sentences.
+notes:
+  - The learning rate is tuned per arm. Warm-up lasts the same number of updates in every arm, and is followed by linear decay.
+  - Claims use the test loss in nats per token, which is less noisy than BLEU.
+  - smoke: The smoke scale trains a small classifier, so that it needs no corpus.
+    laptop: >-
+      Scaled down to one encoder and one decoder layer of width 48, 1,000 subwords, and 19,200 German-English
+      pairs of Multi30k, seen once. BLEU is from greedy translations of 500 test sentences. The models
+      are far from convergence, which favors arms that make more updates.
+    paper: >-
+      Needs WMT17 as wmt17/{train,validation,test}.{en,de}. Unlike Aji and Heafield 2019, it uses linear instead
+      of inverse square root decay. The architecture is a pre-norm Transformer base with greedy decoding.
+settings:
+  let:
+    batch: {default: 16, paper: 250}
+    warmup_updates: {smoke: 1, laptop: 75, paper: 16000}
+    gradients_per_update: 4
+  problem:
+    smoke: Digits
+    laptop: Translation(vocabulary=1000, width=48, layers=1, heads=2, dropout=0.0, length=32, evaluated=500, bleu_sentences=500)
+    paper: >-
+      Translation(source='en', target='de', train='wmt17/train', validation='wmt17/validation', test='wmt17/test',
+      vocabulary=36000, width=512, layers=6, heads=8, length=100, evaluated=None, bleu_sentences=None)
+  problem.batch_size: "{{ batch }}"
+  workers: 4
+  optimizer: Adam(betas=[0.9, 0.98], fused=True)
+  schedule: Polynomial
+  schedule.warmup: "{{ warmup_updates * gradients_per_update * batch }}"
+  budget.samples: {smoke: 256, laptop: 19200}
+  budget.epochs: {paper: 8}
+  evaluate_every: {smoke: 256, laptop: 19200}
+  evaluate_train: 0
+  cluster.bandwidth: 1.0e12
+labels: {loss: test loss, bleu: {laptop: BLEU, paper: BLEU}, staleness_mean: mean staleness}
+parts:
+  main:
+    title: Staleness and batch size, separately and together
+    arms:
+      Synchronous: {method: SyncSGD, tune: {optimizer.lr: {laptop: [0.008, 0.016, 0.032]}}}
+      Small batch only: {method: SGD, workers: 1, let: {gradients_per_update: 1}}
+      Stale only: {method: "AccumulatedAsyncSGD(global_accumulation=1, local_accumulation=4)"}
+      Asynchronous:
+        method: AsyncSGD
+        let: {gradients_per_update: 1}
+        tune: {optimizer.lr: {laptop: [0.002, 0.004, 0.008]}}
+      Global accumulation: {method: AccumulatedAsyncSGD(global_accumulation=4)}
+      Local and global: {paper: {method: "AccumulatedAsyncSGD(global_accumulation=2, local_accumulation=2)"}}
+    tune:
+      over:
+        optimizer.lr: {smoke: [0.01], laptop: [0.004, 0.008, 0.016], paper: [0.0002, 0.0003, 0.0006, 0.0012]}
+      extend: {smoke: 0, default: 2}
+      settings: {problem.bleu_sentences: {laptop: 0, paper: 0}}
+claims:
+  - claim: Staleness alone hurts more than the smaller batch alone
+    measure: loss
+    of: {arm: Stale only}
+    is: higher
+    than: {arm: Small batch only}
+  - claim: Stale gradients give a higher loss than synchronous training, at either batch size
+    measure: loss
+    of: {arm: [Stale only, Asynchronous]}
+    is: higher
+    than: {arm: Synchronous}
+  - claim: The smaller batch alone gives a higher loss than synchronous training
+    measure: loss
+    of: {arm: Small batch only}
+    is: higher
+    than: {arm: Synchronous}
+  - claim: Global accumulation improves on plain asynchronous training
+    measure: loss
+    of: {arm: Global accumulation}
+    is: lower
+    than: {arm: Asynchronous}
+  - claim: Global accumulation ends less than 0.05 nats above synchronous training
+    measure: loss
+    of: {arm: Global accumulation}
+    is: lower
+    than: {arm: Synchronous}
+    margin: -0.05
+figures:
+  transformer:
+    title: Translation quality after the same number of sentences
+    kind: bar
+    x: arm
+    y: {smoke: [loss], default: [loss, bleu]}
+published:
+  - source: Aji and Heafield 2019, Table 3
+    note: Best BLEU on WMT17 English-German with four GPUs. Compare the order, not the values.
+    measure: {smoke: loss, default: bleu}
+    rows:
+      - {label: Synchronous, value: "35.66", of: {arm: Synchronous}}
+      - {label: Asynchronous, value: "30.72", of: {arm: Asynchronous}}
+      - {label: Local accumulation (stale only), value: "30.98", of: {arm: Stale only}}
+      - {label: Global accumulation, value: "35.84", of: {arm: Global accumulation}}
+      - paper: {label: Local and global accumulation, value: "35.68", of: {arm: Local and global}}
+  - source: Aji and Heafield 2019, Table 3
+    note: Mean staleness in updates.
+    measure: staleness_mean
+    rows:
+      - {label: Asynchronous, value: "3", of: {arm: Asynchronous}}
+      - {label: Local accumulation (stale only), value: "3", of: {arm: Stale only}}
+      - {label: Global accumulation, value: "0.75", of: {arm: Global accumulation}}
