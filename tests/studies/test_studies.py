@@ -54,6 +54,9 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     page = (out / "report.html").read_text(encoding="utf-8")
     assert re.search(f"&lt;training&gt; help\\?</h1>\n<p[^>]*>{re.escape(result.answer)}", page)
 
+    second = "  - {claim: Low, headline: true, measure: loss, is: lower, than: 0}"
+    assert re.match("Held: .* Did not hold: “Low”", run_study(write(STUDY + second), out).answer)
+
     next(out.glob("cells/*/cell.json")).write_text("{")
     assert run_study(write(), out).computed == 1
     assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
@@ -69,7 +72,7 @@ parts:
   baseline:
     tune: {over: {optimizer.lr: [0.001, 0.5, 1.0e+30]}}
   scaled:
-    settings: {reuse: {part: baseline}, optimizer.lr: "{{ lr * boost }}"}
+    settings: {reuse: {part: baseline}, let: {k: "1"}, optimizer.lr: "{{ k * lr * boost }}"}
     over: {workers: [4], boost: [2, 1.0e+30]}
     measures: {gap: spectral_gap(), size: "probe('own_probe.py:size', 2).d"}
 figures:

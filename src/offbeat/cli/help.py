@@ -107,6 +107,15 @@ COMMANDS = {
             **_JOBS,
         },
     ),
+    "study": CommandHelp(
+        summary="Answer a research question with a built-in study or your own.",
+        synopsis="list | NAME | FILE [OPTIONS] [--SETTING VALUE ...]",
+        examples=(
+            "list",
+            "stragglers --scale smoke --out runs/stragglers",
+            "stragglers --problem FashionMNIST --check",
+        ),
+    ),
     "hogwild": CommandHelp(
         summary="Train sparse models with threads that share their parameters.",
         synopsis="PROBLEM ... [OPTIONS]",

@@ -6,6 +6,7 @@ import functools
 import hashlib
 import json
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -103,6 +104,7 @@ class Planner:
         for layer in (study.settings, *own):
             variables |= mapping_in(layer, "let")
         variables |= {short(key): value for key, value in (reused | point | tuned).items()}
+        variables = {key: _unquoted(value) for key, value in variables.items()}
         settings: Settings = {}
         for layer in (*layers, overrides):
             for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
@@ -141,6 +143,14 @@ class Planner:
         if order.index(source) >= order.index(name):
             raise StudyError(f"reuse must name an earlier part, got {source!r}")
         return self.tuned(source, select_one(self.study, selector, point))
+
+
+def _unquoted(value: Any) -> Any:
+    """Read a quoted number as a number; otherwise "4" * 2 would be "44"."""
+    for kind in (int, float) if isinstance(value, str) else ():
+        with suppress(ValueError):
+            return kind(value)
+    return value
 
 
 def mapping_in(layer: Settings, key: str) -> Settings:

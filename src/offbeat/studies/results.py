@@ -54,16 +54,26 @@ class StudyResult:
         return self.findings[0].verdict if self.findings else None
 
     @property
+    def headlines(self) -> list[Finding]:
+        """The findings that open the report: the first, and those marked `headline`."""
+        return [f for k, f in enumerate(self.findings) if k == 0 or self.study.claims[k].headline]
+
+    @property
+    def other_findings(self) -> list[Finding]:
+        """The findings that are not headlines."""
+        return [finding for finding in self.findings if finding not in self.headlines]
+
+    @property
     def answer(self) -> str:
         """The opening of the report."""
         if self.study.scale == "smoke":
             return "No verdict: the smoke scale only checks that the study runs."
         if not self.findings:
             return "No verdict: the study makes no claims."
-        first, *others = self.findings
-        counts = Counter(finding.verdict for finding in others)
+        opening = " ".join(finding.sentence for finding in self.headlines)
+        counts = Counter(finding.verdict for finding in self.other_findings)
         tally = ", ".join(f"{counts[v]} {v}" for v in reversed(Verdict) if counts[v])
-        return f"{first.sentence} Other claims: {tally}." if others else first.sentence
+        return f"{opening} Other claims: {tally}." if tally else opening
 
     @property
     def failures(self) -> list[str]:

@@ -128,6 +128,7 @@ class Claim(Section):
     """A statement and the criterion that decides it."""
 
     claim: str
+    headline: bool = False
     measure: str
     of: Selector = {}
     relation: Literal["lower", "higher", "close", "increasing", "decreasing"] = Field(alias="is")

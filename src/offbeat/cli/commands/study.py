@@ -118,7 +118,7 @@ def _run(chosen: Study, directory: Path, jobs: int, total: int) -> int:
         say(f"interrupted: finished runs are saved in {directory}; rerun the command to resume")
         return INTERRUPTED
     print(f"\n{chosen.question}\n{result.answer}")
-    for finding in result.findings[1:]:
+    for finding in result.other_findings:
         print(f"- {finding.sentence}")
     print(f"\nsaved in {directory}; open {directory / 'report.html'}")
     if failures := result.failures:
