@@ -128,14 +128,13 @@ def test_states_that_do_not_fit_are_refused(tmp_path: Path):
         steps(model, optimizer, scheduler, 0, 0, 3)
         before = flat(model)
         saved = optimizer.state_dict()
-        inner = torch.optim.Adam(model.parameters()).state_dict()
         for changed, text in (
             (
                 {"method": "ADPSGD"},
                 "saved with method ADPSGD, but this process has method AsyncSGD",
             ),
-            ({"rank": 3}, "saved with rank 3, but this process has rank 0"),
-            ({"world_size": 2}, "saved with world_size 2, but this process has world_size 1"),
+            ({"rank": 3}, "corrupt: missing node 3"),
+            ({"shard": 1}, "saved with shard 1, but this process has shard 0"),
             ({"optimizer": "SGD"}, "saved with optimizer SGD, but this process has optimizer Adam"),
             ({"offbeat": 99}, "unsupported state dict format version 99; expected 3"),
             ({"param_groups": []}, "has 0 parameter groups, but the optimizer has 1"),
@@ -148,13 +147,13 @@ def test_states_that_do_not_fit_are_refused(tmp_path: Path):
             elsewhere = [group | {"lr": 9.0} for group in saved["param_groups"]]
             with pytest.raises(ValueError, match=re.escape(text)):
                 optimizer.load_state_dict(saved | {"param_groups": elsewhere} | changed)
-        for name in saved.keys() - {"offbeat", "nodes", "state"}:
+        for name in saved.keys() - {"offbeat", "state"}:
             lacking = {key: value for key, value in saved.items() if key != name}
             with pytest.raises(ValueError, match=f"the state dict is corrupt: missing {name}"):
                 optimizer.load_state_dict(lacking)
         assert optimizer.param_groups[0]["lr"] == saved["param_groups"][0]["lr"]
-        with pytest.raises(ValueError, match="not a distributed state dict"):
-            optimizer.load_state_dict(inner)
+        with pytest.raises(ValueError, match="without the keys state and param_groups"):
+            optimizer.load_state_dict(model.state_dict())
         steps(model, optimizer, scheduler, 0, 3, 4)
         assert not torch.equal(flat(model), before), "none of this has ended the job"
     other = nn.Linear(3, 1)

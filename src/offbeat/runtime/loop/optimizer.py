@@ -128,6 +128,7 @@ class DistributedOptimizer(Optimizer):
                 ending_on_error=self._ending_on_error,
             )
             self._begin(method, seed)
+            self._checkpoints.start()
         except BaseException:
             self._abort()
             raise
@@ -301,30 +302,38 @@ class DistributedOptimizer(Optimizer):
         return self._user.state if self._ended else self._checkpoints.live_state()
 
     def state_dict(self, *, exact: bool | None = None) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Return this rank's training state, for `torch.save`.
+        """Return a copy of the training state, for `torch.save`. Any rank may call this.
 
-        This is a collective: every rank must call it after the same number of steps and save its
-        own result. It contains the trainable parameters, optimizer state, method state and
-        counters. Save `model.state_dict()` too for buffers and frozen parameters. After the `with`
+        It contains the trainable parameters, optimizer state and method state. Save
+        `model.state_dict()` too for buffers and frozen parameters. If all ranks call this after
+        the same number of steps, their results together allow an exact resume. After the `with`
         block, this returns the state dict of the wrapped optimizer.
 
+        Args:
+            exact: True requires all ranks to call and returns only the data for an exact resume.
+                False omits that data and does not wait for slower ranks. By default it is
+                included unless another rank has continued without saving.
+
         Raises:
-            RunError: If a rank has exited its loop, failed or timed out. Training can continue
-                after an exit or failure if the method tolerates node failure.
+            RunError: If a rank has failed or timed out. Training can continue after a failure if
+                the method tolerates node failure.
         """
         if self._has_left:
             return self._user.state_dict()
-        self._require_going_on("state_dict()")
-        return self._checkpoints.save(exact=exact)
+        if self._ended or not self._shows_common:
+            self._require_going_on("state_dict()")
+        return self._checkpoints.save(exact=exact, in_consensus=self._shows_common)
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Resume from a saved state and load its parameters into the module.
 
-        This is a collective: every rank must call it with the state dict that it saved.
+        This is a collective. If every rank passes its own state dict from one save at this world
+        size, training resumes exactly. Otherwise all ranks continue from the one that rank 0
+        passes, which may also come from a plain optimizer or `torch.distributed.checkpoint`.
 
         Raises:
-            ValueError: If the state dict is corrupt, or its rank, checkpoint, method, model,
-                optimizer or world size does not match. This rank is left unchanged.
+            ValueError: If the state dict is corrupt, or its checkpoint, method, model or optimizer
+                does not match. This rank is left unchanged.
             RunError: If a rank has exited its loop or timed out.
         """
         if self._has_left:

@@ -1,4 +1,9 @@
-"""The per-rank state dict format of `DistributedOptimizer`."""
+"""The state dict format of `DistributedOptimizer`.
+
+A state dict has a header, and `state` and `param_groups` as in `torch.optim`. It also has either
+`nodes`, this rank's part of an exact snapshot, or `parameters` and `outer`. All values are numbers,
+strings, containers or tensors, so it loads with `weights_only=True`.
+"""
 
 from __future__ import annotations
 
@@ -11,80 +16,106 @@ from torch.optim import Optimizer
 
 from .protocol.channel import Channel
 from .protocol.control_messages import Loading
-from .protocol.rank_host import RankHost
+from .protocol.saves import Part
 from .trained_parameters import changed_settings, settings_of
 
 FORMAT = 3
-_KEYS = {
-    *("method", "rank", "world_size", "optimizer", "save", "steps"),
-    *("scaled_steps", "param_groups", "changed"),
-}
+_HEADER = {"method", "rank", "world_size", "optimizer", "steps", "param_groups"}
+_EXACT = {"nodes", "save", "scaled_steps", "changed"}
+_PORTABLE = {"state", "parameters", "outer"}
+_NO_PART = -1
 
 
-def packed(
-    local: RankHost,
-    known: Sequence[Mapping[str, Any]],
-    optimizer: Optimizer,
-    scaled_steps: int,
-) -> dict[str, Any]:
-    """Numbers, strings and tensors only, so that `torch.load` needs no trust.
-
-    Args:
-        known: settings of the parameter groups that the nodes know of.
-        optimizer: the user's, with the settings as they are now.
-    """
-    channel, settings = local.channel, settings_of(optimizer)
+def header(channel: Channel, optimizer: Optimizer, shard: int) -> dict[str, Any]:
     return {
         "offbeat": FORMAT,
         "method": type(channel.host.scheduler.method).__qualname__,
         "rank": channel.rank,
         "world_size": channel.size,
         "optimizer": type(optimizer).__name__,
-        "save": local.quiescence.pause_number(),
         "steps": channel.host.scheduler.nodes[channel.rank].requests - 1,
+    } | ({"shard": shard} if shard else {})
+
+
+def exact_part(
+    part: Part, known: Sequence[Mapping[str, Any]], optimizer: Optimizer, scaled_steps: int
+) -> dict[str, Any]:
+    """Return the entries for an exact resume.
+
+    Args:
+        known: The hyperparameters of each group as of the last step.
+        optimizer: The wrapped optimizer, whose hyperparameters a scheduler may have changed since.
+    """
+    settings = settings_of(optimizer)
+    return {
+        "save": part.save,
         "scaled_steps": scaled_steps,
-        # As every optimizer's: what a scheduler may have changed.
-        "param_groups": [dict(group) for group in settings],
+        "param_groups": settings,
         "changed": changed_settings(known, settings),
         "state": {},
-        "nodes": {rank: as_tensor(state) for rank, state in local.checkpointer.capture().items()},
+        "nodes": {rank: as_tensor(state) for rank, state in part.nodes.items()},
     }
 
 
-def unpacked(saved: Mapping[str, Any], channel: Channel, optimizer: Optimizer) -> dict[int, bytes]:
-    """The states of this rank's nodes.
-
-    Raises:
-        ValueError: it is no part of such a job, or not this rank's.
-    """
-    if "offbeat" not in saved or "nodes" not in saved:
-        raise ValueError(
-            "not a distributed state dict (it may be from the wrapped optimizer); load one saved "
-            "by the optimizer that distribute() returned"
-        )
-    if saved["offbeat"] != FORMAT:
-        raise ValueError(
-            f"unsupported state dict format version {saved['offbeat']}; expected {FORMAT}"
-        )
-    if missing := _KEYS - saved.keys():
-        raise ValueError(f"the state dict is corrupt: missing {', '.join(sorted(missing))}")
-    for what, here in (
-        ("method", type(channel.host.scheduler.method).__qualname__),
-        ("world_size", channel.size),
-        ("rank", channel.rank),
-        ("optimizer", type(optimizer).__name__),
+def require_loadable(saved: Any, channel: Channel, optimizer: Optimizer, shard: int) -> None:
+    """Raise ValueError unless `saved` is a state dict of this optimizer, distributed or not."""
+    if not isinstance(saved, Mapping) or not (
+        "offbeat" in saved or {"state", "param_groups"} <= saved.keys()
     ):
-        if saved[what] != here:
-            raise ValueError(
-                f"the state dict was saved with {what} {saved[what]}, but this process has {what} "
-                f"{here}; each rank must load its own state dict, with the same job configuration"
-            )
-    groups = len(optimizer.param_groups)
-    if len(saved["param_groups"]) != groups:
+        raise ValueError(
+            f"expected the result of optimizer.state_dict(), got a {type(saved).__name__} without "
+            "the keys state and param_groups"
+        )
+    if "offbeat" in saved or "nodes" in saved:
+        _require_header(saved, {"shard": shard} | header(channel, optimizer, shard))
+    groups = optimizer.param_groups
+    if len(saved["param_groups"]) != len(groups):
         raise ValueError(
             f"the state dict has {len(saved['param_groups'])} parameter groups, but the optimizer "
-            f"has {groups}"
+            f"has {len(groups)}"
         )
+    if _has_own_part(saved, channel):
+        return
+    for position, (group, stored) in enumerate(zip(groups, saved["param_groups"], strict=True)):
+        count = len(stored.get("params", group["params"] if "nodes" in saved else ()))
+        if count != len(group["params"]):
+            raise ValueError(
+                f"parameter group {position} has {count} parameters in the state dict, but "
+                f"{len(group['params'])} in the optimizer"
+            )
+
+
+def _require_header(saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+    if (version := saved.get("offbeat")) != FORMAT:
+        raise ValueError(f"unsupported state dict format version {version}; expected {FORMAT}")
+    if missing := (_HEADER | (_EXACT if _EXACT & saved.keys() else _PORTABLE)) - saved.keys():
+        raise ValueError(f"the state dict is corrupt: missing {', '.join(sorted(missing))}")
+    for what, advice in (
+        ("method", "to change the method, load it into the optimizer before distribute()"),
+        ("optimizer", "use the same optimizer class"),
+        ("shard", "save sharded models on all ranks or with torch.distributed.checkpoint"),
+    ):
+        if saved.get(what, 0) != own[what]:
+            raise ValueError(
+                f"the state dict was saved with {what} {saved.get(what, 0)}, but this process has "
+                f"{what} {own[what]}; {advice}"
+            )
+
+
+def _has_own_part(saved: Mapping[str, Any], channel: Channel) -> bool:
+    return "nodes" in saved and (saved["rank"], saved["world_size"]) == (channel.rank, channel.size)
+
+
+def own_part(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | None:
+    """Return the states of this rank's nodes, if the state dict has them.
+
+    Raises:
+        ValueError: If it has only some of them.
+    """
+    if not _has_own_part(saved, channel):
+        if "nodes" in saved and saved["rank"] not in saved["nodes"]:
+            raise ValueError(f"the state dict is corrupt: missing node {saved['rank']}")
+        return None
     if saved["nodes"].keys() != channel.host.scheduler.nodes.keys():
         raise ValueError(
             f"the state dict is corrupt: it has nodes {sorted(saved['nodes'])}, but this rank has "
@@ -93,22 +124,26 @@ def unpacked(saved: Mapping[str, Any], channel: Channel, optimizer: Optimizer) -
     return {rank: as_bytes(state) for rank, state in saved["nodes"].items()}
 
 
-def require_one_save(channel: Channel, saved: Mapping[str, Any]) -> None:
-    """See that all ranks load parts of the same save; a collective.
+def all_have_parts(channel: Channel, part: Mapping[str, Any] | None) -> bool:
+    """Return whether every rank is loading its part of an exact snapshot. A collective.
 
     Raises:
-        ValueError: they do not, as after an end in the middle of saving; on every rank.
-        RunError: a rank is gone, has left its loop, or does not come.
+        ValueError: On all ranks, if the parts are from different snapshots.
+        RunError: If a rank has failed, exited its loop or timed out.
     """
-    own = Loading(saved["save"], saved["steps"])
+    own = Loading(_NO_PART, 0) if part is None else Loading(part["save"], part["steps"])
     channel.tell_others(own)
-    for rank, other in channel.words_of_all(Loading, "load_state_dict()").items():
+    others = channel.words_of_all(Loading, "load_state_dict()")
+    if any(word.save == _NO_PART for word in (own, *others.values())):
+        return False
+    for rank, other in others.items():
         if other.save != own.save:
             raise ValueError(
                 f"the state dicts are from different checkpoints: rank {channel.rank} saved after "
                 f"{own.steps} steps and rank {rank} after {other.steps}; load the same checkpoint "
-                "on all ranks"
+                "on all ranks, or rank 0's state dict on every rank"
             )
+    return True
 
 
 def as_tensor(data: bytes) -> Tensor:

@@ -5,10 +5,14 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import math
-from collections.abc import Generator
+import time
+from collections.abc import Callable, Generator
+from typing import Any
 
 import torch
 
+from ....core.messages import message
+from ....util.errors import RunError
 from .channel import POLL_INTERVAL, Channel, RankGone, RankLeft
 from .control_messages import (
     Copy,
@@ -18,6 +22,20 @@ from .control_messages import (
 
 _LAST_PAUSE = 1 << 62
 """The number of the pause at the end, before which nobody comes."""
+_BALLOTS = 1 << 30
+"""Pause numbers between those of two collective calls are reserved for voted snapshots."""
+
+
+@message
+class Probe:
+    """Asks whether the receiver is still training."""
+
+
+@message
+class StepCount:
+    """The answer to a `Probe`."""
+
+    steps: int
 
 
 class Quiescence:
@@ -29,9 +47,45 @@ class Quiescence:
         self._pauses = 0
         self._known: dict[int, Counts] = {}
         """What each rank has told last, this one too; another may be at a later pause."""
+        self._steps: dict[int, int] = {}
+        self._progress_at = 0.0
+        """When another rank last reported a new step."""
+
+    def handle(self, rank: int, word: Any) -> None:
+        """Answer probes and record their answers. Under the lock, in the transport thread."""
+        if isinstance(word, Probe):
+            self._channel.hear(Probe, rank)
+            self._host.router.tell(rank, StepCount(self._host.records.computed))
+        elif isinstance(word, StepCount):
+            self._channel.hear(StepCount, rank)
+            if self._steps.get(rank) != word.steps:
+                self._steps[rank], self._progress_at = word.steps, time.monotonic()
+
+    def wait_for_ranks(self, find: Callable[[], bool | None], what: str) -> bool:
+        """Like `Channel.wait`, but the timeout restarts whenever another rank takes a step."""
+        channel = self._channel
+        began = probed_at = time.monotonic()
+
+        def found() -> bool | None:
+            nonlocal probed_at
+            if (result := find()) is not None:
+                return result
+            now = time.monotonic()
+            if now - max(began, self._progress_at) > channel.timeout:
+                raise RunError(
+                    f"no rank has taken a step for {channel.timeout:g} s while rank {channel.rank} "
+                    f"was waiting for {what}; make this call on all ranks, or pass a longer "
+                    "timeout to distribute()"
+                )
+            if now - probed_at > channel.timeout / 8:
+                probed_at = now
+                channel.tell_others(Probe())
+            return None
+
+        return channel.wait(found, what, moment=POLL_INTERVAL, timeout=math.inf)
 
     @contextlib.contextmanager
-    def standstill(self, what: str) -> Generator[None]:
+    def standstill(self, what: str, ballot: int | None = None) -> Generator[None]:
         """A moment in which no rank steps and no message is under way.
 
         A collective: nobody goes on before all have come to the end of the block.
@@ -40,7 +94,7 @@ class Quiescence:
             RankGone, RankLeft: a rank is gone or has left its loop; all others learn it here too.
         """
         try:
-            self.settle(what, needs_all=True)
+            self.settle(what, needs_all=True, ballot=ballot)
             yield
         except (RankGone, RankLeft):
             # Some may have seen all still there, and would await this rank.
@@ -54,7 +108,7 @@ class Quiescence:
         digest = hashlib.sha256(self._secret + self._pauses.to_bytes(8)).digest()
         return int.from_bytes(digest[:7])
 
-    def settle(self, what: str, *, needs_all: bool = False) -> None:
+    def settle(self, what: str, *, needs_all: bool = False, ballot: int | None = None) -> None:
         """Wait until no message of a node is on its way: averagings may still be answered.
 
         Nobody steps, so a node acts on messages only. Once the counts at both ends of every
@@ -65,7 +119,9 @@ class Quiescence:
             RankLeft: a rank has left its loop, and this one's goes on.
             RankGone: a rank has ended, and all are needed.
         """
-        self._pauses += 1
+        # After a failure, only some ranks may have begun a voted snapshot.
+        self._pauses -= self._pauses % _BALLOTS
+        self._pauses += _BALLOTS if ballot is None else ballot + 1
         known = self._known
         with self._host.lock:
             known[self._channel.rank] = self._counts()
@@ -104,9 +160,7 @@ class Quiescence:
             equal = all(known[a].sent[b] == known[b].received[a] for a in live for b in live)
             return True if equal and not any(known[rank].busy for rank in live) else None
 
-        self._channel.wait(
-            all_here, f"the other ranks in {what}", moment=POLL_INTERVAL, timeout=math.inf
-        )
+        self.wait_for_ranks(all_here, f"the other ranks in {what}")
         self._channel.wait(
             quiet, f"in-flight messages from the other ranks in {what}", moment=POLL_INTERVAL
         )

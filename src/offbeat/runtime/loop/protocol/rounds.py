@@ -17,7 +17,7 @@ from ....core.node import Node
 from ....encoding import EncodingError
 from ....util.errors import RunError
 from ...engine.mailbox import Mailbox
-from ...engine.node_state import CaptureError, capture, read_state, restore
+from ...engine.node_state import CaptureError, NodeState, capture, read_state, restore
 from ...engine.scheduler import Scheduler
 from ...engine.tasks import Task
 from .channel import Channel
@@ -69,7 +69,7 @@ class Round:
         if self._began is None or self._asked is None or self._asked[1:] != self._began[1:]:
             raise RunError(
                 "this method does not support state_dict(): it receives messages or changes its "
-                "parameters before requesting a round's gradient"
+                "parameters before requesting a round's gradient; use state_dict(exact=False)"
             )
         began, asked = self._began[0], self._asked[0]
         return {
@@ -99,7 +99,7 @@ def rewound(
         earlier.by_type[kind] = deque(m for m in queue if m[2] not in left_out.get(m[0], ()))
     found = len(mailbox.unread()) - len(earlier.unread())
     if found != sum(len(numbers) for numbers in left_out.values()):
-        raise RunError(
+        raise CaptureError(
             f"this method does not support state_dict(): node {rank} has read messages that other "
             "workers sent before requesting their gradients"
         )
@@ -154,6 +154,19 @@ class Checkpointer:
         if self._round is not None:
             self._round.ask()
 
+    def require_supported(self) -> None:
+        """Raise RunError if the worker's current round cannot be rewound."""
+        if self._host.scheduler.method.synchronous and self._round is not None:
+            self._round.sent_before_asking()
+
+    @property
+    def is_supported(self) -> bool:
+        try:
+            self.require_supported()
+        except RunError:
+            return False
+        return True
+
     def capture(self) -> dict[int, bytes]:
         """Each node here, at the start of its present round; at a standstill, on every rank.
 
@@ -182,24 +195,28 @@ class Checkpointer:
         return captured
 
     def restored(self, nodes: Sequence[Node], saved: Mapping[int, bytes]) -> Scheduler:
-        """Other nodes in the saved states, for `replace`.
+        """Other nodes in their saved states if they have any, for `replace`.
 
         Raises:
             CaptureError: a state cannot be read, or is of another model.
         """
-        method = self._host.scheduler.method
-        with self._host.lock:
-            kinds = {kind for node in self._host.scheduler.nodes.values() for kind in node.states}
-        scheduler = Scheduler(self._host.executor, method)
+        scheduler = Scheduler(self._host.executor, self._host.scheduler.method)
         for node in nodes:
             scheduler.add(node)
-            try:
-                types = (*kinds, *method.messages)
-                state = read_state(saved[node.rank], types, node.parameters.device)
-            except EncodingError as error:
-                raise CaptureError(f"the state dict is corrupt: {error}") from error
-            restore(scheduler, state)
+            if node.rank in saved:
+                restore(scheduler, self.read(saved[node.rank]))
         return scheduler
+
+    def read(self, data: bytes) -> NodeState:
+        """Decode a node's state onto this rank's device. Raises CaptureError if it is corrupt."""
+        scheduler = self._host.scheduler
+        with self._host.lock:
+            kinds = {kind for node in scheduler.nodes.values() for kind in node.states}
+        device = scheduler.nodes[self._channel.rank].parameters.device
+        try:
+            return read_state(data, (*kinds, *scheduler.method.messages), device)
+        except EncodingError as error:
+            raise CaptureError(f"the state dict is corrupt: {error}") from error
 
     def replace(self, scheduler: Scheduler) -> None:
         """Go on as other nodes, at a standstill; what others send waits until `begin`."""

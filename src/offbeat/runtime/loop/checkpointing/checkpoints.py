@@ -1,0 +1,301 @@
+"""Save and load the training state of one rank inside a `distribute` block."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ....core.node import Node
+from ....encoding import EncodingError
+from ....util.notices import say
+from ..gradients import UserGradients
+from ..hyperparameters import Settings
+from ..optimizer_state import Memories, take_over
+from ..protocol.channel import RankGone
+from ..protocol.rank_host import RankHost
+from ..protocol.saves import Saves
+from ..state_dict import all_have_parts, as_bytes, exact_part, header, own_part, require_loadable
+from ..trained_parameters import Trained
+from . import dcp, outer_state
+from .portable import (
+    METHOD_STATE,
+    Portable,
+    as_optimizer,
+    hyperparameters,
+    local,
+    standard_state_dict,
+)
+from .transfer import Transfer
+
+_LOAD = "load_state_dict()"
+
+
+@dataclass(kw_only=True)
+class Checkpoints:
+    """Implements `state_dict` and `load_state_dict` of a `DistributedOptimizer`."""
+
+    local: RankHost
+    trained: Trained
+    optimizer: Optimizer
+    """The wrapped optimizer."""
+    settings: Settings
+    gradients: UserGradients
+    is_recorded: bool
+    new_nodes: Callable[[], list[Node]]
+    """Creates this rank's nodes from the module and the wrapped optimizer."""
+    restart: Callable[[], None]
+    """Starts replaced nodes and loads the worker's parameters into the module."""
+    ending_on_error: Callable[..., AbstractContextManager[None]]
+    """Ends training on this rank if its block raises `RunError`."""
+
+    def __post_init__(self) -> None:
+        self._channel, self._host = self.local.channel, self.local.host
+        self._method = self._host.scheduler.method
+        self._shard: int = getattr(self.trained, "shard", 0)
+        self._transfer = Transfer(self._channel)
+        self.stepping = self._saves = Saves(
+            self._channel, self.local.quiescence, self.local.checkpointer
+        )
+        """The context in which to take a step."""
+        self.collective = self._saves.collective
+        """Returns the context in which to communicate in a call that all ranks make."""
+
+    def start(self) -> None:
+        """Begin to answer other ranks, once the worker has requested its first gradient."""
+        handlers = (self._saves.handle, self._transfer.handle, self.local.quiescence.handle)
+        with self._host.lock:
+            for handle in handlers:
+                self.local.listeners.append(handle)
+                for rank, words in self._channel.heard.items():
+                    for word in list(words):
+                        handle(rank, word)
+
+    def close(self) -> None:
+        """Release the last snapshot and remove all hooks from the module."""
+        self._saves.forget()
+
+    @property
+    def _worker(self) -> Node:
+        return self._host.scheduler.nodes[self._channel.rank]
+
+    # Saving
+
+    def live_state(self) -> defaultdict[Tensor, Any]:
+        """Return the state of this rank's inner optimizers, by parameter."""
+        named = self.trained.named
+        state = defaultdict[Tensor, Any](dict)
+        if dcp.is_calling():
+            # It reads only the keys, and would step an optimizer whose state is empty.
+            state.update({p: dict.fromkeys(self._state_keys[name]) for name, p in named})
+            return state
+        found = Memories()
+        with self._host.lock:
+            for node in self._host.scheduler.nodes.values():
+                if node._optimizer is not None and node._optimizer.has_stepped:
+                    found.states |= node._optimizer.remembered_by_name()
+        state.update(self.optimizer.state)
+        state.update(as_optimizer(self.optimizer, named, found).state)
+        return state
+
+    @cached_property
+    def _state_keys(self) -> dict[str, list[str]]:
+        keys = {name: list(state) for name, state in dcp.initial_states(self._worker).items()}
+        if outer_state.has_outer_state(self._method):
+            keys[self.trained.named[0][0]].append(f"{METHOD_STATE}_{self._shard}")
+        return keys
+
+    def save(self, *, exact: bool | None = None, in_consensus: bool = False) -> dict[str, Any]:
+        with self.ending_on_error(bears_loss=True):
+            if dcp.is_calling():
+                return self._save_for_dcp()
+            saved, part = header(self._channel, self.optimizer, self._shard), None
+            if exact is not False:
+                part = self._saves.require() if exact else self._saves.attempt()
+            if part is not None:
+                scaled_steps = self.gradients.scaled_steps
+                saved |= exact_part(part, self.settings.now, self.optimizer, scaled_steps)
+            if exact:
+                return saved
+            try:
+                saved |= standard_state_dict(self._gather(self._channel.rank))
+            except RankGone:
+                if part is None:  # Otherwise a server's rank has exited right after saving.
+                    raise
+        if part is None or in_consensus:
+            saved["parameters"] = self._module_parameters()
+        if part is None:
+            saved["outer"] = self._outer_state()
+        return saved
+
+    def _save_for_dcp(self) -> dict[str, Any]:
+        named, source = self.trained.named, self._channel.rank
+        if not self._method.replicated:
+            source = 0
+            if self._method.synchronous and self.local.checkpointer.is_supported:
+                self._saves.attempt()  # Waits until rank 0 has reached this step.
+        gathered = self._gather(source)
+        if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
+            initial = dcp.initial_states(self._worker)
+            copies = {name: _cloned(initial[name]) for name, _ in missing}
+            take_over(gathered, missing, Memories(copies))
+        if outer := self._outer_state():
+            gathered.state[named[0][1]][f"{METHOD_STATE}_{self._shard}"] = outer
+        return standard_state_dict(gathered)
+
+    def _gather(self, worker: int) -> Optimizer:
+        """Return a copy of the optimizer state of one worker and all servers."""
+        found = self._transfer.optimizer_state(worker, of_servers=False)
+        for rank in self._host.placement[self._channel.size :]:
+            found.add(self._transfer.optimizer_state(rank, of_servers=True))
+        gathered = as_optimizer(self.optimizer, self.trained.named, found)
+        trained = {parameter for _, parameter in self.trained.named}
+        for group in self.optimizer.param_groups:
+            for parameter in group["params"]:
+                has_stepped = found.groups and parameter in trained
+                if not has_stepped and (state := self.optimizer.state.get(parameter)):
+                    gathered.state[parameter] = _cloned(state)
+        return gathered
+
+    def _module_parameters(self) -> dict[str, Tensor]:
+        return {name: local(parameter).clone() for name, parameter in self.trained.named}
+
+    def _outer_state(self) -> dict[str, Tensor]:
+        if not outer_state.has_outer_state(self._method):
+            return {}
+        with self._host.lock:
+            return outer_state.of_node(self._worker)
+
+    # Loading
+
+    def load(self, state_dict: Mapping[str, Any]) -> None:
+        self._load(state_dict, keeps_weights=False)
+        self._accept_weights(state_dict)
+
+    def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
+        """With `keeps_weights`, the module's parameters take precedence over the saved ones."""
+        if self.is_recorded:
+            raise ValueError("a recorded job cannot be resumed; call distribute() without record")
+        require_loadable(state_dict, self._channel, self.optimizer, self._shard)
+        checkpointer, standstill = self.local.checkpointer, self.local.quiescence.standstill
+        part = None if keeps_weights else own_part(state_dict, self._channel)
+        restored = None if part is None else checkpointer.restored(self.new_nodes(), part)
+        with self.collective():
+            with self.ending_on_error():
+                is_exact = all_have_parts(self._channel, None if part is None else state_dict)
+            if is_exact and restored is not None:
+                with self.ending_on_error(), standstill(_LOAD):
+                    groups = self.optimizer.param_groups
+                    for group, saved in zip(groups, state_dict["param_groups"], strict=True):
+                        group.update(hyperparameters(saved))
+                    checkpointer.replace(restored)
+                    # A scheduler may have changed them between the last step and the save.
+                    self.settings.restore(state_dict["changed"])
+                self.gradients.scaled_steps = state_dict["scaled_steps"]
+                self.restart()
+            else:
+                del restored, part
+                with self.ending_on_error():
+                    self._load_portable(self._broadcast(state_dict, keeps_weights=keeps_weights))
+
+    def _broadcast(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
+        """Return the portable state in rank 0's state dict, or raise ValueError on all ranks."""
+        if self._channel.rank != 0:
+            return Portable(**self._transfer.receive(0, f"rank 0's state in {_LOAD}"))
+        try:
+            portable = self._read(saved)
+            if keeps_weights or not portable.parameters:
+                portable.parameters = self._module_parameters()
+            portable.require_fits(self.trained.named, self._outer_state())
+            self._transfer.send(self._channel.others, vars(portable))
+        except (ValueError, EncodingError) as error:
+            self._transfer.fail(self._channel.others, error)
+            raise ValueError(str(error)) from error
+        if "offbeat" in saved and self._channel.size > 1 and not self._method.replicated:
+            say(
+                "all ranks resume from rank 0's state dict; an exact resume needs each rank's own "
+                "state dict from the same step and world size"
+            )
+        return portable
+
+    def _read(self, saved: Mapping[str, Any]) -> Portable:
+        portable = Portable(outer=dict(saved.get("outer", {})))
+        portable.read_standard(saved, self.optimizer, self.trained.named)
+        if "nodes" in saved:
+            read = self.local.checkpointer.read
+            states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
+            portable.read_worker(states[0], self._method)
+            if "params" not in saved["param_groups"][0]:
+                if len(states) != 1 + self._method.server_count:
+                    raise ValueError(
+                        "the state dict lacks the optimizer state of servers on other ranks; load "
+                        f"each rank's own state dict at world size {saved['world_size']}, then "
+                        "save again with state_dict(exact=False)"
+                    )
+                portable.require_fits(self.trained.named, self._outer_state())
+                portable.read_optimizers(states, self.new_nodes())
+        portable.parameters = dict(saved.get("parameters", portable.parameters))
+        return portable
+
+    def _load_portable(self, portable: Portable) -> None:
+        """Start the method again from the same state on all ranks."""
+        checkpointer, named = self.local.checkpointer, self.trained.named
+        with self.local.quiescence.standstill(_LOAD):
+            for position, settings in portable.groups.items():
+                self.optimizer.param_groups[position].update(settings)
+            for _, parameter in named:
+                self.optimizer.state.pop(parameter, None)
+            take_over(self.optimizer, named, Memories(portable.states))
+            nodes = self.new_nodes()
+            for node in nodes:
+                node.round = int(portable.outer.get(outer_state.ROUND, 0))
+                views = node.layout.views(node.parameters)
+                for name, view in zip(node.layout.names, views, strict=True):
+                    view.copy_(portable.parameters[name])
+            checkpointer.replace(checkpointer.restored(nodes, {}))
+            self.settings.restore([{} for _ in portable.groups])
+        self.restart()
+        if portable.outer:
+            with self._host.lock:
+                outer_state.restore(self._worker, portable.outer)
+
+    def _accept_weights(self, saved: Mapping[str, Any]) -> None:
+        """Allow `model.load_state_dict` until the next step. DCP loads the model last."""
+        model, before = self.trained.whole, dict[str, Tensor]()
+        pending, replaced = dict(saved), False
+
+        def remember(module: nn.Module, *_: object) -> None:
+            if module is model:  # Copies of a module inherit its hooks.
+                before.update(self._module_parameters())
+
+        def reload(module: nn.Module, *_: object) -> None:
+            nonlocal replaced
+            if module is not model:
+                return
+            replaced |= not all(local(p).equal(before[name]) for name, p in self.trained.named)
+            self._saves.on_move = None  # torch is iterating over the hooks.
+            try:
+                self._load(pending, keeps_weights=replaced)
+            finally:
+                self._saves.on_move = hooks.close
+
+        hooks = ExitStack()
+        hooks.enter_context(model.register_load_state_dict_pre_hook(remember))
+        hooks.enter_context(model.register_load_state_dict_post_hook(reload))
+        hooks.callback(pending.clear)
+        hooks.callback(before.clear)
+        self._saves.on_move = hooks.close
+
+
+def _cloned(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: value.detach().clone() if isinstance(value, Tensor) else copy.deepcopy(value)
+        for key, value in state.items()
+    }

@@ -1,0 +1,38 @@
+"""Support for `torch.distributed.checkpoint.state_dict` (DCP).
+
+DCP calls the ordinary `state_dict()`, but has requirements that would be wasteful otherwise:
+
+- It loads in place, so every parameter needs state even before the first step.
+- It writes each tensor from an arbitrary rank, so all ranks must return the same state. Mixing one
+  rank's first moment with another's second moment would produce arbitrarily large Adam steps.
+- It keeps only `state` and `param_groups`, so method state must travel with a parameter's.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from typing import Any
+
+import torch
+
+from ....core.node import Node
+from ....tensors.flat_optimizer import ParameterOptimizer
+from .outer_state import before_first_step
+
+
+def is_calling() -> bool:
+    """Return whether DCP is on the call stack. It passes nothing that would identify it."""
+    return any(
+        frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict"
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
+
+
+def initial_states(worker: Node) -> dict[str, dict[str, Any]]:
+    """Return the inner optimizer's initial state for each parameter, by name."""
+    zeros = torch.zeros_like(worker.parameters)
+    scratch = ParameterOptimizer(zeros.clone(), worker.layout, worker.optimizer_factory)
+    scratch.step(zeros)
+    states = scratch.remembered_by_name()
+    return {name: before_first_step(states.get(name, {})) for name in worker.layout.names}

@@ -1,0 +1,131 @@
+"""The part of a checkpoint that one rank can write and any number of ranks can load."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any, cast
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ....core.method import Method
+from ....core.node import Node
+from ....methods.sgp import PushSum
+from ...engine.node_state import NodeState
+from ..optimizer_state import Memories, take_over
+from ..trained_parameters import plain
+from . import outer_state
+
+Named = Sequence[tuple[str, nn.Parameter]]
+METHOD_STATE = "offbeat"
+"""The prefix of the key under which method state is stored in a parameter's optimizer state."""
+_PER_ELEMENT = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum")
+
+
+@dataclass
+class Portable:
+    """Training state that does not depend on the world size. Tensors are this rank's shards."""
+
+    states: dict[str, dict[str, Any]] = field(default_factory=dict[str, dict[str, Any]])
+    """Inner optimizer state, by parameter name."""
+    groups: dict[int, dict[str, Any]] = field(default_factory=dict[int, dict[str, Any]])
+    """Hyperparameters, by parameter group."""
+    parameters: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+    outer: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+
+    def read_standard(self, saved: Mapping[str, Any], optimizer: Optimizer, named: Named) -> None:
+        """Read `state` and `param_groups`, matching parameters by position as torch does."""
+        names = {parameter: name for name, parameter in named}
+        pairs = zip(optimizer.param_groups, saved["param_groups"], strict=True)
+        casts = type(optimizer).load_state_dict is Optimizer.load_state_dict
+        for position, (group, stored) in enumerate(pairs):
+            self.groups[position] = hyperparameters(stored)
+            for parameter, key in zip(group["params"], stored.get("params", ()), strict=False):
+                if parameter not in names:
+                    continue
+                state: dict[str, Any] = {}
+                for entry, value in saved["state"].get(key, {}).items():
+                    if str(entry).startswith(METHOD_STATE):
+                        self.outer = dict(value)
+                    elif isinstance(value, Tensor) and value.dim():
+                        if entry in _PER_ELEMENT:
+                            _require_shape(f"{entry} of {names[parameter]}", parameter, value)
+                        dtype = parameter.dtype if casts and value.is_floating_point() else None
+                        state[entry] = local(value).to(dtype=dtype, copy=True)
+                    else:
+                        state[entry] = value.cpu().clone() if isinstance(value, Tensor) else value
+                if state:
+                    self.states[names[parameter]] = state
+
+    def read_worker(self, saved: NodeState, method: Method) -> None:
+        """Read the parameters and outer state of a worker in an exact snapshot."""
+        self.parameters = dict(saved.parameters)
+        if any(isinstance(held, PushSum) for held in saved.states):  # They are stored scaled.
+            flat = method.model([saved.snapshot(is_server=False)])
+            pieces = flat.split([tensor.numel() for tensor in saved.parameters.values()])
+            for (name, tensor), piece in zip(saved.parameters.items(), pieces, strict=True):
+                self.parameters[name] = piece.view(tensor.shape)
+        if outer_state.has_outer_state(method):
+            self.outer = outer_state.of_saved(saved)
+
+    def read_optimizers(self, saved: Sequence[NodeState], scratch: Sequence[Node]) -> None:
+        """Read the inner optimizers of an exact snapshot by loading them into unused nodes."""
+        for node, state in zip(scratch, saved, strict=True):
+            if state.optimizer is not None:
+                state.optimizer.restore(node.optimizer)
+        found = Memories.of(scratch)
+        self.states = found.states
+        for position, counted in found.groups.items():
+            self.groups[position] |= counted
+
+    def require_fits(self, named: Named, outer: Mapping[str, Tensor]) -> None:
+        """Raise ValueError unless this matches the model and the method's current outer state."""
+        current = {name: local(parameter) for name, parameter in named}
+        for name in current | self.parameters:
+            _require_shape(f"parameter {name}", current.get(name), self.parameters.get(name))
+        for key, value in self.outer.items():
+            _require_shape(f"method state {key}", outer.get(key), value)
+
+
+def _require_shape(what: str, current: Tensor | None, saved: Tensor | None) -> None:
+    here, there = ("none" if x is None else tuple(x.shape) for x in (current, saved))
+    if here != there:
+        raise ValueError(
+            f"{what} has shape {here} here and {there} in the state dict; load it with the model "
+            "and method that saved it"
+        )
+
+
+def local(tensor: Any) -> Tensor:
+    """Return a tensor, or the local shard of a DTensor, without its graph."""
+    return (tensor.to_local() if hasattr(tensor, "to_local") else tensor).detach()
+
+
+def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def as_optimizer(optimizer: Optimizer, named: Named, found: Memories) -> Optimizer:
+    """Return a stand-in with the `state` and `param_groups` that `found` would give `optimizer`."""
+    groups = [dict(group) for group in optimizer.param_groups]
+    stand_in = cast(Optimizer, SimpleNamespace(state={}, param_groups=groups))
+    take_over(stand_in, named, found)
+    return stand_in
+
+
+def standard_state_dict(optimizer: Optimizer) -> dict[str, Any]:
+    """Return `state` and `param_groups` in the layout of `torch.optim`."""
+    order = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    index = {parameter: number for number, parameter in enumerate(order)}
+    return {
+        "state": {index[parameter]: state for parameter, state in optimizer.state.items()},
+        "param_groups": [
+            {key: copy.copy(value) for key, value in group.items() if isinstance(value, list)}
+            | plain(group)
+            | {"params": [index[parameter] for parameter in group["params"]]}
+            for group in optimizer.param_groups
+        ],
+    }

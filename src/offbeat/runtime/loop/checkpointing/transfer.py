@@ -1,0 +1,93 @@
+"""Send checkpoint data between ranks."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from ....core.messages import message
+from ....encoding import EncodingError, decode, encode
+from ..optimizer_state import Memories
+from ..protocol.channel import Channel, RankGone
+from ..state_dict import as_bytes, as_tensor
+
+
+@message
+class Entry:
+    """One entry of a table. Entries travel separately because frames are limited in size."""
+
+    data: Tensor  # uint8: the encoded (table, key, value), an error text, or None at the end
+
+
+@message
+class StateRequest:
+    """Asks for the optimizer state of the receiver's servers or worker."""
+
+    of_servers: bool
+
+
+class Transfer:
+    """Sends tables to other ranks and serves their requests for optimizer state."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._host = channel, channel.host
+
+    def send(self, ranks: Sequence[int], tables: Mapping[str, Mapping[Any, Any]]) -> None:
+        """Send named tables. If this raises `EncodingError`, call `fail`."""
+        for name, table in tables.items():
+            for key, value in table.items():
+                self._send(ranks, (name, key, value))
+        self._send(ranks, None)
+
+    def fail(self, ranks: Sequence[int], error: Exception) -> None:
+        """Make `receive` raise a `ValueError` on those ranks."""
+        self._send(ranks, str(error))
+
+    def _send(self, ranks: Sequence[int], value: Any) -> None:
+        if ranks:
+            entry = Entry(as_tensor(encode(value)))
+            with self._host.lock:
+                for rank in ranks:
+                    self._host.router.tell(rank, entry)
+
+    def receive(self, rank: int, what: str) -> dict[str, dict[Any, Any]]:
+        """Return the non-empty tables that `rank` sends. It may have exited its training loop."""
+
+        def find() -> Entry | None:
+            entry = self._channel.hear(Entry, rank)
+            if entry is None and rank in self._host.router.departed:
+                raise RankGone(f"rank {rank} disconnected before sending {what}")
+            return entry
+
+        tables: dict[str, dict[Any, Any]] = {}
+        while found := decode(as_bytes(self._channel.wait(find, what).data), device="cpu"):
+            if isinstance(found, str):
+                raise ValueError(found)
+            name, key, value = found
+            tables.setdefault(name, {})[key] = value
+        return tables
+
+    def optimizer_state(self, rank: int, *, of_servers: bool) -> Memories:
+        """Return a copy of the optimizer state of a rank's servers or worker."""
+        with self._host.lock:
+            if rank == self._channel.rank:
+                nodes = self._host.scheduler.nodes.values()
+                return Memories.of(node for node in nodes if node.is_server == of_servers)
+            self._host.router.tell(rank, StateRequest(of_servers))
+        return Memories(**self.receive(rank, f"the optimizer state of rank {rank}"))
+
+    def handle(self, rank: int, word: Any) -> None:
+        """Answer a request without blocking the transport thread."""
+        if isinstance(word, StateRequest):
+            self._channel.hear(StateRequest, rank)
+            threading.Thread(target=self._answer, args=(rank, word), daemon=True).start()
+
+    def _answer(self, rank: int, request: StateRequest) -> None:
+        found = self.optimizer_state(self._channel.rank, of_servers=request.of_servers)
+        try:
+            self.send([rank], {"states": found.states, "groups": found.groups})
+        except EncodingError as error:
+            self.fail([rank], error)
