@@ -119,7 +119,7 @@ OUTER = [
     DiLoCo(local_steps=4),
     methods.StreamingDiLoCo(local_steps=4, overlap=0),
     methods.SlowMo(period=4),
-    methods.BMUF(local_steps=4),
+    methods.BMUF(local_steps=4, block_momentum=0.5),
 ]
 """With the same data on all ranks, their results do not depend on the world size."""
 MODES = (None, True, False)
