@@ -725,8 +725,8 @@ def test_who_takes_part_never_coordinates(tmp_path: Path, monkeypatch, capsys):
             "a multi-machine run requires a shared secret: pass --secret",
         ),
         (["--slots", "2"], "--slots requires --join HOST:PORT; omit it for a single-machine run"),
-        (["--nodes", "nowhere"], "cannot read --nodes nowhere"),
-        (["--join", "127.0.0.1:1", "--secret", "nowhere"], "cannot read --secret nowhere"),
+        (["--nodes", "nowhere"], "--nodes nowhere does not exist"),
+        (["--join", "127.0.0.1:1", "--secret", "nowhere"], "--secret nowhere does not exist"),
         (
             ["--join", "a..b:29400"],
             "--join a..b:29400: cannot resolve host a..b: invalid host name",
