@@ -58,6 +58,8 @@ class SparseRegression(Problem):
         super().__post_init__()
         check_at_least(1, dimension=self.dimension, samples=self.samples, nonzero=self.nonzero)
         check_at_least(0, seed=self.seed)
+        if self.network not in ("diagonal", "linear"):
+            raise ValueError(f"network must be diagonal or linear, not {self.network!r}")
         if self.nonzero > self.dimension:
             raise ValueError(
                 f"nonzero must be at most dimension ({self.dimension}), not {self.nonzero}"

@@ -1,0 +1,87 @@
+question: Does one pass of averaged asynchronous SGD match several passes of SGD?
+description: >-
+  Averaged ASGD has four asynchronous workers and returns the mean of the server's iterates, starting about
+  a quarter of the way through its only pass. Its learning rate follows Xu's schedule, with a tuned decay.
+  The baselines, serial SGD and ASGD, return the last iterate of a tuned cosine schedule.
+notes:
+  - The neural network is trained on all of MNIST, and logistic regression on all of a9a.
+  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
+  - laptop: The network has one hidden layer of 64 units.
+    paper: The speech data and settings of You and Xu 2014 are unavailable. This scale uses LeNet-5 and more passes.
+seeds: {smoke: 1, laptop: 3, paper: 10}
+settings:
+  workers: 4
+  budget.epochs: {smoke: "{{ passes / 20 }}", default: "{{ passes }}"}
+  evaluate_every: 1000000
+  evaluate_train: 0
+  cluster.bandwidth: 1.25e9
+labels: {accuracy: test accuracy, loss: test loss}
+parts:
+  main:
+    title: One averaged pass and several plain passes
+    arms:
+      Averaged ASGD:
+        method: AveragedAsyncSGD
+        method.start: &start {smoke: 1, default: 220}
+        schedule: XuSchedule
+        tune: {schedule.decay: {smoke: [1.0e-5], default: [1.0e-6, 1.0e-5, 1.0e-4]}}
+      ASGD: {method: AsyncSGD, schedule: Cosine}
+      SGD: {method: SGD, workers: 1, schedule: Cosine}
+    over:
+      model: &models
+        Neural network: {problem: {smoke: Digits, laptop: "MNIST(network='mlp')", paper: MNIST}}
+        Logistic regression: {problem: {smoke: Digits, default: "LIBSVM(name='a9a')"}}
+      passes: {default: [1, 4], paper: [1, 8]}
+    exclude: [{arm: Averaged ASGD, passes: max}]
+    tune:
+      over: {optimizer.lr: {smoke: [0.1], default: [0.1, 0.2, 0.4]}}
+      extend: {smoke: 0, default: 2}
+    measures:
+      speedup: {value: "ref('seconds', arm='ASGD', passes='max') / seconds", label: speedup over multi-pass ASGD, unit: ×}
+  averaging:
+    title: The averaged run, with other ways to form the final model
+    settings: {schedule: XuSchedule, let: {passes: 1}, reuse: {part: main, arm: Averaged ASGD, passes: 1}}
+    arms:
+      Averaged ASGD: {method: AveragedAsyncSGD, method.start: *start}
+      Averaged from step 0: {method: AveragedAsyncSGD, method.start: 0}
+      Last iterate: {method: AsyncSGD}
+    over: {model: *models}
+claims:
+  - claim: On a neural network, one averaged pass comes within 2% of the test loss of several passes of SGD or ASGD
+    measure: loss
+    of: {arm: [SGD, ASGD], model: Neural network, passes: max}
+    is: higher
+    than: {arm: Averaged ASGD, passes: 1}
+    factor: 0.98
+  - claim: On logistic regression, one averaged pass comes within 2% of the test loss of several passes of SGD or ASGD
+    measure: loss
+    of: {arm: [SGD, ASGD], model: Logistic regression, passes: max}
+    is: higher
+    than: {arm: Averaged ASGD, passes: 1}
+    factor: 0.98
+  - claim: The average has a lower loss than the last iterate of the same run
+    measure: loss
+    of: {part: averaging, arm: Averaged ASGD}
+    is: lower
+    than: {arm: Last iterate}
+  - claim: In one pass of ASGD, averaging gives a lower loss than cosine decay
+    measure: loss
+    of: {arm: Averaged ASGD, passes: 1}
+    is: lower
+    than: {arm: ASGD}
+  - claim: On the neural network, averaging from the first step is worse than starting later
+    measure: loss
+    of: {part: averaging, arm: Averaged from step 0, model: Neural network}
+    is: higher
+    than: {arm: Averaged ASGD}
+figures:
+  one-pass: {title: Test loss by number of passes, kind: bar, x: passes, y: [loss], panels: [model]}
+  averaging: {title: What averaging contributes, kind: bar, of: {part: averaging}, x: model, y: [loss, accuracy]}
+published:
+  - source: You and Xu 2014, abstract
+    note: >-
+      A speech model on which one averaged pass about matched several passes of ASGD. Our speedup is the ratio
+      of the budgets, and counts only where the losses match.
+    measure: speedup
+    rows:
+      - {label: "Reduction in training time (ours: logistic regression)", value: 6.3×, of: {arm: Averaged ASGD, model: Logistic regression, passes: 1}}

@@ -1,0 +1,143 @@
+question: Is SGD an implicit regularizer, and is asynchronous SGD?
+description: >-
+  Methods are compared where they first reach the same training loss, without weight decay. The
+  synthetic task has 40 samples and 100 coefficients, 5 of them nonzero, so many solutions fit. A linear
+  model cannot separate full-batch gradient descent (GD), SGD and asynchronous SGD (ASGD), because all
+  three stay in the span of the data; it is the control. A diagonal network, with coefficients u² − v²,
+  can. The last part repeats the comparison on real images.
+notes:
+  - Each seed draws a new synthetic data set. Relative values are ratios to GD with the same data and learning rate.
+  - On the diagonal network the learning rate is an axis, since it sets the strength of the noise. Adam uses a tenth of it.
+  - The synthetic task was sized in a pilot on other seeds, so that GD, SGD and ASGD all fit the training data.
+  - At equal training loss, the train-test gap in loss is the test loss minus a constant.
+  - laptop: The real data is 1,000 MNIST training images (2,000 for testing), and the network has one hidden layer of 64 units.
+    paper: This study reproduces no single paper. This scale has more seeds and uses LeNet-5 on all of MNIST.
+seeds: {smoke: 1, laptop: 5, paper: 10}
+settings: {method: SGD, workers: 1}
+labels: {rate: learning rate}
+measures:
+  test_loss: {value: "at('loss', 'train_loss', target)", label: test loss}
+parts:
+  diagonal:
+    title: Diagonal network, at training loss 0.001
+    seeds: {smoke: 1, laptop: 10, paper: 100}
+    settings:
+      let: {target: {smoke: 0.4, default: 0.001}, duration: {smoke: 2, default: 40}, batch: 2}
+      problem: SparseRegression
+      problem.seed: "{{ seed }}"
+      problem.batch_size: "{{ batch }}"
+      optimizer.lr: "{{ rate }}"
+      budget.samples: "{{ int(duration / rate) * batch }}"
+    arms:
+      GD: {let: {batch: 40}}
+      SGD: {}
+      ASGD (4 workers): {method: AsyncSGD, workers: 4}
+      ASGD (8 workers): {method: AsyncSGD, workers: 8}
+      Adam: {optimizer: Adam, optimizer.lr: "{{ rate / 10 }}"}
+    over:
+      rate: {smoke: [0.08], default: [0.02, 0.04, 0.08]}
+    measures:
+      test_loss: {value: "at('loss', 'train_loss', target)", label: test loss}
+      relative_loss: {value: "test_loss / ref('test_loss', arm='GD')", label: test loss relative to GD}
+      l1: {value: "at('l1_norm', 'train_loss', target)", label: L1 norm}
+      relative_l1: {value: "l1 / ref('l1', arm='GD')", label: L1 norm relative to GD}
+      l2: &l2 {value: "at('l2_norm', 'train_loss', target)", label: L2 norm}
+      distance: &distance
+        value: at('distance_to_minimum_norm', 'train_loss', target)
+        label: distance to the minimum-L2-norm solution
+  linear:
+    title: Linear model, at training loss 0.000001
+    settings:
+      let: {target: {smoke: 0.4, default: 1.0e-6}, updates: {smoke: 10, default: 2500}, batch: 2}
+      problem: SparseRegression(network='linear')
+      problem.seed: "{{ seed }}"
+      problem.batch_size: "{{ batch }}"
+      optimizer.lr: 0.01
+      budget.samples: "{{ updates * batch }}"
+    arms:
+      GD: {let: {batch: 40}}
+      SGD: {}
+      ASGD (8 workers): {method: AsyncSGD, workers: 8}
+      Adam: {optimizer: Adam, optimizer.lr: 0.003}
+    measures: {l2: *l2, distance: *distance}
+  real:
+    title: Real data, at training loss 0.05
+    settings:
+      let: {target: {smoke: 2.3, default: 0.05}}
+      problem: {smoke: Digits, laptop: "MNIST(network='mlp', limit=2000, validation=0.5)", paper: MNIST}
+      problem.batch_size: 16
+      budget.epochs: {smoke: 0.2, default: 30}
+      evaluate_every: {laptop: 500}
+      evaluate_train: {paper: 54000}
+    arms:
+      GD:
+        full_batch: true
+        budget.epochs: {smoke: 2, laptop: 300, paper: 3000}
+        evaluate_every: {laptop: 5000}
+        tune: {optimizer.lr: {smoke: [0.5], default: [0.1, 0.2, 0.4]}}
+      SGD: {tune: {optimizer.lr: {smoke: [0.1], default: [0.05, 0.1, 0.2]}}}
+      ASGD (8 workers): {method: AsyncSGD, workers: 8}
+      Adam: {optimizer: Adam, tune: {optimizer.lr: {smoke: [0.01], default: [0.0005, 0.001, 0.002]}}}
+    tune:
+      over: {optimizer.lr: {smoke: [0.1], default: [0.0125, 0.025, 0.05]}}
+      by: test_loss
+      extend: {smoke: 0, default: 2}
+    measures:
+      test_accuracy: {value: "at('accuracy', 'train_loss', target)", label: test accuracy, unit: "%"}
+      gap: {value: "at('train_accuracy', 'train_loss', target) - test_accuracy", label: train-test accuracy gap, unit: "%"}
+      norm: {value: "at('parameter_norm', 'train_loss', target)", label: parameter norm}
+claims:
+  - claim: On the diagonal network, SGD at a large learning rate generalizes better than GD
+    measure: relative_loss
+    of: {arm: SGD, rate: max}
+    is: lower
+    than: 1
+  - claim: On the diagonal network, ASGD at a large learning rate generalizes better than GD
+    measure: relative_loss
+    of: {arm: [ASGD (4 workers), ASGD (8 workers)], rate: max}
+    is: lower
+    than: 1
+  - claim: On the diagonal network, staleness adds regularization, so ASGD generalizes better than SGD
+    measure: relative_loss
+    of: {arm: [ASGD (4 workers), ASGD (8 workers)], rate: max}
+    is: lower
+    than: {arm: SGD}
+  - claim: On the diagonal network, the L1 norm of SGD's solution falls relative to GD's as the learning rate grows
+    measure: relative_l1
+    of: {arm: SGD}
+    is: decreasing
+    along: rate
+  - claim: On the linear model, GD, SGD and ASGD all find the minimum-norm solution
+    measure: distance
+    of: {part: linear, arm: [GD, SGD, ASGD (8 workers)]}
+    is: lower
+    than: 0.01
+  - claim: On the linear model, Adam finds a different solution
+    measure: distance
+    of: {part: linear, arm: Adam}
+    is: higher
+    than: 0.01
+  - claim: On real data, SGD generalizes better than GD
+    measure: test_loss
+    of: {part: real, arm: SGD}
+    is: lower
+    than: {arm: GD}
+  - claim: On real data, ASGD generalizes better than GD
+    measure: test_loss
+    of: {part: real, arm: ASGD (8 workers)}
+    is: lower
+    than: {arm: GD}
+  - claim: On real data, SGD and ASGD reach a smaller parameter norm than Adam
+    measure: norm
+    of: {part: real, arm: [SGD, ASGD (8 workers)]}
+    is: lower
+    than: {arm: Adam}
+figures:
+  regularization:
+    title: Diagonal network at equal training loss
+    caption: Values below 1 mean more regularization than GD.
+    x: rate
+    y: [relative_loss, relative_l1]
+    log: x
+  linear: {title: Linear model at equal training loss, kind: bar, of: {part: linear}, x: arm, y: [distance, test_loss]}
+  real: {title: Real data at equal training loss, kind: bar, of: {part: real}, x: arm, y: [test_loss, gap, norm]}

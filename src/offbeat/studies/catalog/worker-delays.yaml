@@ -1,0 +1,121 @@
+question: How does the solution of asynchronous SGD change with equal delays, and with a different delay per worker?
+description: >-
+  Five workers take 50 ms per gradient. "Equal" slows all of them 4 times, "One slow" slows one 10 times,
+  and "Unequal" slows them 1, 2, 4, 8 and 16 times. Shards are IID or hold two classes each. A fast worker
+  contributes more gradients, so unequal delays reweight the data. A separate part delays every gradient
+  by the same number of updates.
+notes:
+  - Learning rates are tuned without added delays and then kept, so that only the delays change. They follow a cosine schedule.
+  - Times are simulated, except in the part on real processes, which sleep to match the same compute times.
+  - laptop: Scaled down to a network with one hidden layer of 64 units, and 4 epochs of 9,000 Fashion-MNIST images.
+    paper: LeNet-5 on Fashion-MNIST for 6 epochs, with momentum 0.9.
+seeds: {smoke: 1, default: 5}
+settings:
+  problem: {smoke: Digits, laptop: "FashionMNIST(network='mlp', limit=10000)", paper: FashionMNIST}
+  problem.batch_size: 32
+  method: AsyncSGD
+  workers: {smoke: 2, default: 5}
+  optimizer.momentum: {paper: 0.9}
+  schedule: Cosine
+  budget.epochs: {smoke: 0.25, laptop: 4, paper: 6}
+  evaluate_every: 18000
+  cluster.compute: {smoke: Lognormal(seconds=0.001), default: Lognormal(seconds=0.05)}
+  cluster.bandwidth: 1.25e9
+labels:
+  accuracy: test accuracy
+  delay: delay in updates
+parts:
+  main:
+    title: Delays per worker, simulated
+    over:
+      delays: &delays
+        No delay: {}
+        Equal: {cluster.slow: {smoke: {0: 4, 1: 4}, default: {0: 4, 1: 4, 2: 4, 3: 4, 4: 4}}}
+        One slow: {cluster.slow: {0: 10}}
+        Unequal: &unequal {cluster.slow: {smoke: {1: 2}, default: {1: 2, 2: 4, 3: 8, 4: 16}}}
+      shards:
+        IID: {}
+        By label: &by_label {partition: ByLabel, partition.classes_per_worker: {smoke: 5, default: 2}}
+    tune:
+      over: {optimizer.lr: {smoke: [0.1], laptop: [0.025, 0.05, 0.1], paper: [0.0025, 0.005, 0.01]}}
+      at: {delays: No delay}
+      extend: {smoke: 0, default: 3}
+    measures: &measures
+      norm: {value: parameter_norm, label: parameter norm}
+      mean_staleness: {value: staleness_mean, label: mean staleness}
+      max_staleness: {value: staleness_max, label: maximum staleness}
+      time: {value: seconds, unit: s}
+  convex:
+    title: Least squares with a known optimum
+    settings:
+      problem: LeastSquares(noise=1.0, batch_size=8)
+      problem.seed: "{{ seed }}"
+      optimizer.lr: 0.1
+      optimizer.momentum: null
+      budget.epochs: {smoke: 0.5, default: 80}
+    over: {delays: *delays}
+  stale:
+    title: The same staleness for every gradient
+    settings: {method: SGD, workers: 1, reuse: {part: main, delays: No delay, shards: IID}}
+    over:
+      delay: {smoke: [0, 4], default: [0, 4, 8, 16]}
+  processes:
+    title: Unequal delays on real processes
+    runner: processes
+    seeds: {smoke: 1, default: 3}
+    settings: {inject: true, reuse: {part: main}}
+    over:
+      delays: {Unequal: *unequal}
+      shards: {By label: *by_label}
+    measures: *measures
+claims:
+  - claim: When workers hold different classes, unequal delays cost more than two points of accuracy compared with equal delays
+    measure: accuracy
+    of: {delays: [One slow, Unequal], shards: By label}
+    is: lower
+    than: {delays: Equal}
+    margin: 0.02
+  - claim: Slowing all workers equally changes accuracy by less than one point
+    measure: accuracy
+    of: {delays: Equal}
+    is: close
+    than: {delays: No delay}
+    margin: 0.01
+  - claim: With IID shards, unequal delays change accuracy by less than one point
+    measure: accuracy
+    of: {delays: [One slow, Unequal], shards: IID}
+    is: close
+    than: {delays: Equal}
+    margin: 0.01
+  - claim: On least squares, unequal delays end more than twice as far from the optimum as equal delays
+    measure: distance_to_optimum
+    of: {part: convex, delays: [One slow, Unequal]}
+    is: higher
+    than: {delays: Equal}
+    factor: 2
+  - claim: At a fixed learning rate, accuracy falls as every gradient gets staler
+    measure: accuracy
+    of: {part: stale}
+    is: decreasing
+    along: delay
+  - claim: Real processes end within two points of the simulated accuracy
+    measure: accuracy
+    of: {part: processes}
+    is: close
+    than: {part: main}
+    margin: 0.02
+figures:
+  worker-delays: {title: Accuracy and staleness by delay pattern, kind: bar, x: delays, y: [accuracy, mean_staleness]}
+  convex: {title: Distance to the least-squares optimum, kind: bar, of: {part: convex}, x: delays, y: [distance_to_optimum]}
+  stale: {title: The same staleness for every gradient, of: {part: stale}, x: delay, y: [accuracy, parameter_norm]}
+published:
+  - source: EPFL CS-439 course project
+    note: >-
+      A student report, so only a plausibility check. LeNet-5 on Fashion-MNIST with five asynchronous
+      workers, one of them delayed by 90 ms.
+    measure: accuracy
+    rows:
+      - {label: "IID, no delay", value: 88.50%, of: {delays: No delay, shards: IID}}
+      - {label: "IID, one slow worker", value: 87.79%, of: {delays: One slow, shards: IID}}
+      - {label: "By label, no delay", value: 76.40%, of: {delays: No delay, shards: By label}}
+      - {label: "By label, one slow worker", value: 69.74%, of: {delays: One slow, shards: By label}}
