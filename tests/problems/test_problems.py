@@ -115,6 +115,7 @@ def test_problems_can_be_built_by_name_and_fields():
         "CausalLM",
         "ImageFolder",
         "CSV",
+        "SparseRegression",
     ]
     for problem in PROBLEMS.values():
         assert issubclass(problem, Problem)

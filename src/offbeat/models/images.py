@@ -1,5 +1,6 @@
 """Image classification networks by name."""
 
+import math
 from collections.abc import Callable
 from typing import Literal
 
@@ -9,10 +10,11 @@ from offbeat.models.lenet import course_lenet, lenet5
 from offbeat.models.resnet import ResNet
 
 ImageNetwork = Literal[
-    "lenet5", "course-lenet", "resnet8-gn", "resnet20-gn", "resnet8-bn", "resnet20-bn"
+    "lenet5", "course-lenet", "resnet8-gn", "resnet20-gn", "resnet8-bn", "resnet20-bn", "mlp"
 ]
 
 RESNET_WIDTH = 16
+MLP_WIDTH = 64
 
 
 def image_network(
@@ -60,5 +62,11 @@ IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn
     ),
     "resnet20-bn": lambda shape, classes, width: ResNet(
         20, shape[0], classes, width=width, norm="batch"
+    ),
+    "mlp": lambda shape, classes, width: nn.Sequential(
+        nn.Flatten(),
+        nn.Linear(math.prod(shape), MLP_WIDTH),
+        nn.ReLU(),
+        nn.Linear(MLP_WIDTH, classes),
     ),
 }

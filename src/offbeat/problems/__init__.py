@@ -16,6 +16,7 @@ from offbeat.problems.samples import Samples, Split
 from offbeat.problems.supervised import Supervised
 from offbeat.problems.tasks.causal_lm import CausalLM
 from offbeat.problems.tasks.image_folder import ImageFolder
+from offbeat.problems.tasks.sparse_regression import SparseRegression
 from offbeat.problems.tasks.tabular import CSV
 from offbeat.problems.tasks.translation import Translation
 from offbeat.problems.text import CharacterText
@@ -35,6 +36,7 @@ PROBLEMS: dict[str, type[Problem]] = {
         CausalLM,
         ImageFolder,
         CSV,
+        SparseRegression,
     )
 }
 """Problems available by name in config files and on the command line."""
@@ -63,6 +65,7 @@ __all__ = [
     "Partition",
     "Problem",
     "Samples",
+    "SparseRegression",
     "Split",
     "StreamSplit",
     "Summary",
