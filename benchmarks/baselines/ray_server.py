@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import logging
 import os
+import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -57,22 +59,40 @@ class Worker:
 
 
 @contextmanager
+def local_ray(cpus: int) -> Generator[ModuleType]:
+    """Start a Ray instance that stays on loopback. Changes this process's environment."""
+    with tempfile.TemporaryDirectory() as home:
+        # Without this file Ray queries cloud metadata services, even with usage reporting disabled.
+        Path(home, "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+        os.environ.update(
+            HOME=home,
+            RAY_USAGE_STATS_ENABLED="0",
+            RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # Loopback only, on any system.
+            RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO="0",
+            PYTHONPATH=str(Path(__file__).parents[1]),  # The actors import this package.
+        )
+        import ray
+
+        ray.init(
+            "local",
+            num_cpus=cpus,
+            resources={"TPU": 0},
+            include_dashboard=False,
+            configure_logging=True,
+            logging_level=logging.ERROR,
+            log_to_driver=False,
+            _temp_dir=home,
+        )
+        try:
+            yield ray
+        finally:
+            ray.shutdown()
+
+
+@contextmanager
 def updates(place: Place, problem: RandomData, workers: int) -> Generator[Step]:
     """A step is one update by whichever worker is ready."""
-    os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
-    os.environ["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "0"
-    # The actors' processes import this package.
-    os.environ["PYTHONPATH"] = str(Path(__file__).parents[1])
-    import ray
-
-    ray.init(
-        num_cpus=workers + 1,
-        include_dashboard=False,
-        configure_logging=True,
-        logging_level=logging.ERROR,
-        log_to_driver=False,
-    )
-    try:
+    with local_ray(cpus=workers + 1) as ray:
         server = ray.remote(Server).remote(problem)
         actors = [ray.remote(Worker).remote(problem, rank) for rank in range(workers)]
         weights = server.get_weights.remote()
@@ -86,5 +106,3 @@ def updates(place: Place, problem: RandomData, workers: int) -> Generator[Step]:
             under_way[actor.compute_gradients.remote(weights)] = actor
 
         yield step
-    finally:
-        ray.shutdown()

@@ -8,6 +8,7 @@ import multiprocessing
 import os
 import re
 import shutil
+import subprocess
 import sys
 import threading
 import time
@@ -28,6 +29,7 @@ from offbeat.methods import DPSGD, SGD
 from offbeat.system.forks import server_of_forks
 from offbeat.testing import simulated, small_experiment
 from offbeat.testing.remains import adopt_orphans
+from tests.support.namespaces import Network, skip_reason
 
 FOLDER = Path(__file__).parents[2] / "benchmarks"
 SCRIPTS = sorted(FOLDER.glob("*.py"))
@@ -363,13 +365,24 @@ def test_decent_dp_takes_steps():
         assert len(group.burst(3)) == 6
 
 
+RAY_UPDATES = """
+from baselines import ray_server
+from common.workloads import RandomData
+
+with ray_server.updates(None, RandomData(network="small_mlp"), 1) as step:
+    print("updates", len([step() for _ in range(3)]))
+"""
+
+
 def test_rays_server_takes_updates():
-    pytest.importorskip("ray", reason="ray is not installed")
-    groups = importlib.import_module("common.groups")
-    ray_server = importlib.import_module("baselines.ray_server")
-    problem = importlib.import_module("common.workloads").RandomData(network="small_mlp")
-    with groups.Group(ray_server.updates, problem, 2, size=1) as group:
-        assert len(group.burst(3)) == 3
+    """In a network namespace, so that Ray cannot reach anything outside the test."""
+    if reason := skip_reason():
+        pytest.skip(reason)
+    with Network(hosts=1) as network:
+        command = network.hosts[0].command([sys.executable, "-c", RAY_UPDATES])
+        ended = subprocess.run(command, cwd=FOLDER, capture_output=True, text=True, timeout=240)
+    assert ended.returncode == 0, ended.stderr
+    assert "updates 3" in ended.stdout
 
 
 def run_with(accuracies: list[float]) -> Run:
