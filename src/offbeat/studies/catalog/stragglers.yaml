@@ -7,6 +7,9 @@ notes:
   - Shards are IID, so little is lost when the slow worker's data is rarely used.
   - laptop: Scaled down to a one-hidden-layer network on the 8×8 digits (360 test images), for 40 epochs.
     paper: ResNet-20 on CIFAR-10, after Lian et al. 2018. Their exact hyperparameters are unverified.
+  - laptop: >-
+      The 95% target is close to every method's final accuracy, so some seeds miss it. The figure shows the time to 90%,
+      which was chosen after seeing the results and decides no claim.
 seeds: {smoke: 1, default: 5}
 settings:
   let:
@@ -26,6 +29,10 @@ measures:
   time:
     value: time_to('accuracy', target)
     label: {default: time to 95% accuracy, paper: time to 85% accuracy}
+    unit: s
+  early_time:
+    value: time_to('accuracy', target - 0.05)
+    label: {default: time to 90% accuracy, paper: time to 80% accuracy}
     unit: s
   speedup: {value: "ref('epoch_time', arm='All-reduce') / epoch_time", unit: ×}
 parts:
@@ -51,12 +58,14 @@ claims:
     than: {arm: All-reduce}
     factor: 0.5
   - claim: A worker 100 times slower makes synchronous epochs more than 50 times longer, with or without a global barrier
+    headline: true
     measure: epoch_time
     of: {arm: [All-reduce, Synchronous server, D-PSGD], slowdown: 100}
     is: higher
     than: {slowdown: 1}
     factor: 50
   - claim: The same worker makes asynchronous epochs less than 20% longer
+    headline: true
     measure: epoch_time
     of: {arm: [Asynchronous server, AD-PSGD], slowdown: 100}
     is: lower
@@ -71,10 +80,10 @@ claims:
 figures:
   stragglers:
     title: Time and accuracy as one worker slows down
-    caption: All-reduce and the synchronous server nearly coincide.
+    caption: The three synchronous methods nearly coincide, as do the two asynchronous ones.
     x: slowdown
-    y: [epoch_time, time, accuracy]
-    log: [x, epoch_time, time]
+    y: [epoch_time, early_time, accuracy]
+    log: [x, epoch_time, early_time]
 published:
   - source: Lian et al. 2018, abstract
     note: Measured on up to 128 GPUs in a shared environment, not with one controlled straggler.

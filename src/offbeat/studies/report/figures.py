@@ -107,6 +107,7 @@ def _categories(axes: Axes, values: list[Any]) -> None:
 def _chart(axes: Axes, figure: Figure, panel: Panel, names: list[Any], on_grid: bool) -> None:
     positions = _ordered(mark.x for marks in panel.series.values() for mark in marks)
     categorical = figure.kind == "bar" or any(isinstance(x, str) for x in positions)
+    failed = 0
     for slot, (name, marks) in enumerate(panel.series.items()):
         index = names.index(name)
         color = COLORS[index % len(COLORS)]
@@ -127,11 +128,16 @@ def _chart(axes: Axes, figure: Figure, panel: Panel, names: list[Any], on_grid: 
         else:
             axes.errorbar(x, y, error, fmt=MARKERS[index % len(MARKERS)] + line, ms=5, **style)
         if len(missing := x[np.isnan(y)]):
-            top = np.full(len(missing), 0.98 - 0.03 * slot)
-            axes.plot(missing, top, "x", color=color, transform=axes.get_xaxis_transform())
-            axes.plot([], [], "x", color="gray", label="diverged or not reached")
+            top = np.full(len(missing), 1.03 + 0.04 * failed)
+            above = axes.get_xaxis_transform()
+            axes.plot(missing, top, "x", color=color, transform=above, clip_on=False)
+            failed += 1
+            axes.set_title(axes.get_title(), fontsize=10, pad=6 + 9 * failed)
+            axes.plot([], [], "x", color="gray", label="a seed diverged or missed the target")
     if {"y", panel.measure} & set(figure.log) and _range([panel])[1] > 0 < axes.dataLim.y1:
         axes.set_yscale("log")
+        if axes.dataLim.y1 > 10 * axes.dataLim.minposy:
+            axes.yaxis.set_major_formatter("{x:g}")
     if categorical:
         _categories(axes, positions)
     else:
