@@ -372,7 +372,7 @@ def test_a_damaged_cell_is_named(capsys):
 
 def test_light_cells_say_why_they_cannot_be_read():
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "out", "--light"]) == 0
-    with pytest.raises(ValueError, match="of a sweep with --light, which keeps no traces"):
+    with pytest.raises(ValueError, match="--light, which does not save traces"):
         load_run(next(Path("out/cells").iterdir()))
 
 
@@ -538,7 +538,7 @@ def test_chance_is_the_share_of_the_most_frequent_class():
         (["--over", "cluster.workers=0,1"], "it must be at least 1"),
         (["--over", "method=AsyncSGD,AsyncSDG"], "did you mean AsyncSGD"),
         (["--over", "method=LocalSGD(local_steps=2"], "missing closing )"),
-        (["--over", "method=LocalSGD(3)"], "write Name or Name(setting=value)"),
+        (["--over", "method=LocalSGD(3)"], "expected Name or Name(setting=value)"),
         (["--over", "method=AsyncSGD,SGD", "--over", "method.servers=1,2"], "servers"),
         (
             ["--over", "seed=0,1", "--rows", "optimizer.lr"],
