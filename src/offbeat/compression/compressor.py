@@ -36,6 +36,11 @@ class Compressor(ABC):
         """Return Q(x) as a new vector (d,), bitwise identical on every node."""
 
     @property
+    def needs_whole_vector(self) -> bool:
+        """Whether compressing each shard of a vector separately would change the result."""
+        return True
+
+    @property
     def contracts(self) -> bool:
         """Whether E|Q(x) - x|^2 <= (1 - delta) |x|^2 for every x, with some delta > 0.
 

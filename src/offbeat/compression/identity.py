@@ -15,6 +15,10 @@ from .compressor import Compressed, Compressor
 class Identity(Compressor):
     """Q(x) = x."""
 
+    @property
+    def needs_whole_vector(self) -> bool:
+        return False
+
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         return Compressed(x, x.new_empty(0))
 

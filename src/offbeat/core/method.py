@@ -139,6 +139,16 @@ class Method(ABC):
         """Whether servers run in the workers' processes instead of separate ones."""
         return False
 
+    @property
+    def needs_whole_vector(self) -> bool:
+        """Whether running on each shard of the parameters separately would change the result.
+
+        `distribute` rejects such a method for a sharded model. By default this is true if it is
+        true of any field, such as a compressor or an inner method.
+        """
+        values = (getattr(self, field.name) for field in dataclasses.fields(self))
+        return any(getattr(value, "needs_whole_vector", False) for value in values)
+
     def staleness_bound(self, workers: int) -> int | None:
         """Return the maximum staleness of an applied gradient in steps, or None if unbounded."""
         return 0 if self.synchronous else None

@@ -466,9 +466,12 @@ class Node:
             raise ValueError(f"node {self.rank} is not in the group {members}")
         tag = self._next_tag(members, key)
         if isinstance(x, Gradient):
-            return self.runtime.all_reduce(self, x.dense, members, tag)
-        mean = self.runtime.all_reduce(self, x, members, tag)
+            return self._mean(x.dense, members, tag)
+        mean = self._mean(x, members, tag)
         return mean if x.is_inference() else Reduction(self, x, mean, self.changes, x._version)
+
+    def _mean(self, values: Dense, group: Group, tag: tuple[int, int]) -> Awaitable[Tensor]:
+        return self.runtime.all_reduce(self, values, group, tag)
 
     def _next_tag(self, members: Group, key: int | None) -> tuple[int, int]:
         """Of the group's next collective under that key."""

@@ -15,7 +15,10 @@ from .local_sgd import LocalSGD
 
 def nesterov(node: Node, name: str, start: Tensor, lr: float, momentum: float) -> OuterOptimizer:
     """m <- mu m + Delta;  theta <- theta - lr (Delta + mu m), all (d,); plain SGD if mu is 0."""
-    return node.outer(name, start, torch.optim.SGD, lr=lr, momentum=momentum, nesterov=momentum > 0)
+    # With `foreach`, SGD writes to the gradient, which would then have to be copied.
+    return node.outer(
+        name, start, torch.optim.SGD, lr=lr, momentum=momentum, nesterov=momentum > 0, foreach=False
+    )
 
 
 def check_outer(lr: float, momentum: float) -> None:
@@ -66,8 +69,8 @@ class DiLoCo(LocalSGD):
 
     async def synchronize(self, node: Node) -> None:
         outer = self._outer(node)
-        change = outer.parameters - node.parameters
-        node.load(outer.step(await node.all_reduce(change)))
+        change = await node.all_reduce(outer.parameters - node.parameters)
+        node.load(outer.step(change))
 
     def _outer(self, node: Node) -> OuterOptimizer:
         return nesterov(node, "theta", node.parameters, self.outer_lr, self.outer_momentum)

@@ -83,6 +83,10 @@ class PowerSGD(Method):
                 f"min_compression_rate is {self.min_compression_rate:g}; it must be at least 1"
             )
 
+    @property
+    def needs_whole_vector(self) -> bool:
+        return True
+
     def matrices(self, layout: Layout) -> list[Matrix]:
         """The tensors that are compressed."""
         found: list[Matrix] = []

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
+from ..optim.combined import Combined
 from ..optim.layerwise import Layerwise
 from .fast_paths import bare_step, compiler_left_out, is_untouched
 from .fused_parameters import Stepped, is_like, join_neighbours, join_states, own_count
@@ -41,6 +42,9 @@ UNUSABLE = {
 class ParameterOptimizer:
     """A `torch.optim` optimizer over the views of one flat vector, which it updates in place."""
 
+    unusable: ClassVar[Mapping[str, str]] = UNUSABLE
+    is_separate = False
+
     def __init__(self, parameters: Tensor, layout: Layout, factory: OptimizerFactory) -> None:
         self._layout = layout
         self._vector = parameters
@@ -57,7 +61,7 @@ class ParameterOptimizer:
         if self._may_join:
             self.remember(self.remembered())
         self._step = bare_step(self.inner)
-        refusal = UNUSABLE.get(type(self.inner).__name__)
+        refusal = self.unusable.get(type(self.inner).__name__)
         if refusal is not None:
             raise ValueError(f"optimizer {type(self.inner).__name__} cannot be used: {refusal}")
         self._base_rates = [group["lr"] for group in self.inner.param_groups]
@@ -187,8 +191,19 @@ class ParameterOptimizer:
             group["params"] = [stepped.parameter for stepped in own]
         self.joined = joined
         limit = COPIED_AS_ONE if joined else COPIED
-        self._copies = not self._only_reads or self._vector.nbytes <= limit
+        copies = not self._only_reads or self._vector.nbytes <= limit
+        self._copies = copies and not self.is_separate
         self._make_gradient(len(self._vector))
+
+    def separate(self) -> None:
+        """Stop fusing tensors and buffering gradients, for a subclass that sets each `.grad`."""
+        if not self.is_separate:
+            self.is_separate, self._may_join = True, False
+            if self.joined:
+                self.remember(self.remembered())
+            else:
+                self._arrange(joined=False)
+            self._let_go()
 
     def keep(self, part: slice) -> None:
         """Step that part of the vector only from now on, and forget what it has of the rest.
@@ -339,6 +354,8 @@ def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
 
 def _only_reads(optimizer: Optimizer) -> bool:
     """Whether it never writes to a gradient, so that a large one need not be copied for it."""
+    if type(optimizer) is Combined:
+        return all(map(_only_reads, optimizer.optimizers))
     if isinstance(optimizer, SGD):
         # With `foreach` torch adds Nesterov's momentum to the gradients themselves.
         groups = optimizer.param_groups

@@ -260,7 +260,7 @@ def test_what_leaves_the_block_by_an_error_keeps_what_the_optimizer_remembers():
 
 @pytest.mark.usefixtures("alone")
 def test_a_second_interrupt_leaves_no_rank_connected_and_no_optimizer_locked(monkeypatch):
-    def interrupt(nodes: object) -> NoReturn:
+    def interrupt(nodes: object, *, copy: bool) -> NoReturn:
         raise KeyboardInterrupt
 
     monkeypatch.setattr(Memories, "of", interrupt)

@@ -248,7 +248,7 @@ def test_constants_are_rank_0_s_and_loaders_workers_hold_no_connections(tmp_path
     assert torch.equal(ends[0]["0.weight"], starts[0]["0.weight"]), "what is frozen stays"
     assert torch.equal(ends[0]["2.weight"], ends[1]["2.weight"])
     assert torch.equal(ends[0]["1.running_mean"], starts[0]["1.running_mean"]), "in eval mode"
-    assert not torch.equal(ends[1]["1.running_mean"], starts[1]["1.running_mean"])
+    assert torch.equal(ends[1]["1.running_mean"], ends[0]["1.running_mean"])
     assert not torch.equal(ends[0]["2.weight"], starts[0]["2.weight"])
 
 
@@ -396,7 +396,7 @@ def test_a_rate_that_is_a_tensor():
     twice(train, lambda parameters: torch.optim.SGD(parameters, lr=torch.tensor(0.5)))
 
 
-def test_parameters_that_get_no_gradient_count_as_zero_and_frozen_ones_stay():
+def test_unused_and_frozen_parameters_are_not_updated():
     model = nn.ModuleList([nn.Linear(6, 2), nn.Linear(6, 2), nn.Linear(6, 2)])
     model[2].requires_grad_(False)
     before = [layer.weight.detach().clone() for layer in model]
@@ -405,7 +405,7 @@ def test_parameters_that_get_no_gradient_count_as_zero_and_frozen_ones_stay():
         model[0](inputs(0)).sum().backward()
         distributed.step()
     assert model[0].weight.grad is not None
-    assert torch.allclose(model[1].weight, before[1] * (1 - 0.1 * 0.5)), "decay acts on it"
+    assert torch.equal(model[1].weight, before[1])
     assert torch.equal(model[2].weight, before[2])
 
 
@@ -567,7 +567,8 @@ def test_states_that_cannot_travel_are_named(tmp_path: Path):
 def test_memories_travel_in_parts_that_frames_can_hold(monkeypatch):
     states = {"small": {"sum": torch.ones(2)}, "large": {"sum": torch.ones(1000)}}
     held = optimizer_state.Memories(states=states, groups={0: {"steps": 3}})
-    parts, left_out = held.written()
+    left_out = []
+    parts = list(held.written(left_out))
     assert (len(parts), left_out) == (3, [])
     again = optimizer_state.Memories()
     for part in parts:
@@ -575,7 +576,8 @@ def test_memories_travel_in_parts_that_frames_can_hold(monkeypatch):
     assert torch.equal(again.states["large"]["sum"], torch.ones(1000))
     assert again.groups == held.groups
     monkeypatch.setattr(optimizer_state, "LONGEST_PART", 2000)
-    assert held.written()[1] == ["large"]
+    assert len(list(held.written(left_out))) == 2
+    assert left_out == ["large"]
 
 
 def memory_of_servers(out: Path) -> None:
@@ -723,14 +725,6 @@ def test_what_may_not_change_inside_the_block():
         with pytest.raises(RunError, match=r"call step\(\) on the optimizer that distribute"):
             user.step()
         optimizer.step()
-        optimizer.zero_grad()
-        model[0].requires_grad_(False)
-        model(inputs(0)).sum().backward()
-        with pytest.raises(
-            ValueError, match=r"parameter 0\.weight was frozen inside the distribute"
-        ):
-            optimizer.step()
-        model[0].requires_grad_(True)
         user.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
         with pytest.raises(
             ValueError, match="parameter groups cannot be added inside the distribute"
@@ -741,18 +735,13 @@ def test_what_may_not_change_inside_the_block():
     user.step()  # After the block it is the user's own again.
 
 
-def test_who_is_frozen_or_unfrozen_or_moved_inside_the_block_is_named():
+def test_unfreezing_or_moving_inside_the_block_names_the_parameter():
     model = small()
     model[0].requires_grad_(False)
     with begun(model) as optimizer:
         model(inputs(0)).sum().backward()
         optimizer.step()
         optimizer.zero_grad(set_to_none=False)
-        model[2].requires_grad_(False)
-        with pytest.raises(
-            ValueError, match=r"parameter 2\.weight was frozen inside the distribute"
-        ):
-            optimizer.step()
         model.requires_grad_(True)
         with pytest.raises(
             ValueError, match=r"parameter 0\.weight was unfrozen inside the distribute"
@@ -818,8 +807,8 @@ def test_models_and_optimizers_that_do_not_fit_are_refused():
     others = torch.optim.SGD([*model.parameters(), nn.Parameter(torch.ones(3))], lr=0.1)
     with pytest.raises(ValueError, match=r"shape \(3,\) that is not in the model"):
         distribute(model, others, method=SGD())
-    model[2].double()
-    with pytest.raises(ValueError, match=r"differ in dtype: 0\.weight has torch\.float32, 2\.weig"):
+    model[2].to("meta")
+    with pytest.raises(ValueError, match=r"differ in device: 0\.weight has cpu, 2\.weig"):
         begun(model)
     model = small()
     replaced = torch.optim.SGD(model.parameters(), lr=0.1)

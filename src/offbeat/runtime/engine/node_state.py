@@ -67,7 +67,13 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
         CaptureError: If a role is in the middle of a round.
         EncodingError: If the method's state cannot be serialized.
     """
+    return encode(state_of(scheduler, rank), replace=_result)
+
+
+def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) -> NodeState:
+    """Return the state that `capture` serializes, without copying tensors."""
     node, mailbox = scheduler.nodes[rank], scheduler.mailboxes[rank]
+    optimizer = node._optimizer if with_optimizer else None
     unread = [(s, n, message) for q in mailbox.by_type.values() for s, message, n in q]
     again = sum(_begins_anew(scheduler, t, unread=bool(unread)) for t in scheduler.tasks[rank])
     for kind, held in node.states.items():
@@ -78,7 +84,7 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
             )
     node.recount()
     views = node.layout.views(node.parameters)
-    state = NodeState(
+    return NodeState(
         rank=rank,
         parameters=dict(zip(node.layout.names, views, strict=True)),
         versions=tuple(node.versions),
@@ -89,7 +95,7 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
         mixes_at_snapshot=node._mixes_at_snapshot,
         random=node.rng.getstate(),
         states=tuple(node.states.values()),
-        optimizer=None if node._optimizer is None else OptimizerState.of(node._optimizer),
+        optimizer=None if optimizer is None else OptimizerState.of(optimizer),
         outer={name: OuterState.of(outer) for name, outer in node._outer.items()}
         | node.saved_outer,
         collectives=tuple(
@@ -100,7 +106,6 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
         unread=tuple(unread),
         received=dict(sorted(mailbox.counts.items())),
     )
-    return encode(state, replace=_result)
 
 
 def read_state(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from torch import nn
 from torch.amp.grad_scaler import GradScaler
@@ -10,7 +12,11 @@ from torch.optim import Optimizer
 
 from ...cluster import AllReduce
 from ...core.method import Method
+from ...optim import Combined
 from .optimizer import DistributedOptimizer as DistributedOptimizer
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 TIMEOUT = 1800.0
 """The default timeout in seconds, the same as for PyTorch's CPU process groups."""
@@ -18,7 +24,7 @@ TIMEOUT = 1800.0
 
 def distribute(
     model: nn.Module,
-    optimizer: Optimizer,
+    optimizer: Optimizer | Sequence[Optimizer],
     *,
     method: Method,
     scaler: GradScaler | None = None,
@@ -27,6 +33,8 @@ def distribute(
     record: str | Path | None = None,
     timeout: float = TIMEOUT,
     all_reduce: AllReduce = "ring",
+    sync_gradients: bool | None = None,
+    mesh: DeviceMesh | None = None,
 ) -> DistributedOptimizer:
     """Wrap an optimizer so that your training loop runs `method` across all ranks.
 
@@ -44,16 +52,15 @@ def distribute(
     parameters, including frozen ones, and its buffers at the start. Parameter servers run inside
     the worker processes.
 
-    After the block, `model` holds the consensus parameters and the original optimizer holds the
-    updated optimizer state. Batch norm statistics remain local to each rank, so call
-    `offbeat.reestimate_statistics(model, batches)` before evaluating such a model.
+    After the block, `model` holds the consensus parameters and rank 0's buffers, and the original
+    optimizer holds the updated optimizer state. A later block with the same optimizer and method
+    continues the method's state. Ranks may take different numbers of steps.
 
     Args:
-        model: The module to train. Its trainable parameters become views of the worker's
-            parameters, or of a snapshot if the method updates them during a gradient computation.
-            Do not modify them inside the block.
-        optimizer: An optimizer over all trainable parameters, used as the method's inner
-            optimizer. The result of an earlier `distribute` call is unwrapped.
+        model: The module to train. Do not modify its parameters inside the block.
+            `DistributedDataParallel` wrappers of it are disabled until the block ends.
+        optimizer: The method's inner optimizer, or a list of optimizers with disjoint parameters
+            that step together. The result of an earlier `distribute` call is unwrapped.
         method: The training method, such as `ADPSGD()`.
         scaler: The `GradScaler` that will step the optimizer. Pass it so that the scale is also
             reduced when a synchronous method skips a step because another rank overflowed.
@@ -63,6 +70,11 @@ def distribute(
         timeout: Seconds to wait for other ranks to connect or to take a step.
         all_reduce: The all-reduce algorithm or backend. On GPUs, "nccl" avoids copies through
             CPU memory.
+        sync_gradients: Whether `AllReduceSGD` averages `.grad` at the end of each backward pass,
+            as DDP does, instead of in `step()`. Use it to clip or inspect the mean gradient. By
+            default it is enabled if the model has a DDP wrapper. Other methods ignore it.
+        mesh: If each worker spans several ranks, the one-dimensional `DeviceMesh` across workers.
+            By default it is inferred from the model's DTensor parameters.
 
     Returns:
         A `DistributedOptimizer` to use in place of `optimizer` inside the block.
@@ -72,6 +84,10 @@ def distribute(
         RunError: If the model, method, optimizer or seed differs between ranks, a rank does not
             connect in time, or the torchrun variables are incomplete or invalid.
     """
+    if isinstance(optimizer, Sequence):
+        optimizer = Combined(
+            o.inner if isinstance(o, DistributedOptimizer) else o for o in optimizer
+        )
     if isinstance(optimizer, DistributedOptimizer):
         optimizer = optimizer.inner  # `with distribute(...) as optimizer` has given it its name.
     folder = None if record is None else Path(record)
@@ -85,4 +101,6 @@ def distribute(
         record=folder,
         timeout=timeout,
         all_reduce=all_reduce,
+        sync_gradients=sync_gradients,
+        mesh=mesh,
     )

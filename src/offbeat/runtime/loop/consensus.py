@@ -2,25 +2,88 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import dataclasses
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor
 
+from ...core.method import Method, ServerMethod
 from ...encoding import decode, encode
+from ...methods.sgp import PushSum
+from ...tensors.parameters import ALIGNED, PiecewiseVector
+from ..engine.in_flight import unread_model_messages
 from ..engine.status import Snapshot
 from .protocol.channel import Channel
 from .protocol.control_messages import Copied, Copy
 from .state_dict import as_bytes, as_tensor
 
+GATHERED = 16 << 20
+"""Bytes of all nodes' parameters that a rank holds at a time."""
 
-def common_model(channel: Channel, what: str) -> Tensor:
-    """The common parameters (d,); a collective, for the sake of `what`.
+
+def common_model(channel: Channel, what: str) -> tuple[Sequence[Tensor], set[int]]:
+    """Return a new tensor for each consensus parameter, and the contributing nodes. A collective.
 
     Raises:
-        RunError: a rank that the model needs is gone, or does not come.
+        RunError: If a rank that the model needs has failed or timed out.
     """
-    copies = {snapshot.rank: snapshot for snapshot in channel.host.final_snapshots()}
+    host, method = channel.host, channel.host.scheduler.method
+    worker = host.scheduler.nodes[channel.rank]
+    layout, like = worker.layout, worker.parameters
+    width = max(1, GATHERED // (worker.size * like.itemsize * ALIGNED)) * ALIGNED
+    if layout.size <= width or not _is_elementwise(method):
+        model, ranks = _gathered_model(channel, host.final_snapshots(), what)
+        return [view.to(like, copy=True) for view in layout.views(model)], ranks
+    tensors = [like.new_empty(shape) for shape in layout.shapes]
+    result = PiecewiseVector(layout=layout, tensors=tensors, new=lambda: torch.empty_like(like))
+    contributions, ranks = _contributions(channel), set[int]()
+    for start in range(0, layout.size, width):
+        slices: list[Snapshot] = []
+        for offset, whole in contributions:
+            values = whole.parameters[max(0, start - offset) : max(0, start + width - offset)]
+            slices.append(dataclasses.replace(whole, parameters=values.to("cpu", copy=True)))
+        model, ranks = _gathered_model(channel, slices, what)
+        parts = result.parts(start, start + width)
+        for part, values in zip(parts, model.split([len(part) for part in parts]), strict=True):
+            part.copy_(values)
+    return tensors, ranks
+
+
+def _is_elementwise(method: Method) -> bool:
+    """Return whether `method.model` is built in, and thus known to work on slices."""
+    hooks = (method.model, getattr(method, "part_of_model", method.model))
+    fields = (getattr(method, field.name) for field in dataclasses.fields(method))
+    return all(hook.__module__.startswith("offbeat.") for hook in hooks) and all(
+        _is_elementwise(value) for value in fields if isinstance(value, Method)
+    )
+
+
+def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
+    """Return what each local node adds to the model and its offset, avoiding copies."""
+    host, scheduler = channel.host, channel.host.scheduler
+    method, shards = scheduler.method, scheduler.nodes[channel.rank].shards
+    found: list[tuple[int, Snapshot]] = []
+    with host.lock:
+        has_unread = any(unread_model_messages(scheduler, rank) for rank in scheduler.nodes)
+        for node in host.final_snapshots() if has_unread else scheduler.nodes.values():
+            offset, values, states = 0, node.parameters, {}
+            if not isinstance(method, ServerMethod):
+                # Push-sum weights are the only worker state that built-in models read.
+                states = {kind: held for kind, held in node.states.items() if kind is PushSum}
+            elif node.is_server:
+                offset = shards[node.rank - channel.size].span.start
+                values = method.part_of_model(node)
+            elif type(method).model is ServerMethod.model:
+                values = values[:0]
+            found.append((offset, Snapshot(node.rank, node.is_server, values, states)))
+    return found
+
+
+def _gathered_model(
+    channel: Channel, own: Sequence[Snapshot], what: str
+) -> tuple[Tensor, set[int]]:
+    copies = {snapshot.rank: snapshot for snapshot in own}
     types = tuple({t for snapshot in copies.values() for t in snapshot.states})
     for snapshot in copies.values():
         states = as_tensor(encode(list(snapshot.states.values())))
@@ -34,7 +97,7 @@ def common_model(channel: Channel, what: str) -> Tensor:
                 is_server = said.rank >= channel.size
                 copies[said.rank] = Snapshot(said.rank, is_server, said.parameters, states)
     of_all = _everybodys(copies.keys(), channel, what)
-    return channel.host.scheduler.method.model([copies[rank] for rank in sorted(of_all)])
+    return channel.host.scheduler.method.model([copies[rank] for rank in sorted(of_all)]), of_all
 
 
 def _everybodys(nodes: Collection[int], channel: Channel, what: str) -> set[int]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -15,8 +15,10 @@ from ...core.method import Method
 from ...core.node import Node
 from ...core.suspensions import GradientRequest
 from ..recording.replay_executor import Follower
-from ..training.gradient_backends import EvaluationBuffer
+from .model.inner_optimizer import InnerOptimizer
+from .model.missing import missing_parameters
 from .nodes import Team
+from .protocol.unused import compresses_gradients
 from .trained_parameters import Trained
 
 
@@ -78,10 +80,8 @@ def replay_loop(
     """
     folder = Path(directory)
     trained = Trained(model, optimizer)
-    buffer = EvaluationBuffer(trained)
     start = torch.load(folder / "start.pt", weights_only=True)
-    buffer.flat.copy_(start)
-    team = Team(trained.named, optimizer, buffer, method, workers, seed)
+    team = Team(trained, optimizer, method, workers, seed, is_recorded=True)
     logs = {
         rank: torch.from_file(
             str(gradients_path(folder, rank)),
@@ -92,6 +92,11 @@ def replay_loop(
     }
 
     def recorded(node: Node, request: GradientRequest) -> tuple[Tensor, float]:
+        if compresses_gradients(method):
+            first, *others = (
+                missing_parameters(g[request.step], node.layout) for g in logs.values()
+            )
+            cast(InnerOptimizer, node.optimizer).skipped = set(first).intersection(*others)
         return logs[node.rank][request.step].to(node.parameters.device), float("nan")
 
     changes = {
@@ -106,6 +111,6 @@ def replay_loop(
 
     follower = Follower(method, folder, recorded, settings, all_reduce)
     for rank in range(workers + method.server_count):
-        follower.add(team.node(rank, follower))
+        follower.add(team.node(rank, follower, start.to(trained.device, copy=True)))
     follower.follow()
     return method.model([follower.snapshot(node) for node in follower.scheduler.nodes.values()])

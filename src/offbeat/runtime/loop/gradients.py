@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -11,10 +13,13 @@ from torch.optim import Optimizer
 
 from ...tensors.parameters import COPIED, PiecewiseVector
 from ...util.errors import RunError
-from ..training.gradient_backends import EvaluationBuffer
 from .gradient_log import GradientLog
+from .model.dtensors import is_dtensor, like
+from .model.inner_optimizer import InnerOptimizer
+from .model.missing import missing_tensors
 from .protocol.channel import Channel, RankGone, RankLeft
 from .protocol.control_messages import Overflow
+from .protocol.unused import UnusedParameters, compresses_gradients
 from .trained_parameters import Trained
 
 
@@ -29,16 +34,17 @@ class UserGradients:
         self,
         stepped: Optimizer,
         trained: Trained,
-        buffer: EvaluationBuffer,
         channel: Channel,
         log: GradientLog | None,
         *,
         scaler: GradScaler | None,
         clip_norm: float | None,
     ) -> None:
-        self._stepped, self._trained, self._buffer = stepped, trained, buffer
+        self._stepped, self._trained = stepped, trained
         self._channel, self._host, self._log = channel, channel.host, log
         self._scaler, self._clip_norm = scaler, clip_norm
+        compresses = compresses_gradients(self._host.scheduler.method)
+        self._unused = UnusedParameters(channel) if compresses else None
         self.scaled_steps = 0
         """Steps for which the ranks of a synchronous method have agreed whether to skip them."""
 
@@ -53,8 +59,7 @@ class UserGradients:
         method = self._host.scheduler.method
         if overflow and method.keeps_pace:
             # Others count on this step: it is made, along nothing.
-            for gradient in self._trained.gradients():
-                gradient.zero_()
+            self._stepped.zero_grad(set_to_none=False)
             return False
         if not method.synchronous:
             return overflow
@@ -86,28 +91,42 @@ class UserGradients:
                 anywhere = anywhere or said.found
         return anywhere
 
-    def take(self, step: int) -> PiecewiseVector | Tensor:
+    def take(
+        self, tensors: Sequence[Tensor], step: int, *, has_data: bool
+    ) -> PiecewiseVector | Tensor:
         """The gradient (d,) to hand over, which answers the request of that number.
 
         If nothing is to be done to them, the pieces of large ones are the user's own `.grad`.
         """
-        tensors, layout = self._trained.gradients(), self._buffer.layout
+        layout, node = self._trained.layout, self._host.scheduler.nodes[self._channel.rank]
+        if self._unused is not None:
+            skipped = self._unused.on_all_ranks(missing_tensors(tensors))
+            cast(InnerOptimizer, node.optimizer).skipped = skipped
         scale: Tensor | None = getattr(self._stepped, "grad_scale", None)
         untouched = scale is None and self._clip_norm is None and self._log is None
-        if untouched and self._buffer.flat.nbytes <= COPIED:
+        if untouched and self._trained.nbytes <= COPIED:
             return layout.flatten(tensors)
         gradient = PiecewiseVector(
-            layout=layout, tensors=tensors, new=lambda: self._host.buffer(self._buffer.flat)
+            layout=layout, tensors=tensors, new=lambda: self._host.buffer(node.parameters)
         )
-        if untouched and gradient.can_stand:
+        if untouched:
             return gradient
         vector = gradient.dense()
         if scale is not None:
             # As GradScaler itself does it, to the bit.
             vector.mul_(scale.double().reciprocal().float())
-        if self._clip_norm is not None:
-            norm = torch.linalg.vector_norm(vector)
+        if self._clip_norm is not None and has_data:
+            norm = self._norm(vector)
             vector.mul_((self._clip_norm / (norm + 1e-6)).clamp(max=1.0))
         if self._log is not None:
             self._log.write(step, vector)
         return vector
+
+    def _norm(self, vector: Tensor) -> Tensor:
+        """Return the L2 norm of the worker's gradient, over all of its shards."""
+        trained = self._trained
+        if trained.mesh is None:
+            return torch.linalg.vector_norm(vector)
+        gradients = map(like, trained.parameters, trained.layout.views(vector))
+        squares = [gradient.float().square().sum() for gradient in gradients]
+        return torch.stack([s.full_tensor() if is_dtensor(s) else s for s in squares]).sum().sqrt()

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from ...util.errors import RunError
-from ..training.gradient_backends import EvaluationBuffer
+from .model.inner_optimizer import members
 from .trained_parameters import Trained
+
+_OPEN: dict[Guard, set[Tensor]] = {}
+"""The parameters that each open block trains."""
+
+
+def is_distributed(parameter: Tensor) -> bool:
+    """Return whether an open block trains this parameter."""
+    return any(parameter in parameters for parameters in list(_OPEN.values()))
 
 
 class Guard:
@@ -18,19 +28,28 @@ class Guard:
     every step.
     """
 
-    def __init__(self, trained: Trained, optimizer: Optimizer, buffer: EvaluationBuffer) -> None:
+    def __init__(self, trained: Trained, optimizer: Optimizer) -> None:
         self._named = trained.named
-        self._buffer = buffer
+        self._binding = trained.binding
+        self._foreign = {name: (p, p._version) for name, p in trained.foreign}
+        """The parameters outside the optimizer, and their initial versions."""
+        self._turns = itertools.cycle(self._foreign)
+        _OPEN[self] = set(trained.parameters)
         self._number = self._version = 0
         """The parameter that is looked at next, and its version as the module was given it."""
-        self._hooks = (
-            optimizer.register_step_pre_hook(_refuse_step),
-            optimizer.register_state_dict_pre_hook(_refuse_state),
-            optimizer.register_load_state_dict_pre_hook(_refuse_state),
-        )
+        self._hooks = [
+            hook
+            for member in members(optimizer)
+            for hook in (
+                member.register_step_pre_hook(_refuse_step),
+                member.register_state_dict_pre_hook(_refuse_state),
+                member.register_load_state_dict_pre_hook(_refuse_state),
+            )
+        ]
 
     def remove(self) -> None:
         """The optimizer is the user's alone again."""
+        _OPEN.pop(self, None)
         for hook in self._hooks:
             hook.remove()
 
@@ -46,7 +65,7 @@ class Guard:
             ValueError: it is not.
         """
         name, parameter = self._named[self._number]
-        if not self._buffer.has(self._number):
+        if not self._binding.has(self._number):
             raise ValueError(
                 f"parameter {name} was moved or converted inside the distribute() block and is no "
                 "longer trained; call model.to(...) before distribute()"
@@ -58,6 +77,19 @@ class Guard:
                 "distribute() or before optimizer.load_state_dict(), and update them only with "
                 "optimizer.step()"
             )
+        if self._foreign:
+            self._require_not_trained_locally(next(self._turns))
+
+    def _require_not_trained_locally(self, name: str) -> None:
+        parameter, version = self._foreign[name]
+        if parameter._version == version:
+            return
+        if parameter.requires_grad and not is_distributed(parameter):
+            raise ValueError(
+                f"parameter {name} is not in the optimizer but was updated on this rank alone; "
+                "pass all optimizers to distribute(), as a list or in nested blocks"
+            )
+        self._foreign[name] = parameter, parameter._version
 
 
 def _refuse_step(optimizer: Optimizer, args: Any, kwargs: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from ...encoding import decode, encode
@@ -37,7 +38,7 @@ class Settings:
         """The other ranks that run servers."""
         self._told: dict[int, int] = {}
         """How many changes each of them knows of that has left its loop."""
-        local.departures.on_retuned = self._follow_another
+        local.departures.on_retuned = lambda word: self.adopt(word.settings)
 
     def follow(self) -> None:
         """Take in what was done to the user's optimizer since the last call.
@@ -54,11 +55,15 @@ class Settings:
         for rank in self._serving:
             if self._told.get(rank) != self._changes and self._channel.has_left(rank):
                 self._told[rank] = self._changes
-                self._host.router.tell(rank, Retuned(as_tensor(encode(self.now))))
+                self._host.router.tell(rank, Retuned(self.encoded()))
 
-    def _follow_another(self, word: Retuned) -> None:
-        """This rank's loop is over, and another's goes on."""
-        settings = decode(as_bytes(word.settings))
+    def encoded(self) -> Tensor:
+        return as_tensor(encode(self.now))
+
+    def adopt(self, encoded: Tensor) -> None:
+        """Use the hyperparameters of a rank that still trains, until the next `follow`."""
+        settings = decode(as_bytes(encoded))
+        self._watched = Watched(self._optimizer)
         if settings != self.now:
             self._change_to(settings)
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import time
-import weakref
-from collections import OrderedDict
+import math
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 import torch
 from torch import Tensor, nn
@@ -20,28 +18,36 @@ from ...cluster import AllReduce
 from ...collectives import require_carried
 from ...core.method import Method
 from ...core.node import Node
-from ...core.suspensions import GradientRequest
 from ...system.allocator import keep_freed_memory
 from ...system.signals import DeferredSignals
+from ...tensors.batch_norm import set_synchronizer
 from ...tensors.fast_paths import is_observed
-from ...tensors.parameters import PiecewiseVector
 from ...util.errors import RunError
-from ...util.notices import NOTICE, say
-from ..engine.tasks import Task
 from ..launch.rendezvous import Rendezvous
-from ..training.gradient_backends import EvaluationBuffer
-from ..worker.devices import as_in_any_thread, make_present
+from ..worker.devices import make_present
+from .averaging import GradientAverager
 from .checkpointing import Checkpoints
 from .consensus import common_model
+from .continuation import Continuation, agree, checksum, final_states
 from .gradient_log import GradientLog
 from .gradients import UserGradients
 from .guard import Guard
 from .hyperparameters import NO_NEW_GROUPS, Settings
-from .nodes import Team
+from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
+from .model.ddp import DisabledWrappers
+from .model.inner_optimizer import clear_hooks, members
+from .model.sharding import require_shardable, shard_group
+from .nodes import Team, applies_mean_gradient, is_large
 from .optimizer_state import Memories, memories, remember_alike, take_over
 from .protocol.channel import RankGone, RankLeft
+from .protocol.join import Join
 from .startup import Terms, begin_alike, connected, require_possible
-from .trained_parameters import Trained, overwrite
+from .stepping import Stepper
+from .trained_parameters import Trained
+from .uneven import UnevenInputs
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
 
 
 class DistributedOptimizer(Optimizer):
@@ -51,12 +57,13 @@ class DistributedOptimizer(Optimizer):
     serving the other ranks until they finish, then loads the consensus model into the module.
 
     `param_groups` is shared with the wrapped optimizer, so a learning rate scheduler can be
-    attached to either. Creating this optimizer also configures the process's allocator to retain
-    freed memory for reuse.
+    attached to either. For models under 128 MiB, creating this optimizer also configures the
+    process's allocator to retain freed memory for reuse.
 
     Attributes:
-        rank: The rank of this process.
-        world_size: The number of ranks in the job.
+        rank: The index of this worker. Unless the model is sharded, it is the process's rank.
+        world_size: The number of workers.
+        step_was_skipped: Whether the last `step` was skipped because gradients overflowed.
     """
 
     _step_supports_amp_scaling = True
@@ -74,35 +81,46 @@ class DistributedOptimizer(Optimizer):
         record: Path | None,
         timeout: float,
         all_reduce: AllReduce,
+        sync_gradients: bool | None = None,
+        mesh: DeviceMesh | None = None,
     ) -> None:
         if clip_norm is not None and not clip_norm > 0:
             raise ValueError(f"clip_norm is {clip_norm:g}; it must be positive")
         if timeout <= 0:
             raise ValueError(f"timeout is {timeout:g}; it must be positive, in seconds")
-        self._trained = Trained(module, optimizer)
-        self._user = optimizer
-        self.buffer = EvaluationBuffer(self._trained)
-        keep_freed_memory()
+        if sync_gradients and (clip_norm is not None or record is not None):
+            raise ValueError(
+                "sync_gradients=True cannot be combined with clip_norm or record, which act on "
+                "each rank's own gradient; to clip the mean, call clip_grad_norm_ in the loop"
+            )
+        self._trained = trained = Trained(module, optimizer)
+        self._user, self._members = optimizer, members(optimizer)
+        if not is_large(trained):
+            keep_freed_memory()
         job = Rendezvous.of_job(timeout)
-        self.rank, self.world_size = job.rank, job.size
+        if mesh is not None or trained.mesh is not None:
+            job, trained.shard = shard_group(job, mesh, trained.mesh)
+            record = None if record is None else record / f"shard-{trained.shard}"
+        self._job, self.rank, self.world_size = job, job.rank, job.size
         require_possible(method, self.world_size)
-        require_carried(all_reduce, self.buffer.flat.device)
-        self._current: tuple[Task, GradientRequest] | None = None
-        self._notice = min(NOTICE, timeout)
+        if trained.mesh is not None:
+            require_shardable(method, optimizer)
+        require_carried(all_reduce, trained.device)
+        self._needs_local_gradients = clip_norm is not None or record is not None
+        self.step_was_skipped = False
+        self._cleanup = contextlib.ExitStack()
         self._ended = self._has_left = self._gave_back = self._shows_common = False
         # The base class's constructor would wrap the groups anew; they stay the user's own.
         self.defaults = optimizer.defaults
         self.param_groups = optimizer.param_groups
-        for hooks in ("step", "state_dict", "load_state_dict"):
-            for when in ("pre", "post"):
-                setattr(self, f"_optimizer_{hooks}_{when}_hooks", OrderedDict[int, Any]())
+        clear_hooks(self)
         self._patch_step_function()
         self._log: GradientLog | None = None
-        terms = Terms.of(self._trained, optimizer, method, seed, all_reduce)
+        self._terms = terms = Terms.of(self._trained, optimizer, method, seed, all_reduce)
         self._local = connected(job, method, terms, record, timeout)
         self.host, self._channel = self._local.host, self._local.channel
-        make_present(self.buffer.flat.device, self.host.transport)
-        self._guard = Guard(self._trained, optimizer, self.buffer)
+        make_present(trained.device, self.host.transport)
+        self._guard = Guard(trained, optimizer)
         try:
             if record is not None:
                 self._log = GradientLog(record, self.rank)
@@ -110,7 +128,6 @@ class DistributedOptimizer(Optimizer):
             self._gradients = UserGradients(
                 self,
                 self._trained,
-                self.buffer,
                 self._channel,
                 self._log,
                 scaler=scaler,
@@ -127,32 +144,91 @@ class DistributedOptimizer(Optimizer):
                 restart=self._go,
                 ending_on_error=self._ending_on_error,
             )
+            self._prepare_steps(method)
             self._begin(method, seed)
             self._checkpoints.start()
+            self._replace_ddp(sync_gradients)
         except BaseException:
             self._abort()
             raise
 
     # Beginning
 
-    def _begin(self, method: Method, seed: int) -> None:
-        begin_alike(self._channel, self.buffer.flat, self._trained.constants())
-        if method.replicated:
-            remember_alike(self._channel, self._user, self._trained.named)
-        self._team = Team(
-            self._trained.named, self._user, self.buffer, method, self.world_size, seed
+    def _prepare_steps(self, method: Method) -> None:
+        with self.host.lock:
+            counts = Join(self._channel, self._settings.encoded)
+            self._local.listeners.append(counts.listen)
+        self._stepper = Stepper(self._local, self._trained, self._gradients, self._guard, counts)
+        self._averager = GradientAverager(
+            self._trained,
+            self._channel,
+            counts,
+            applies=applies_mean_gradient(method) and self.world_size > 1,
+            communicating=self._stepping,
         )
-        if self._log is not None:
-            self._log.begin(self.buffer.flat)
+        self._uneven = UnevenInputs(
+            channel=self._channel,
+            counts=counts,
+            trained=self._trained,
+            stepper=self._stepper,
+            averager=self._averager,
+            settings=self._settings,
+            gradients=self._gradients,
+            communicating=self._collective,
+        )
+        self._uneven.open()
+        self._cleanup.callback(self._uneven.close)
+        self._cleanup.callback(self._averager.remove_hooks)
+
+    def _begin(self, method: Method, seed: int) -> None:
+        trained, is_recorded = self._trained, self._log is not None
+        set_synchronizer(trained.whole, None)
+        begin_alike(self._channel, trained)
+        if method.replicated:
+            remember_alike(self._channel, self._user, trained.named)
+        previous, is_exact = agree(
+            self._job,
+            Continuation.take(self._user, self._terms),
+            self._terms,
+            trained,
+            synchronous=method.synchronous,
+            is_recorded=is_recorded,
+        )
+        self._team = Team(
+            trained, self._user, method, self.world_size, seed, is_recorded=is_recorded
+        )
         for node in self._new_nodes():
             self.host.add(node)
-        self._go()
+        if self._log is not None:
+            self._log.begin(self.node.parameters)
+        if previous is not None and is_exact:
+            previous.resume(self._local)
+            self._stepper.start(previous.elapsed)
+        else:
+            self._stepper.start()
+            if previous is not None:
+                previous.transfer_momentum(self.node)
+
+    def _replace_ddp(self, sync_gradients: bool | None) -> None:
+        averager = self._averager
+        follows_wrapper = sync_gradients is None and not self._needs_local_gradients
+        if sync_gradients:
+            averager.average_after_backward()
+        elif sync_gradients is None:
+            averager.watch_for_edits()
+        wrappers = DisabledWrappers(
+            self._trained.parameters,
+            on_found=averager.average_after_backward if follows_wrapper else lambda: None,
+            on_forward=averager.follow_wrapper,
+            join=self.join,
+        )
+        self._cleanup.callback(wrappers.restore)
 
     def _new_nodes(self) -> list[Node]:
-        """The worker of this rank, and the servers that live on it."""
-        placement = self.host.placement
+        """Create this rank's worker and servers from the module's current parameters."""
+        start, placement = self._trained.binding.flatten(), self.host.placement
         ranks = [rank for rank, place in enumerate(placement) if place == self.rank]
-        return [self._team.node(rank, self.host) for rank in ranks]
+        return [self._team.node(rank, self.host, start) for rank in ranks]
 
     @property
     def node(self) -> Node:
@@ -160,9 +236,8 @@ class DistributedOptimizer(Optimizer):
         return self.host.scheduler.nodes[self.rank]
 
     def _go(self) -> None:
-        with as_in_any_thread(self.buffer.flat.device):
-            self._local.begin(time.monotonic_ns())
-            self._go_on(self._awaited(time.monotonic()))
+        with self._ending_on_error():
+            self._stepper.start()
 
     # Stepping
 
@@ -177,7 +252,7 @@ class DistributedOptimizer(Optimizer):
 
         Raises:
             RunError: If the method cannot continue because of a failure on this or another rank.
-            ValueError: If parameters were frozen, unfrozen, moved or modified inside the block, or
+            ValueError: If parameters were unfrozen, moved or modified inside the block, or
                 a parameter group was added.
         """
         if not is_observed(self):
@@ -192,41 +267,55 @@ class DistributedOptimizer(Optimizer):
             with torch.enable_grad():
                 loss = closure()
         self._require_going_on("step()")
-        assert self._current is not None
-        self._user._opt_called = True  # pyright: ignore[reportAttributeAccessIssue]  # For schedulers on it.
+        for optimizer in (self._user, *self._members):
+            optimizer._opt_called = True  # pyright: ignore[reportAttributeAccessIssue]  # For schedulers on it.
+        is_averaged = self._averager.consume()
         with self._checkpoints.stepping:
-            if self._skipped():
+            self.step_was_skipped = self._skipped()
+            if self.step_was_skipped:
                 return loss
             self._settings.follow()
             self._guard.require_untouched()
-            device = self.buffer.flat.device
-            if device.type == "cuda" or torch.is_autocast_enabled(device.type):
-                with as_in_any_thread(device):
-                    self._hand_over(*self._current, loss)
-            else:
-                self._hand_over(*self._current, loss)
+            try:
+                self._stepper.step(loss, is_averaged=is_averaged)
+            except RunError:
+                self._abort()
+                raise
         return loss
 
-    def _hand_over(self, task: Task, request: GradientRequest, loss: Any) -> None:
-        gradient = self._gradients.take(request.step)
-        self._current = None
-        pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
-        value = float("nan") if loss is None else float(torch.as_tensor(loss).detach())
-        host, began = self.host, time.monotonic()
-        # Of half a message nobody would know.
-        with DeferredSignals(host.transport.wake) as arrived:
-            host.fulfil(task, request, gradient, value, host.elapsed)
-            del gradient
-            asked = self._local.request_unless(arrived, self._notice)
-        self._go_on(asked or self._awaited(began))
-        # The pieces are `.grad`, which the user's loop will write to again. Under the lock, for the
-        # transport's thread may just be stepping who reads them.
-        if pieces is not None:
-            with self.host.lock:
-                if (still_wanted := pieces()) is not None:
-                    still_wanted.keep()
-
     _observed_step = Optimizer.profile_hook_step(_step)
+
+    def average_gradients(self) -> None:
+        """Replace `.grad` with the mean of all ranks now, for example to clip it.
+
+        This is a collective under `AllReduceSGD`, whose next `step()` then does not communicate.
+        Under other methods it does nothing, so that clipping acts on the local gradient.
+
+        Raises:
+            ValueError: If `clip_norm` or `record` was passed to `distribute`.
+        """
+        self._require_going_on("average_gradients()")
+        if self._needs_local_gradients:
+            raise ValueError(
+                "average_gradients() cannot be combined with clip_norm or record, which act on "
+                "each rank's own gradient; call distribute() without them"
+            )
+        self._averager.average()
+
+    def no_sync(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which backward accumulates locally despite `sync_gradients`."""
+        return self._averager.paused()
+
+    @contextlib.contextmanager
+    def join(self) -> Generator[None]:
+        """On exit, take steps without gradients until all ranks have run out of data.
+
+        Wrap an epoch in this if loaders are uneven and a collective or a checkpoint follows.
+        `consensus()` and the end of the block do not need it. Asynchronous methods ignore it.
+        """
+        yield
+        self._require_going_on("join()")
+        self._uneven.join()
 
     @property
     def inner(self) -> Optimizer:
@@ -245,7 +334,7 @@ class DistributedOptimizer(Optimizer):
                 f"{what} was called after the with block ended; call distribute() again to "
                 "continue distributed training, or use optimizer.inner to train locally"
             )
-        if self._ended or self._current is None:
+        if self._ended or self._stepper.pending is None:
             raise RunError(f"{what} was called after an error stopped training on this rank")
         if self._shows_common:
             raise RunError(
@@ -261,30 +350,8 @@ class DistributedOptimizer(Optimizer):
         with self._ending_on_error():
             return self._gradients.are_skipped(overflow=bool(found))
 
-    def _go_on(self, asked: tuple[Task, GradientRequest]) -> None:
-        """Load the snapshot of the worker's next request into the module."""
-        self._current = asked
-        snapshot = asked[1].snapshot
-        self.buffer.hold(snapshot, again=snapshot is self.node.parameters)
-        self._guard.note(self.node.requests)
-
-    def _awaited(self, began: float) -> tuple[Task, GradientRequest]:
-        """The worker's next request, for which this rank has waited since `began`."""
-        host, due = self.host, self._notice
-        while (asked := self._local.await_request(began + due - time.monotonic())) is None:
-            with self._ending_on_error():
-                self._channel.require_alive()
-                waited = time.monotonic() - began
-                if waited < due:
-                    continue  # A signal came.
-                due += self._notice
-                waits = "; ".join(host.status().waiting)
-                if waited >= self._channel.timeout:
-                    raise RunError(f"rank {self.rank} has waited for {waited:.0f} s: {waits}")
-            say(f"rank {self.rank} has waited for {waited:.0f} s: {waits}")
-        return asked
-
     def zero_grad(self, set_to_none: bool = True) -> None:
+        self._averager.is_averaged = False
         for _, parameter in self._trained.named:
             if set_to_none:
                 parameter.grad = None
@@ -354,28 +421,39 @@ class DistributedOptimizer(Optimizer):
     def consensus(self) -> Generator[nn.Module]:
         """Temporarily load the consensus model into the module, for evaluation or export.
 
-        This is a collective: every rank must enter it after the same number of steps. The local
-        parameters and buffers are restored on exit. Buffers are not synchronized; with batch norm,
-        call `offbeat.reestimate_statistics(model, batches)` inside the block.
+        This is a collective: every rank must enter it. All ranks get rank 0's buffers. The local
+        parameters and buffers are restored on exit.
 
         Yields:
             The module passed to `distribute`.
         """
         self._require_going_on("consensus()")
         module = self._trained.whole
-        buffers = [buffer.clone() for buffer in module.buffers()]
-        with self._ending_on_error(), self._checkpoints.collective():
-            self._local.quiescence.settle("consensus()")
-            common = common_model(self._channel, "consensus()")
-        self._shows_common = True
-        try:
-            with self.buffer.showing(common):
+        self._uneven.join()
+        with restoring_buffers(module), self._averager.paused():
+            try:
+                with self._collective():
+                    self._local.quiescence.settle("consensus()")
+                    self._load_consensus("consensus()")
+                self._shows_common = True
                 yield module
-        finally:
-            self._shows_common = False
-            self._guard.note(self.node.requests)
-            for buffer, before in zip(module.buffers(), buffers, strict=True):
-                overwrite(buffer, before)
+            finally:
+                self._shows_common = False
+                set_synchronizer(module, None)
+                if not self._ended:
+                    with torch.inference_mode(False):
+                        self._stepper.load()
+
+    def _load_consensus(self, what: str) -> None:
+        module, last = self._trained.whole, self._uneven.last
+        with torch.inference_mode(False):
+            tensors, ranks = common_model(self._channel, what)
+            self._trained.binding.assign(tensors)
+        source = last if last is not None and last in ranks else min(ranks)
+        broadcast_buffers(self._channel, module, source)
+        if self.world_size > 1:
+            name = str(self._local.quiescence.pause_number())
+            set_synchronizer(module, SharedStatistics(self._job, name))
 
     # The end
 
@@ -395,20 +473,41 @@ class DistributedOptimizer(Optimizer):
             self._abort()
 
     def _leave(self) -> None:
-        self._ended = True
         self._channel.require_alive()
+        if not self.host.scheduler.method.survives_loss and self._stepper.pending is not None:
+            self._uneven.join(math.inf)
+        self._ended = True
         with self._checkpoints.collective():
             self._local.departures.leave_loop()
             self._local.quiescence.settle_last("the final synchronization")
-            self.buffer.load(common_model(self._channel, "the final synchronization"))
+            self._load_consensus("the final synchronization")
+            states = final_states(self._local)
             found = memories(self._channel)
             self._local.departures.hang_up()
         self._give_back(found)
+        if states is not None:
+            Continuation(
+                terms=self._terms,
+                block=str(self._local.quiescence.pause_number()),
+                states=states,
+                checksum=checksum(self._trained),
+                elapsed=self.host.elapsed,
+            ).keep(self._user)
         self._has_left = True
 
     def _give_back(self, found: Memories) -> None:
         self._gave_back = True
         take_over(self._user, self._trained.named, found)
+
+    @contextlib.contextmanager
+    def _stepping(self) -> Generator[None]:
+        with self._ending_on_error(), self._checkpoints.stepping:
+            yield
+
+    @contextlib.contextmanager
+    def _collective(self) -> Generator[None]:
+        with self._ending_on_error(), self._checkpoints.collective():
+            yield
 
     @contextlib.contextmanager
     def _ending_on_error(self, *, bears_loss: bool = False) -> Generator[None]:
@@ -431,11 +530,14 @@ class DistributedOptimizer(Optimizer):
                 # As the module keeps what was trained; of servers on other ranks nothing is to be
                 # had, nor anything of a GPU that has failed.
                 with contextlib.suppress(RuntimeError), self.host.lock:
-                    self._give_back(Memories.of(self.host.scheduler.nodes.values()))
+                    self._give_back(Memories.of(self.host.scheduler.nodes.values(), copy=False))
         finally:  # Also when a second Ctrl-C comes.
             with DeferredSignals(lambda: None):
                 self._ended = self._channel.over = True
                 self._guard.remove()
+                self._cleanup.close()
+                with contextlib.suppress(RuntimeError):
+                    self._trained.binding.release()
                 self.host.finish()
                 self.host.abort()
                 if self._log is not None:

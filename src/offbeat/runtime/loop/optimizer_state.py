@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -11,9 +11,10 @@ from torch.optim import Optimizer
 
 from ...core.node import Node
 from ...encoding import EncodingError, decode, encode
+from .model.dtensors import like, local
+from .model.inner_optimizer import local_state
+from .protocol.broadcast import receive_parts, send_parts
 from .protocol.channel import Channel
-from .protocol.control_messages import Memory
-from .state_dict import as_bytes, as_tensor
 
 LONGEST_PART = 1 << 31
 """Bytes; a frame that is much longer is refused."""
@@ -29,16 +30,18 @@ class Memories:
     """What an optimizer counts among the settings of each parameter group of the user's."""
 
     @classmethod
-    def of(cls, nodes: Iterable[Node]) -> Self:
+    def of(cls, nodes: Iterable[Node], *, copy: bool = True) -> Self:
+        """Collect the state. Without `copy`, only views of larger tensors are cloned."""
         found = cls()
         for node in nodes:
             optimizer = node._optimizer
             if optimizer is None or not optimizer.has_stepped:
                 continue
             for name, state in optimizer.remembered_by_name().items():
-                # What lies in a node's memory must not be there for ever.
                 found.states[name] = {
-                    key: value.detach().clone() if isinstance(value, Tensor) else value
+                    key: value.detach().clone()
+                    if isinstance(value, Tensor) and (copy or _is_view(value))
+                    else value
                     for key, value in state.items()
                 }
             found.groups |= optimizer.counted()
@@ -48,9 +51,9 @@ class Memories:
         self.states |= other.states
         self.groups |= other.groups
 
-    def written(self) -> tuple[list[bytes], list[str]]:
-        """In parts, one for each parameter; and the parameters whose states cannot be written."""
-        parts, left_out = [encode(({}, self.groups))], list[str]()
+    def written(self, left_out: list[str]) -> Iterator[bytes]:
+        """Serialize one parameter at a time, appending those that fail to `left_out`."""
+        yield encode(({}, self.groups))
         for name, state in self.states.items():
             on_cpu = {k: v.cpu() if isinstance(v, Tensor) else v for k, v in state.items()}
             try:
@@ -58,14 +61,17 @@ class Memories:
             except EncodingError:
                 part = b""
             if 0 < len(part) <= LONGEST_PART:
-                parts.append(part)
+                yield part
             else:
                 left_out.append(name)
-        return parts, left_out
 
     @classmethod
     def read(cls, part: bytes) -> Self:
         return cls(*decode(part))
+
+
+def _is_view(tensor: Tensor) -> bool:
+    return not tensor.is_sparse and tensor.untyped_storage().nbytes() > tensor.nbytes
 
 
 def memories(channel: Channel) -> Memories:
@@ -75,12 +81,13 @@ def memories(channel: Channel) -> Memories:
         RunError: a rank that the method needs is gone, or does not come.
     """
     nodes = channel.host.scheduler.nodes.values()
-    found = Memories.of(node for node in nodes if not node.is_server)
-    if channel.host.scheduler.method.server_count:
-        own = Memories.of(node for node in nodes if node.is_server)
-        _tell(channel, own, "its server's optimizer")
-        found.add(own)
-        for rank in channel.all_others:
+    found = Memories.of((node for node in nodes if not node.is_server), copy=False)
+    for rank in channel.host.placement[channel.size :]:
+        if rank == channel.rank:
+            own = Memories.of((node for node in nodes if node.is_server), copy=False)
+            _tell(channel, own, "its server's optimizer")
+            found.add(own)
+        else:
             with channel.bearing_loss():
                 found.add(_told_by(rank, channel, f"the optimizer state of rank {rank}'s servers"))
     return found
@@ -95,34 +102,34 @@ def remember_alike(
         RunError: rank 0 is gone, or does not come.
     """
     if channel.rank == 0:
-        states = {name: optimizer.state[p] for name, p in named if p in optimizer.state}
+        states = {
+            name: local_state(optimizer.state[p]) for name, p in named if p in optimizer.state
+        }
         _tell(channel, Memories(states), "its optimizer")
         return
-    found = _told_by(0, channel, "rank 0's optimizer state")
-    for _, parameter in named:
+    stale = dict(named)
+    for part in receive_parts(channel, 0, "rank 0's optimizer state"):
+        found = Memories.read(part)
+        take_over(optimizer, [(name, stale.pop(name)) for name in found.states], found)
+    for parameter in stale.values():
         optimizer.state.pop(parameter, None)
-    take_over(optimizer, named, found)
 
 
 def _tell(channel: Channel, own: Memories, whose: str) -> None:
-    parts, left_out = own.written()
+    left_out: list[str] = []
+    send_parts(channel, own.written(left_out), "the optimizer state")
     if left_out:
         print(
             f"offbeat: rank {channel.rank} cannot send {whose} state for {', '.join(left_out)} to "
             "the other ranks: it is too large or not serializable",
             flush=True,
         )
-    while parts:
-        part = as_tensor(parts.pop())
-        channel.tell_others(Memory(len(parts), part))
 
 
 def _told_by(rank: int, channel: Channel, what: str) -> Memories:
-    found, to_come = Memories(), 1
-    while to_come:
-        said = channel.await_word(Memory, rank, what)
-        found.add(Memories.read(as_bytes(said.part)))
-        to_come = said.to_come
+    found = Memories()
+    for part in receive_parts(channel, rank, what):
+        found.add(Memories.read(part))
     return found
 
 
@@ -151,4 +158,6 @@ def _on(parameter: nn.Parameter, value: Any, *, counts: bool) -> Any:
     """On the parameter's device, if need be its `counts` too, which most keep on the CPU."""
     if not isinstance(value, Tensor) or (value.dim() == 0 and not counts):
         return value
+    if value.dim() and value.shape == local(parameter).shape:
+        return like(parameter, value)
     return value.to(parameter.device)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -21,11 +20,13 @@ from ...util.errors import RunError
 from ..launch.rendezvous import Rendezvous, listening, machine, numbered, reachable
 from ..launch.spawning import socket_names
 from ..training.world import require_same_layout
+from .guard import is_distributed
+from .model.dtensors import local as local_tensor
+from .model.inner_optimizer import members
+from .protocol.broadcast import broadcast
 from .protocol.channel import Channel
-from .protocol.control_messages import Start
 from .protocol.rank_host import RankHost
-from .state_dict import as_bytes, as_tensor
-from .trained_parameters import Trained, overwrite, settings_of
+from .trained_parameters import Trained, settings_of
 
 _SWITCHES = {"foreach", "fused", "capturable", "differentiable"}
 """Of PyTorch's optimizers: how a step is computed on a device, not what comes of it."""
@@ -50,13 +51,13 @@ class Terms:
     def of(
         cls, trained: Trained, optimizer: Optimizer, method: Method, seed: int, all_reduce: str
     ) -> Self:
-        tensors: dict[str, Tensor] = {**dict(trained.named), **trained.constants()}
+        tensors = trained.tensors()
         return cls(
-            layout=Layout.of(trained),
+            layout=trained.layout,
             tensors={name: _kind(tensor) for name, tensor in tensors.items()},
             # Functions lie elsewhere in each process.
             method=re.sub(r" at 0x[0-9a-f]+", "", label(method)),
-            optimizer=type(optimizer).__name__,
+            optimizer=" + ".join(type(member).__name__ for member in members(optimizer)),
             seed=seed,
             all_reduce=all_reduce,
             settings=_rules(optimizer)
@@ -175,13 +176,8 @@ def connected(
     return local
 
 
-def begin_alike(channel: Channel, parameters: Tensor, constants: Mapping[str, Tensor]) -> None:
-    """Give all ranks the parameters (d,), frozen ones and buffers of rank 0."""
-    if channel.rank == 0:
-        on_cpu = {name: value.cpu() for name, value in constants.items()}
-        channel.tell_others(Start(parameters, as_tensor(encode(on_cpu))))
-        return
-    start = channel.await_word(Start, 0, "rank 0's parameters")
-    parameters.copy_(start.parameters)
-    for name, value in decode(as_bytes(start.constants)).items():
-        overwrite(constants[name], value)
+def begin_alike(channel: Channel, trained: Trained) -> None:
+    """Broadcast rank 0's parameters and buffers, except those that an enclosing block trains."""
+    own, named = set(trained.parameters), sorted(trained.tensors().items())
+    tensors = [local_tensor(t) for _, t in named if t in own or not is_distributed(t)]
+    broadcast(channel, 0, tensors, "rank 0's parameters")

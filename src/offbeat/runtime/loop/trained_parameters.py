@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import operator
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -11,72 +12,109 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ...optim import Delayed
-from ...tensors.flat_optimizer import UNUSABLE
-from ..training.validation import require_alike, require_separate, require_shapes
+from ...tensors.parameters import Layout
+from ..training.validation import require_separate, require_shapes
+from .model.binding import Binding
+from .model.dtensors import fsdp_modules, like, local, local_gradient, worker_mesh
+from .model.inner_optimizer import InnerOptimizer, members
+from .model.missing import MISSING, missing_tensors, to_dense, to_sparse
 
 
-class Trained(nn.Module):
-    """A module of which only the parameters that require gradients count.
+class Trained:
+    """The parameters of a module that require gradients and belong to the optimizer.
 
-    Frozen ones are constants: no optimizer steps them, and nothing of them travels after the
-    start.
+    The others are broadcast at the start and not communicated afterwards.
+
+    Attributes:
+        layout: The names and shapes of this rank's shards.
+        dtype: The dtype of the flat vector, which can represent every parameter.
+        mesh: The mesh over which the worker's model is distributed, if it is.
+        shard: The index of this rank within its worker.
 
     Raises:
-        ValueError: one of them is not in the optimizer, or they differ in dtype or device.
+        ValueError: If the module or the optimizer is not supported.
     """
 
     def __init__(self, whole: nn.Module, optimizer: Optimizer) -> None:
-        super().__init__()
         _require_types(whole, optimizer)
         require_shapes(whole, "distribute()")
+        for member in members(optimizer):
+            require_usable(member)
+        for module in fsdp_modules(whole):
+            module.reshard()
         self.whole = whole
-        self.named = [(n, p) for n, p in whole.named_parameters() if p.requires_grad]
-        self._frozen = [(n, p) for n, p in whole.named_parameters() if not p.requires_grad]
-        require_usable(optimizer)
+        held = {p for group in optimizer.param_groups for p in group["params"]}
+        named = list(whole.named_parameters())
+        self.named = [(n, p) for n, p in named if p in held and p.requires_grad]
+        self._frozen = [(n, p) for n, p in named if p in held and not p.requires_grad]
+        self.foreign = [(n, p) for n, p in named if p not in held]
+        """The parameters that are not in the optimizer."""
         self._require_held(optimizer)
-        require_alike(self.named)
-        require_separate(self.named)
+        self.parameters = [parameter for _, parameter in self.named]
+        shards = {name: local(parameter) for name, parameter in self.named}
+        require_separate([(name, nn.Parameter(shard)) for name, shard in shards.items()])
+        self.layout = Layout(tuple(shards), tuple(tuple(s.shape) for s in shards.values()))
+        self.device = _common_device(shards)
+        self.dtype = functools.reduce(torch.promote_types, (p.dtype for p in self.parameters))
+        self.nbytes = self.layout.size * self.dtype.itemsize
+        self.mesh, self.shard = worker_mesh(p for _, p in named), 0
+        self.binding = Binding(whole, self.parameters, self.layout, self.dtype)
 
-    def named_parameters(
-        self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True
-    ) -> Iterator[tuple[str, nn.Parameter]]:
-        return iter(self.named)
-
-    def constants(self) -> dict[str, Tensor]:
-        """Frozen parameters and buffers, by name."""
-        frozen = {name: parameter.data for name, parameter in self._frozen}
-        return frozen | dict(self.whole.named_buffers())
+    def tensors(self) -> dict[str, Tensor]:
+        """Return all parameters and buffers by name."""
+        return dict([*self.named, *self._frozen, *self.foreign, *self.whole.named_buffers()])
 
     def gradients(self) -> list[Tensor]:
-        """What backward has left in `.grad`; zeros where it left nothing.
+        """Return `.grad` as dense, contiguous, local tensors of `dtype`, copying only if needed.
 
         Raises:
-            ValueError: a parameter has been frozen, or one that was is not any more.
+            ValueError: If a parameter has been unfrozen.
         """
         for name, parameter in self._frozen:
             if parameter.requires_grad:
-                raise ValueError(_frozen_inside(name, "unfrozen"))
+                raise ValueError(
+                    f"parameter {name} was unfrozen inside the distribute() block; set "
+                    "requires_grad first, or exit the block and call distribute() again"
+                )
         found: list[Tensor] = []
-        for name, parameter in self.named:
-            if not parameter.requires_grad:
-                raise ValueError(_frozen_inside(name, "frozen"))
-            if (gradient := parameter.grad) is not None:
-                # That of `backward(create_graph=True)` has a graph of its own.
-                found.append(gradient.detach() if gradient.requires_grad else gradient)
+        for parameter in self.parameters:
+            if (gradient := parameter.grad) is None:
+                found.append(self._missing(local(parameter).shape))
                 continue
-            found.append(torch.zeros_like(parameter))
+            if gradient.requires_grad:  # After `backward(create_graph=True)`.
+                gradient = gradient.detach()
+            if self.mesh is not None:
+                gradient = local_gradient(gradient, parameter)
+            if gradient.is_sparse:
+                gradient = to_dense(gradient)
+            if gradient.dtype != self.dtype:
+                gradient = gradient.to(self.dtype)
+            found.append(gradient.contiguous())
+        for index in missing_tensors(found):
+            if self.parameters[index].grad is not None and not self._is_sparse(index):
+                found[index] = torch.zeros_like(found[index])  # Zero, but not missing.
         return found
 
+    def no_gradients(self) -> list[Tensor]:
+        """Return what `gradients` returns if no parameter has one."""
+        return [self._missing(shape) for shape in self.layout.shapes]
+
+    def set_gradients(self, tensors: Sequence[Tensor]) -> None:
+        """Store tensors in `.grad`. The inverse of `gradients`."""
+        missing = set(missing_tensors(tensors))
+        for index, (parameter, tensor) in enumerate(zip(self.parameters, tensors, strict=True)):
+            if index not in missing and tensor is not parameter.grad:
+                tensor = like(parameter, tensor.to(parameter.dtype))
+                parameter.grad = to_sparse(tensor) if self._is_sparse(index) else tensor
+
+    def _is_sparse(self, index: int) -> bool:
+        gradient = self.parameters[index].grad
+        return gradient is not None and gradient.is_sparse
+
+    def _missing(self, shape: Sequence[int]) -> Tensor:
+        return torch.full(shape, MISSING, dtype=self.dtype, device=self.device)
+
     def _require_held(self, optimizer: Optimizer) -> None:
-        held = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        if not self.named:
-            raise ValueError("the model has no parameter that requires gradients")
-        for name, parameter in self.named:
-            if id(parameter) not in held:
-                raise ValueError(
-                    f"parameter {name} is not in the optimizer; add it, or freeze it with "
-                    "requires_grad_(False) before distribute()"
-                )
         own = {id(p) for _, p in self.named}
         for group in optimizer.param_groups:
             for parameter in group["params"]:
@@ -86,19 +124,19 @@ class Trained(nn.Module):
                         f"the optimizer has a parameter of shape {shape} that is not in the "
                         "model; pass distribute() a module that contains all optimized parameters"
                     )
+        if not self.named:
+            raise ValueError("the model has no parameter that requires gradients in the optimizer")
 
 
-def _frozen_inside(name: str, what: str) -> str:
-    return (
-        f"parameter {name} was {what} inside the distribute() block; set requires_grad first, or "
-        "exit the block and call distribute() again"
-    )
-
-
-def overwrite(tensor: Tensor, value: Tensor) -> None:
-    """Copy a value into a tensor, one also that `expand` made, whose repeats are one number."""
-    once = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in tensor.stride())
-    tensor[once].copy_(value[once])
+def _common_device(tensors: Mapping[str, Tensor]) -> torch.device:
+    (first_name, first), *others = tensors.items()
+    for name, tensor in others:
+        if tensor.device != first.device:
+            raise ValueError(
+                f"parameters differ in device: {first_name} has {first.device}, {name} has "
+                f"{tensor.device}; use one rank per device and shard the model with a DeviceMesh"
+            )
+    return first.device
 
 
 def _require_types(whole: object, optimizer: object) -> None:
@@ -112,8 +150,8 @@ def _require_types(whole: object, optimizer: object) -> None:
 
 def require_usable(optimizer: Optimizer) -> None:
     name = type(optimizer).__name__
-    if name in UNUSABLE:
-        raise ValueError(f"optimizer {name} cannot be used: {UNUSABLE[name]}")
+    if name in InnerOptimizer.unusable:
+        raise ValueError(f"optimizer {name} cannot be used: {InnerOptimizer.unusable[name]}")
     if isinstance(optimizer, Delayed):
         raise ValueError(
             "optimizer Delayed cannot be distributed: it simulates gradient delays, which are "
@@ -125,7 +163,7 @@ def require_usable(optimizer: Optimizer) -> None:
                 raise ValueError(
                     f"optimizer {name} wraps another optimizer ({type(inner).__name__} in "
                     f"`{attribute}`), which distribute() cannot rebind to the worker's tensors; "
-                    "use a single optimizer that stores its state in self.state"
+                    "pass a list of optimizers, or one that stores its state in self.state"
                 )
     replaced = vars(optimizer).get("step")
     # A scheduler's is marked, and the class's but for a note of its call.

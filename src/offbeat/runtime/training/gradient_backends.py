@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager
 from operator import attrgetter
 from queue import SimpleQueue
 from typing import Any, Literal
@@ -94,23 +93,6 @@ class EvaluationBuffer:
         """Give the module a copy of the parameters (d,)."""
         self._bind(self.flat)
         self.flat.copy_(vector)
-
-    def has(self, number: int) -> bool:
-        """Whether that parameter is still a view of what the module was given."""
-        parameter = self.parameters[number]
-        first = self.layout.spans[number].start * self._held.itemsize
-        return not parameter.numel() or parameter.data_ptr() == self._held.data_ptr() + first
-
-    @contextmanager
-    def showing(self, vector: Tensor) -> Generator[None]:
-        """Give the module a copy of other parameters (d,) for a while."""
-        held, own = self._held, self.flat.clone()
-        self.load(vector)
-        try:
-            yield
-        finally:
-            self.flat.copy_(own)
-            self._bind(held)
 
     def _bind(self, flat: Tensor) -> None:
         if flat is not self._held:

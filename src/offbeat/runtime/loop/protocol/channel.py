@@ -13,7 +13,7 @@ from ....core.suspensions import PeerLost
 from ....util.errors import RunError
 from ....util.notices import NOTICE, say
 from ...worker.host import Host
-from .control_messages import Left, Paused
+from .control_messages import Joined, Left, Paused
 
 T = TypeVar("T")
 W = TypeVar("W")
@@ -123,6 +123,10 @@ class Channel:
     def has_left(self, rank: int) -> bool:
         return self.has_said(Left, rank)
 
+    def has_stopped(self, rank: int) -> bool:
+        """Whether a rank has exited its loop, or waits for the others to run out of data."""
+        return self.has_left(rank) or self.has_said(Joined, rank)
+
     def has_said(self, kind: type[Any], rank: int) -> bool:
         """Whether such a word is here, which nobody has taken out."""
         with self.host.lock:
@@ -130,7 +134,7 @@ class Channel:
 
     def require_in_loop(self, rank: int, what: str) -> None:
         """Raise RankLeft if that rank has left its loop while this one's goes on."""
-        if not self.over and self.has_left(rank):
+        if not self.over and self.has_stopped(rank):
             raise RankLeft(
                 f"rank {rank} exited its training loop while rank {self.rank} was waiting for "
                 f"{what}"
@@ -191,7 +195,7 @@ class Channel:
         One that is gone is named first: for want of it others may have gone on, and left.
         """
         awaited = [rank for rank in self.all_others if rank not in having]
-        left = [rank for rank in awaited if self.has_left(rank)]
+        left = [rank for rank in awaited if self.has_stopped(rank)]
         for rank in awaited:
             if rank in self.host.router.departed and rank not in left:
                 raise RankGone(f"{what} requires all ranks, but rank {rank} has disconnected")

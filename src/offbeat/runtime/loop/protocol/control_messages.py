@@ -8,11 +8,11 @@ from ....core.messages import message
 
 
 @message
-class Start:
-    """What every rank begins with: rank 0's."""
+class Joined:
+    """The sender has run out of data after this many operations, and waits for the others."""
 
-    parameters: Tensor  # (d,)
-    constants: Tensor  # uint8: frozen parameters and buffers, encoded
+    steps: int
+    reductions: int
 
 
 @message
@@ -70,15 +70,6 @@ class Copied:
     """Of which nodes the sender has a copy."""
 
     nodes: Tensor  # int64
-
-
-@message
-class Memory:
-    """What the optimizers of the sender's servers remember, at the end: a part of it."""
-
-    to_come: int
-    """Parts after this one."""
-    part: Tensor  # uint8: encoded
 
 
 @message

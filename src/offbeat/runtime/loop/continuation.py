@@ -1,0 +1,162 @@
+"""Carry the method's state from one `distribute` block to the next with the same optimizer."""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...core.messages import codec_of, message
+from ...core.node import Node
+from ...tensors.parameters import Layout
+from ...util.errors import CaptureError, RunError
+from ...util.notices import say
+from ..engine.node_state import NodeState, restore, state_of
+from ..launch.rendezvous import Rendezvous
+from .model.dtensors import local as local_tensor
+from .model.inner_optimizer import members
+from .nodes import applies_mean_gradient
+from .protocol.rank_host import RankHost
+from .protocol.rounds import renumber, rewound
+from .startup import Terms
+from .trained_parameters import Trained
+
+_ATTRIBUTE = "_offbeat_continuation"
+"""Stored on the user's optimizer, which omits it from copies and state dicts."""
+
+
+@message
+class Resent:
+    """The messages that the sender's worker will send again when it restarts its round."""
+
+    numbers: Tensor  # (k, 3) int64: the receiver and the range of sequence numbers
+
+
+@dataclass(kw_only=True)
+class Continuation:
+    """The state of this rank's nodes at the end of a block."""
+
+    terms: Terms
+    block: str
+    """Identifies the block. The same on all ranks."""
+    states: dict[int, NodeState]
+    checksum: int
+    """Of the consensus model that the block left in the module."""
+    elapsed: int
+
+    @staticmethod
+    def take(optimizer: Optimizer, terms: Terms) -> Continuation | None:
+        """Remove the previous block's state from the optimizer; return it if the method matches."""
+        found: Continuation | None = vars(members(optimizer)[0]).pop(_ATTRIBUTE, None)
+        return found if found is not None and found.terms.method == terms.method else None
+
+    def keep(self, optimizer: Optimizer) -> None:
+        vars(members(optimizer)[0])[_ATTRIBUTE] = self
+
+    def resume(self, local: RankHost) -> None:
+        """Load the state into nodes that have not started."""
+        scheduler = local.host.scheduler
+        with local.host.lock:
+            for rank, state in self.states.items():
+                restore(scheduler, state)
+                renumber(scheduler.mailboxes[rank], rank, local.host.records.received)
+
+    def transfer_momentum(self, node: Node) -> None:
+        """Give a worker that started from other parameters the outer momentum, by name."""
+        state, layout = self.states[node.rank], self.terms.layout
+        for name in state.outer.keys() & node._outer.keys():
+            outer, (buffers,) = node._outer[name], state.outer[name].optimizer.buffers
+            if buffers and (saved := buffers.get("momentum_buffer")) is not None:
+                momentum = torch.zeros_like(outer.parameters)
+                _transfer(saved, layout, momentum, node.layout)
+                outer._optimizer.remember([{"momentum_buffer": momentum}])
+        for held in state.states:
+            old, new = (getattr(s, "momentum", None) for s in (held, node.states.get(type(held))))
+            if isinstance(old, Tensor) and isinstance(new, Tensor):
+                _transfer(old, layout, new, node.layout)
+
+
+def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> None:
+    if old_layout == layout:
+        new.copy_(old)
+    elif (len(old), len(new)) == (old_layout.size, layout.size):
+        saved = dict(zip(old_layout.names, old_layout.views(old), strict=True))
+        for name, view in zip(layout.names, layout.views(new), strict=True):
+            if name in saved and saved[name].shape == view.shape:
+                view.copy_(saved[name])
+
+
+def checksum(trained: Trained) -> int:
+    value = zlib.crc32(f"{trained.dtype} {trained.device}".encode())
+    for _, parameter in trained.named:
+        if (tensor := local_tensor(parameter)).numel():
+            value = zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data, value)
+    return value
+
+
+def agree(
+    job: Rendezvous,
+    previous: Continuation | None,
+    terms: Terms,
+    trained: Trained,
+    *,
+    synchronous: bool,
+    is_recorded: bool,
+) -> tuple[Continuation | None, bool]:
+    """Return the state to continue from, and whether all of it still applies. A collective."""
+    own = ":"
+    if previous is not None and job.rank in previous.states and not is_recorded:
+        own = f"{previous.block}:"
+        same = (previous.terms.layout, previous.terms.seed) == (terms.layout, terms.seed)
+        if same and previous.checksum == checksum(trained):
+            own += str(previous.states[job.rank].round if synchronous else 0)
+    found = set(job.exchange("previous block", own).values())
+    is_usable = own != ":" and len({text.partition(":")[0] for text in found}) == 1
+    is_exact = len(found) == 1 and not own.endswith(":")
+    if previous is not None and not is_exact and job.rank == 0:
+        reason = "the parameters, seed or step counts differ, so only outer momentum is kept"
+        if not is_usable:
+            reason = "this block is recorded" if is_recorded else "not all ranks have its state"
+        say(f"{terms.method} restarts instead of continuing the previous block: {reason}")
+    return (previous if is_usable else None), is_exact
+
+
+def final_states(local: RankHost) -> dict[int, NodeState] | None:
+    """Return this rank's node states after all loops have ended. A collective.
+
+    The result is None if the method has nothing to continue, and empty if it cannot be captured.
+    """
+    method = local.host.scheduler.method
+    # The state of methods that keep pace only orders the steps within one block.
+    if method.keeps_pace or applies_mean_gradient(method):
+        return None
+    with contextlib.suppress(RunError, CaptureError):
+        return dict(_rewound_states(local))
+    return {}
+
+
+def _rewound_states(local: RankHost) -> Iterator[tuple[int, NodeState]]:
+    channel, scheduler = local.channel, local.host.scheduler
+    current = local.checkpointer._round if scheduler.method.synchronous else None
+    sent: dict[int, dict[int, range]] = {channel.rank: {}}
+    if current is not None:
+        try:
+            sent[channel.rank] = current.sent_before_asking()
+        finally:
+            rows = [[to, span.start, span.stop] for to, span in sent[channel.rank].items()]
+            channel.tell_others(Resent(torch.tensor(rows, dtype=torch.int64)))
+        for rank in channel.all_others:
+            rows = channel.await_word(Resent, rank, f"rank {rank}'s last round").numbers.tolist()
+            sent[rank] = {to: range(start, stop) for to, start, stop in rows}
+    for rank in scheduler.nodes:
+        own = current if rank == channel.rank else None
+        with local.host.lock, rewound(scheduler, rank, own, sent):
+            # The user's optimizer carries the inner optimizer's state.
+            state = state_of(scheduler, rank, with_optimizer=False)
+            unread = tuple((s, n, codec_of(type(m)).copy(m)) for s, n, m in state.unread)
+        yield rank, replace(state, departed=(), unread=unread)

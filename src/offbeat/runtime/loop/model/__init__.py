@@ -1,0 +1,1 @@
+"""Adapters between the user's module and optimizer and a node's flat parameter vector."""

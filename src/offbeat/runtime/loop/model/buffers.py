@@ -1,0 +1,99 @@
+"""Keep the module's buffers equal on all ranks when it is evaluated."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Generator, Sequence
+
+from torch import Tensor, nn
+from torch.distributed import DistError
+
+from ....encoding import decode, encode
+from ....util.notices import say
+from ...launch.rendezvous import Rendezvous
+from ..protocol.broadcast import overwrite, receive_parts, send_parts
+from ..protocol.channel import POLL_INTERVAL, Channel
+from .dtensors import local
+
+GRACE = 5.0
+"""Seconds that `reestimate_statistics` waits for other ranks to call it too."""
+
+
+def broadcast_buffers(channel: Channel, module: nn.Module, source: int) -> None:
+    """Give every rank the buffers of rank `source`. Caches that grew differently stay local."""
+    buffers = {name: local(buffer) for name, buffer in module.named_buffers()}
+    what = f"rank {source}'s buffers"
+    if channel.rank == source:
+        send_parts(channel, (encode((name, b.cpu())) for name, b in buffers.items()), what)
+        return
+    with channel.bearing_loss():
+        for name, value in map(decode, receive_parts(channel, source, what)):
+            if name in buffers and buffers[name].shape == value.shape:
+                overwrite(buffers[name], value)
+
+
+@contextlib.contextmanager
+def restoring_buffers(module: nn.Module) -> Generator[None]:
+    saved = {name: local(buffer).clone() for name, buffer in module.named_buffers()}
+    try:
+        yield
+    finally:
+        for name, buffer in module.named_buffers():
+            if name in saved and saved[name].shape == local(buffer).shape:
+                overwrite(local(buffer), saved[name])
+
+
+class SharedStatistics:
+    """Gives rank 0's re-estimated batch norm statistics to the other ranks that re-estimate.
+
+    This uses the job's store, which outlives the block. It is not a collective, because scripts
+    often evaluate on rank 0 alone.
+
+    Args:
+        name: Identifies the consensus model that the statistics belong to.
+    """
+
+    def __init__(self, job: Rendezvous, name: str) -> None:
+        self._job, self._name, self._calls = job, name, 0
+
+    @contextlib.contextmanager
+    def __call__(self, statistics: Sequence[Tensor]) -> Generator[None]:
+        job, key = self._job, f"statistics/{self._name}/{self._calls}"
+        self._calls += 1
+        with contextlib.suppress(DistError):  # The store ends with rank 0's process.
+            job.store.set(f"{key}/began/{job.rank}", "")
+        yield
+        is_shared = False
+        with contextlib.suppress(DistError):
+            is_shared = (self._publish if job.rank == 0 else self._fetch)(key, statistics)
+        if not is_shared:
+            say(
+                f"rank {job.rank}: not all ranks called reestimate_statistics(), so their batch "
+                "norm statistics may differ; pass sync=False if that is intended"
+            )
+
+    def _publish(self, key: str, statistics: Sequence[Tensor]) -> bool:
+        store, others = self._job.store, range(1, self._job.size)
+        store.set(key, encode([tensor.cpu() for tensor in statistics]))  # pyright: ignore[reportArgumentType]
+        if not self._have_begun(key, others):
+            return False
+        store.wait([f"{key}/read/{rank}" for rank in others])
+        store.delete_key(key)
+        return True
+
+    def _fetch(self, key: str, statistics: Sequence[Tensor]) -> bool:
+        store, found = self._job.store, self._have_begun(key, [0])
+        if found:
+            for tensor, value in zip(statistics, decode(store.get(key)), strict=True):
+                tensor.copy_(value)
+        store.set(f"{key}/read/{self._job.rank}", "")
+        return found
+
+    def _have_begun(self, key: str, ranks: Sequence[int]) -> bool:
+        deadline = time.monotonic() + GRACE
+        while not self._job.store.check([f"{key}/began/{rank}" for rank in ranks]):
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(POLL_INTERVAL)
+        return True

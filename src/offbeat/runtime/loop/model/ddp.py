@@ -1,0 +1,104 @@
+"""Disable `DistributedDataParallel` wrappers, which would average gradients under any method."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.utils import _to_kwargs
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+
+_BLOCKS = weakref.WeakKeyDictionary[DistributedDataParallel, list["DisabledWrappers"]]()
+"""The open blocks that have disabled each wrapper."""
+
+
+class DisabledWrappers:
+    """Turns existing and future wrappers of `parameters` into pass-throughs until `restore`.
+
+    Args:
+        on_found: Called for each wrapper.
+        on_forward: Called in each forward pass with whether DDP would average its gradients.
+        join: Replaces `DistributedDataParallel.join`.
+    """
+
+    def __init__(
+        self,
+        parameters: Collection[Tensor],
+        *,
+        on_found: Callable[[], None],
+        on_forward: Callable[[bool], None],
+        join: Callable[[], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        self._parameters = set(parameters)
+        self._on_found, self.on_forward, self.join = on_found, on_forward, join
+        for wrapper in _existing_wrappers():
+            self._disable(wrapper, "module", getattr(wrapper, "module", None))
+        self._hook = register_module_module_registration_hook(self._disable)
+
+    def restore(self) -> None:
+        self._hook.remove()
+        for wrapper, blocks in list(_BLOCKS.items()):
+            blocks[:] = [block for block in blocks if block is not self]
+            if not blocks:
+                del _BLOCKS[wrapper]
+                for name in _OVERRIDES:
+                    del vars(wrapper)[name]
+
+    def _disable(self, wrapper: nn.Module, name: str, module: nn.Module | None) -> None:
+        if not isinstance(wrapper, DistributedDataParallel) or name != "module" or module is None:
+            return
+        if not self._parameters.isdisjoint(module.parameters()):
+            _BLOCKS.setdefault(wrapper, []).append(self)
+            vars(wrapper).update({key: new.__get__(wrapper) for key, new in _OVERRIDES.items()})
+            self._on_found()
+
+
+def _existing_wrappers() -> list[DistributedDataParallel]:
+    """Search the heap, because a module has no reference to its wrapper."""
+    if not (dist.is_available() and dist.is_initialized()):
+        return []
+    was_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()
+    found = [item for item in gc.get_objects() if issubclass(type(item), DistributedDataParallel)]
+    if was_frozen:
+        gc.freeze()
+    return found
+
+
+def _pre_forward(self: Any, *inputs: Any, **kwargs: Any) -> tuple[Any, Any]:
+    if torch.is_grad_enabled():
+        for block in _BLOCKS.get(self, ()):
+            block.on_forward(self.require_backward_grad_sync)
+    if not self.device_ids:
+        return inputs, kwargs
+    device = torch.device(self.device_type, self.device_ids[0])
+    moved_inputs, moved_kwargs = _to_kwargs(inputs, kwargs, device, False)
+    return moved_inputs[0], moved_kwargs[0]
+
+
+def _post_forward(self: Any, output: Any) -> Any:
+    return output
+
+
+def join(
+    self: Any,
+    divide_by_initial_world_size: bool = True,
+    enable: bool = True,
+    throw_on_early_termination: bool = False,
+) -> contextlib.AbstractContextManager[None]:
+    if throw_on_early_termination or not divide_by_initial_world_size:
+        raise ValueError(
+            "join() inside distribute() supports only divide_by_initial_world_size=True and "
+            "throw_on_early_termination=False; use these defaults"
+        )
+    return _BLOCKS[self][-1].join() if enable else contextlib.nullcontext()
+
+
+_OVERRIDES = {function.__name__: function for function in (_pre_forward, _post_forward, join)}

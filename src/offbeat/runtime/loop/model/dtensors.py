@@ -1,0 +1,72 @@
+"""Convert between DTensors and local shards. Plain tensors pass through unchanged.
+
+`torch.distributed.tensor` and FSDP are slow to import, so they are used only if already loaded.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, TypeGuard
+
+import torch.distributed as dist
+from torch import Tensor, nn
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
+
+
+def is_dtensor(value: object) -> TypeGuard[DTensor]:
+    return isinstance(value, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return this rank's data. Writing to it does not change the tensor's version counter."""
+    return (tensor._local_tensor if is_dtensor(tensor) else tensor).data
+
+
+def local_gradient(gradient: Tensor, parameter: Tensor) -> Tensor:
+    """Return the shard of a gradient that matches the parameter's, reducing partial sums."""
+    if is_dtensor(gradient) and is_dtensor(parameter):
+        return local(gradient.redistribute(placements=parameter.placements))
+    return gradient
+
+
+def like(parameter: Tensor, shard: Tensor) -> Tensor:
+    """Give a local tensor the device, memory format and sharding of a parameter."""
+    own = local(parameter)
+    shard = shard.to(own.device)
+    if not own.is_contiguous() and not shard.is_sparse:
+        shard = own.to(shard.dtype, copy=True).copy_(shard)
+    if not is_dtensor(parameter):
+        return shard
+    from torch.distributed.tensor import DTensor
+
+    mesh, placements = parameter.device_mesh, parameter.placements
+    return DTensor.from_local(
+        shard, mesh, placements, shape=parameter.shape, stride=parameter.stride()
+    )
+
+
+def worker_mesh(parameters: Iterable[Tensor]) -> DeviceMesh | None:
+    """Return the largest mesh over which a parameter is distributed, if any is."""
+    meshes = [p.device_mesh for p in parameters if is_dtensor(p)]
+    return max(meshes, key=lambda mesh: mesh.size(), default=None)
+
+
+def broadcast_replicated(parameters: Sequence[Tensor], mesh: DeviceMesh) -> None:
+    """Make the parameters that are replicated within a worker equal on all of its ranks."""
+    for parameter in parameters:
+        groups = mesh.get_all_groups()
+        if is_dtensor(parameter):
+            placed = zip(parameter.device_mesh.get_all_groups(), parameter.placements, strict=True)
+            groups = [group for group, placement in placed if placement.is_replicate()]
+        for group in groups:
+            dist.broadcast(local(parameter), dist.get_global_rank(group, 0), group)
+
+
+def fsdp_modules(module: nn.Module) -> list[Any]:
+    """Return the submodules to which `fully_shard` was applied."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [layer for layer in module.modules() if isinstance(layer, kind)]

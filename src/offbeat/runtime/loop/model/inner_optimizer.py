@@ -1,0 +1,130 @@
+"""Run a copy of the user's optimizer on a node's flat vector."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer, SparseAdam
+
+from ....optim import Combined
+from ....tensors.flat_optimizer import UNUSABLE, OptimizerFactory, ParameterOptimizer
+from ....tensors.parameters import Dense, Layout
+from .dtensors import local
+from .missing import missing_parameters, to_sparse
+
+
+def members(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers in a `Combined`, or else the optimizer itself."""
+    if type(optimizer) is Combined:
+        return [member for part in optimizer.optimizers for member in members(part)]
+    return [optimizer]
+
+
+def clear_hooks(optimizer: Optimizer) -> None:
+    for hooks in ("step", "state_dict", "load_state_dict"):
+        for when in ("pre", "post"):
+            setattr(optimizer, f"_optimizer_{hooks}_{when}_hooks", OrderedDict[int, Any]())
+
+
+def local_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a parameter's optimizer state with local, dense and contiguous tensors."""
+    return {
+        key: local(value).to_dense().contiguous() if isinstance(value, Tensor) else value
+        for key, value in state.items()
+    }
+
+
+def rebind(
+    optimizer: Optimizer,
+    counterparts: Mapping[Tensor, nn.Parameter],
+    settings: Sequence[Mapping[str, Any]],
+    *,
+    shares_state: bool,
+) -> Optimizer:
+    """Return a copy of an optimizer that updates the counterparts of its parameters.
+
+    Args:
+        settings: Values to override in each parameter group.
+        shares_state: Whether the copy may update the original's state tensors in place.
+    """
+    copies: list[Optimizer] = []
+    position = 0
+    for member in members(optimizer):
+        # The constructor's arguments cannot be recovered.
+        inner = object.__new__(type(member))
+        inner.__dict__.update(member.__dict__)
+        inner.__dict__.pop("step", None)  # A scheduler's wrapper, which steps the original.
+        inner.state, inner.param_groups = defaultdict(dict), []
+        clear_hooks(inner)
+        for group in member.param_groups:
+            kept = {p: counterparts[p] for p in group["params"] if p in counterparts}
+            for parameter, counterpart in kept.items():
+                if parameter in member.state:
+                    state = local_state(member.state[parameter])
+                    inner.state[counterpart] = state if shares_state else copy.deepcopy(state)
+            if kept:
+                own = {"params": list(kept.values()), "original": position}
+                inner.param_groups.append({**group, **settings[position], **own})
+            position += 1
+        if inner.param_groups:
+            copies.append(inner)
+    return Combined(copies) if type(optimizer) is Combined else copies[0]
+
+
+class InnerOptimizer(ParameterOptimizer):
+    """Gives the optimizer the gradients that it would get from the module.
+
+    Missing gradients are None, SparseAdam's are sparse, and each parameter is stepped in its own
+    dtype. If that is narrower than the vector's, the vector keeps the rounding residual.
+    """
+
+    unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE["LBFGS"]}
+
+    def __init__(
+        self,
+        parameters: Tensor,
+        layout: Layout,
+        factory: OptimizerFactory,
+        dtypes: Sequence[torch.dtype],
+    ) -> None:
+        self.skipped: Collection[int] = ()
+        """Indices of parameters to skip even if their gradients are not marked as missing."""
+        super().__init__(parameters, layout, factory)
+        sparse = [member for member in members(self.inner) if isinstance(member, SparseAdam)]
+        self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        self._narrow: list[tuple[Tensor, Tensor]] = []
+        """Each parameter that has its own dtype, and its view of the vector."""
+        if self._sparse or any(dtype != parameters.dtype for dtype in dtypes):
+            self.separate()
+        for tensor, dtype in zip(self._tensors, dtypes, strict=True):
+            if dtype != parameters.dtype:
+                view, tensor.data = tensor.data, tensor.data.to(dtype)
+                self._narrow.append((tensor.data, view))
+
+    def step(self, gradient: Dense, scale: float = 1.0) -> None:
+        missing = self.skipped or missing_parameters(gradient, self._layout)
+        if not (missing or self.is_separate):
+            super().step(gradient, scale)
+            return
+        self.separate()
+        tensors = self._layout.views(gradient) if isinstance(gradient, Tensor) else gradient.tensors
+        skipped, copies = set(missing), not self._only_reads
+        for index, (parameter, tensor) in enumerate(zip(self._tensors, tensors, strict=True)):
+            if index not in skipped:
+                tensor = tensor.to(parameter.dtype, copy=copies)
+                parameter.grad = to_sparse(tensor) if parameter in self._sparse else tensor
+        for narrow, view in self._narrow:
+            view.sub_(narrow.copy_(view))
+        self.scale(scale)
+        try:
+            self._step()
+        finally:
+            for narrow, view in self._narrow:
+                view.add_(narrow)
+            self._let_go()
+        self.has_stepped = True

@@ -1,0 +1,107 @@
+"""Take steps without data until all ranks of a synchronous method have run out of it."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+
+from ...encoding import decode, encode
+from .averaging import GradientAverager
+from .gradients import UserGradients
+from .hyperparameters import Settings
+from .protocol.broadcast import broadcast, receive_parts, send_parts
+from .protocol.channel import POLL_INTERVAL, Channel
+from .protocol.join import Join
+from .stepping import Stepper
+from .trained_parameters import Trained
+
+_OPEN: dict[UnevenInputs, threading.Thread] = {}
+"""The open blocks of synchronous methods, outermost first, and their threads."""
+
+
+@dataclass(kw_only=True, eq=False)
+class UnevenInputs:
+    """The equivalent of `DistributedDataParallel.join` for one block."""
+
+    channel: Channel
+    counts: Join
+    trained: Trained
+    stepper: Stepper
+    averager: GradientAverager
+    settings: Settings
+    gradients: UserGradients
+    communicating: Callable[[], contextlib.AbstractContextManager[None]]
+    last: int | None = None
+    """The last rank to run out of data in the latest join, if inputs were uneven."""
+
+    def open(self) -> None:
+        if self.channel.size > 1 and self.channel.host.scheduler.method.synchronous:
+            _OPEN[self] = threading.current_thread()
+
+    def close(self) -> None:
+        _OPEN.pop(self, None)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Return when all ranks have called this.
+
+        Nested blocks join together, because another rank may be waiting in any of them.
+        """
+        if self not in _OPEN:
+            return
+        blocks = [block for block, thread in list(_OPEN.items()) if thread is _OPEN[self]]
+
+        def behind() -> list[UnevenInputs] | None:
+            is_complete = all(block.counts.is_complete() for block in blocks)
+            found = [block for block in blocks if block.counts.ahead() is not None]
+            return found if found or is_complete else None
+
+        what, poll = (
+            "the other ranks to finish their steps",
+            POLL_INTERVAL if len(blocks) > 1 else None,
+        )
+        with contextlib.ExitStack() as stack:
+            for block in blocks:
+                stack.enter_context(block.communicating())
+                block.counts.begin()
+            moved = set[UnevenInputs]()
+            while found := self.channel.wait(behind, what, poll, timeout):
+                moved.update(found)
+                for block in found:
+                    block._follow()
+            for block in blocks:
+                block._finish()
+                if block in moved:
+                    block.stepper.load()
+
+    def _follow(self) -> None:
+        """Take part in one operation of the ranks that still train."""
+        progress = self.counts.ahead()
+        assert progress is not None
+        self.settings.adopt(progress.settings)
+        if progress.reductions > self.counts.reductions:
+            self.averager.reduce(self.trained.no_gradients())
+        else:
+            self.stepper.step_without_data()
+
+    def _finish(self) -> None:
+        self.last, missed_steps = self.counts.end()
+        self.gradients.scaled_steps = 0
+        if self.last is not None and missed_steps:
+            self._copy_replica(self.last)
+
+    def _copy_replica(self, source: int) -> None:
+        """Copy a worker's state. Only ranks with data know how the loop edited the mean."""
+        channel, node, what = self.channel, self.stepper.node, f"rank {source}'s replica"
+        counters = torch.tensor([node.round, node.requests, node.samples, node.versions[0]])
+        broadcast(channel, source, [node.parameters, counters], what)
+        node.round, node.requests, node.samples, node.versions[0] = counters.tolist()
+        if channel.rank == source:
+            send_parts(channel, map(encode, node.optimizer.remembered()), what)
+        else:
+            parts = receive_parts(channel, source, what)
+            node.optimizer.remember([decode(part, (), self.trained.device) for part in parts])
+            node.optimizer.has_stepped = True

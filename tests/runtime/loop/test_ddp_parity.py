@@ -1,0 +1,349 @@
+"""Scripts that work under DDP give the same result under AllReduceSGD."""
+
+import contextlib
+import io
+from unittest import mock
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+
+from offbeat import methods, reestimate_statistics
+from offbeat.runtime.loop.model import buffers
+from tests.support.loop_cases import (
+    LOOP_METHODS,
+    Cases,
+    adamw,
+    assert_close,
+    backward,
+    batch,
+    distribute,
+    flat,
+    is_same_on_all_ranks,
+    mlp,
+    sgd,
+    train,
+)
+
+case = Cases()
+test_two_ranks = case.as_test(2)
+
+
+def against_ddp(rank, make_model, make_optimizer, loop=train, ddp=None, **options):
+    """Compare the models after the block, and after further local steps with the same optimizer."""
+    expected, model = make_model(), make_model()
+    reference, inner = make_optimizer(expected), make_optimizer(model)
+    loop(DDP(expected, **ddp or {}), reference, rank)
+    with distribute(model, inner, **options) as optimizer:
+        loop(model, optimizer, rank)
+    assert_close(model.state_dict(), expected.state_dict(), options)
+    train(expected, reference, 0, range(2))
+    train(model, inner, 0, range(2))
+    assert_close(model.state_dict(), expected.state_dict(), options)
+    return model
+
+
+def clipped(model, optimizer, rank, steps=range(6)):
+    train(model, optimizer, rank, steps, lambda: nn.utils.clip_grad_norm_(model.parameters(), 0.3))
+
+
+@case
+def clipping_the_mean(rank):
+    def explicit(model, optimizer, rank):
+        def clip():
+            if not isinstance(model, DDP):
+                optimizer.average_gradients()
+            nn.utils.clip_grad_value_(model.parameters(), 0.02)
+
+        train(model, optimizer, rank, before_step=clip)
+
+    against_ddp(rank, mlp, sgd, clipped, sync_gradients=True)
+    against_ddp(rank, mlp, sgd, explicit)
+
+
+@case
+def clipping_local_gradients_is_reported(rank):
+    for loop, option, count in ((clipped, None, 1), (clipped, False, 0), (train, None, 0)):
+        model = mlp()
+        with (
+            contextlib.redirect_stderr(io.StringIO()) as said,
+            distribute(model, sgd(model), sync_gradients=option) as optimizer,
+        ):
+            loop(model, optimizer, rank)
+        assert said.getvalue().count("pass sync_gradients=True") == count * (rank == 0)
+
+
+@case
+def accumulation_with_a_scaler(rank):
+    def loop(model, optimizer, rank):
+        scaler = torch.GradScaler("cpu", init_scale=4.0)
+        for step in range(4):
+            with (model if isinstance(model, DDP) else optimizer).no_sync():
+                for part in range(1 + rank):
+                    scaler.scale(model(batch(rank, 9 + part)[0]).mean()).backward()
+            for factor in (1.0, torch.inf if (rank, step) == (1, 1) else 2.0):
+                scaler.scale(model(batch(rank, step)[0]).square().mean() * factor).backward()
+            scaler.unscale_(optimizer)
+            nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+            scaler.step(optimizer)
+            scaler.update()
+            model.zero_grad()
+        assert scaler.get_scale() == 2.0
+
+    against_ddp(rank, mlp, sgd, loop, sync_gradients=True)
+
+
+@case
+def ddp_wrappers_are_disabled(rank):
+    for method in (methods.LocalSGD(local_steps=4), methods.AllReduceSGD()):
+        expected = mlp()
+        with distribute(expected, sgd(expected), method, sync_gradients=True) as optimizer:
+            clipped(expected, optimizer, rank)
+        for how in ("passed", "before", "inside"):
+            model = mlp()
+            wrapper = None if how == "inside" else DDP(model)
+            with distribute(wrapper if how == "passed" else model, sgd(model), method) as optimizer:
+                wrapper = wrapper or DDP(model)
+                clipped(wrapper, optimizer, rank)
+                with wrapper.no_sync():
+                    backward(wrapper, rank, 0)
+                assert not is_same_on_all_ranks(model[0].weight.grad)
+            assert torch.equal(flat(model), flat(expected)), (method, how)
+            backward(wrapper, rank, 0)
+            assert is_same_on_all_ranks(model[0].weight.grad), "DDP works again after the block"
+
+
+class Experts(nn.ModuleList):
+    """One expert is used always, one rarely, one only on rank 1, and one never."""
+
+    def __init__(self, width=32):
+        super().__init__(mlp(width) for _ in range(4))
+        self.gate = nn.Parameter(torch.ones(1))  # Used, with a gradient of -0.0.
+        self.calls = 0
+
+    def forward(self, inputs):
+        self.calls += 1
+        used = [True, self.calls % 3 == 1, dist.get_rank() == 1, False]
+        gate = self.gate * 0
+        gate.register_hook(lambda gradient: -torch.ones_like(gradient))
+        return gate + sum(expert(inputs) for expert, on in zip(self, used, strict=True) if on)
+
+
+@case
+def unused_parameters(rank):
+    ddp = {"find_unused_parameters": True}
+    against_ddp(rank, Experts, adamw, ddp=ddp)
+    against_ddp(rank, lambda: Experts(8000), adamw, ddp=ddp)
+    against_ddp(rank, Experts, adamw, clipped, ddp=ddp, sync_gradients=True)
+    against_ddp(rank, Experts, adamw, ddp=ddp, method=methods.SyncSGD(servers=2))
+
+
+def convolutional():
+    torch.manual_seed(0)
+    layers = nn.Unflatten(1, (4, 2, 2)), nn.Conv2d(4, 6, 2), nn.Conv2d(6, 4, 1), nn.Flatten()
+    return nn.Sequential(*layers).to(memory_format=torch.channels_last)
+
+
+@case
+def memory_format_and_storage(rank):
+    def check(model):
+        for p, original in zip(model.parameters(), convolutional().parameters(), strict=True):
+            assert (p.stride(), p.untyped_storage().nbytes()) == (original.stride(), p.nbytes)
+
+    def loop(model, optimizer, rank):
+        train(model, optimizer, rank)
+        check(model)
+
+    model = against_ddp(
+        rank, convolutional, lambda m: torch.optim.Adam(m.parameters(), fused=True), loop
+    )
+    check(model)
+    assert all(p.untyped_storage().resizable() for p in model.parameters())
+
+
+@case
+def buffers_agree(rank):
+    def normalized():
+        return nn.Sequential(nn.BatchNorm1d(16), mlp())
+
+    expected, model, inputs = DDP(normalized()), normalized(), batch(9, 0)[0]
+    train(expected, sgd(expected), rank)
+    with torch.no_grad():
+        outputs = expected.eval()(inputs)
+    with distribute(model, sgd(model)) as optimizer:
+        train(model, optimizer, rank, range(3))
+        with torch.inference_mode(), optimizer.consensus():
+            assert is_same_on_all_ranks(model[0].running_mean)
+        train(model, optimizer, rank, range(3, 6))
+    assert_close(model.eval()(inputs), outputs)
+    reestimate_statistics(model, [batch(rank, 0)])
+    assert_close(model[0].running_mean, batch(0, 0)[0].mean(0))
+    if rank == 0:
+        with mock.patch.object(buffers, "GRACE", 0):
+            reestimate_statistics(model, [inputs])
+        assert_close(model[0].running_mean, inputs.mean(0))
+
+
+class Mixed(nn.Sequential):
+    def __init__(self):
+        first, _, last = mlp()
+        super().__init__(first.bfloat16(), nn.LayerNorm(32), last.double())
+
+    def forward(self, inputs):
+        for layer in self:
+            inputs = layer(inputs.to(layer.weight.dtype))
+        return inputs
+
+
+@case
+def mixed_dtypes(rank):
+    against_ddp(rank, Mixed, adamw)
+    against_ddp(rank, Mixed, sgd, clipped, sync_gradients=True)
+
+
+def muon_and_adamw(model):
+    matrices, others = ([p for p in model.parameters() if p.ndim == n] for n in (2, 1))
+    return [torch.optim.Muon(matrices, lr=0.02), torch.optim.AdamW(others, lr=1e-2)]
+
+
+@case
+def several_optimizers(rank):
+    against_ddp(rank, mlp, muon_and_adamw)
+    against_ddp(rank, mlp, muon_and_adamw, method=methods.SyncSGD(servers=2))
+    expected, model = DDP(mlp()), mlp()
+    with expected.join():
+        train(expected, muon_and_adamw(expected), rank, range(4 + 2 * rank))
+    first, second = muon_and_adamw(model)
+    with distribute(model, first) as first, distribute(model, second) as second:
+        train(model, [first, second], rank, range(4 + 2 * rank))
+    assert_close(flat(model), flat(expected))
+
+
+class Embedded(nn.Sequential):
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(nn.Embedding(40, 5, sparse=True), nn.Linear(5, 4))
+
+    def forward(self, inputs):
+        return super().forward((inputs[:, 0].abs() * 100).long() % 40)
+
+
+def sparse_adam(model):
+    return [torch.optim.SparseAdam(model[0].parameters(), lr=0.1), adamw(model[1])]
+
+
+@case
+def sparse_gradients(rank):
+    for make in (sparse_adam, sgd, lambda m: torch.optim.Adagrad(m.parameters())):
+        against_ddp(rank, Embedded, make)
+    against_ddp(rank, Embedded, sparse_adam, sync_gradients=True)
+
+
+@case
+def such_models_resume(rank):
+    for make, make_optimizer in ((Mixed, adamw), (Embedded, sparse_adam), (mlp, muon_and_adamw)):
+        model, resumed, method = make(), make(), methods.DiLoCo(local_steps=4)
+        with distribute(model, make_optimizer(model), method) as optimizer:
+            train(model, optimizer, rank)
+            saved = optimizer.state_dict()
+            train(model, optimizer, rank)
+        with distribute(resumed, make_optimizer(resumed), method) as optimizer:
+            optimizer.load_state_dict(saved)
+            train(resumed, optimizer, rank)
+        assert torch.equal(flat(model), flat(resumed)), make
+
+
+@case
+def uneven_inputs(rank):
+    def scheduled(model, optimizer, rank, steps):
+        for step in steps:
+            optimizer.param_groups[0]["lr"] *= 0.8
+            train(model, optimizer, rank, [step])
+
+    for counts in ((3, 5), (2, 0)):
+        for loop in (scheduled, clipped):
+            expected, model, steps = DDP(mlp()), mlp(), range(counts[rank])
+            with expected.join():
+                loop(expected, sgd(expected), rank, steps)
+            with distribute(model, sgd(model), sync_gradients=loop is clipped) as optimizer:
+                loop(model, optimizer, rank, steps)
+            assert_close(flat(model), flat(expected), (counts, loop))
+
+
+@case
+def uneven_epochs(rank):
+    for method in (
+        methods.AllReduceSGD(),
+        methods.DiLoCo(local_steps=2),
+        methods.StochasticGradientPush(),
+        methods.PowerSGD(),
+    ):
+        model = DDP(mlp())
+        with distribute(model, adamw(model), method) as optimizer:
+            clipped(model, optimizer, rank, range(2 + 3 * rank))
+            with optimizer.consensus():
+                assert is_same_on_all_ranks(flat(model))
+            with model.join():
+                clipped(model, optimizer, rank, range(3 - 2 * rank))
+            assert optimizer.node.round == 8
+            assert is_same_on_all_ranks(flat(model)) or not method.agreed(7)
+            optimizer.load_state_dict(optimizer.state_dict(exact=True))
+
+
+@case
+def no_method_moves_a_parameter_that_is_never_used(rank):
+    moved = []
+    for method in LOOP_METHODS:
+        model = Experts()
+        with distribute(model, adamw(model), method) as optimizer:
+            train(model, optimizer, rank, range(8))
+        if not torch.allclose(flat(model[3]), flat(mlp()), atol=1e-6):
+            moved.append(type(method).__name__)
+    assert moved == [], moved
+
+
+def test_models_save_completely_inside_and_after_the_block(tmp_path):
+    accelerate = pytest.importorskip("accelerate.utils")
+
+    def check():
+        safetensors.torch.save_model(model, tmp_path / "plain")
+        assert_close(safetensors.torch.load_file(tmp_path / "plain"), model.state_dict())
+        kept = accelerate.clean_state_dict_for_safetensors(model.state_dict())
+        assert_close(kept, model.state_dict())
+
+    model = mlp()
+    with distribute(model, adamw(model), methods.DiLoCo()) as optimizer:
+        train(model, optimizer, 0)
+        check()
+    check()
+    with contextlib.suppress(KeyError), distribute(model, optimizer):
+        raise KeyError
+    check()
+
+
+@pytest.mark.parametrize("training", [True, False])
+def test_reestimation_leaves_frozen_layers_untouched(training):
+    model = nn.Sequential(nn.BatchNorm1d(16), nn.BatchNorm1d(16)).train(training)
+    model[0].requires_grad_(False).eval()
+    reestimate_statistics(model, [batch(0, 0)])
+    assert not model[0].running_mean.any()
+    assert_close(model[1].running_mean, batch(0, 0)[0].mean(0))
+    assert [layer.training for layer in model] == [False, training]
+
+
+def test_an_optimizer_that_is_not_distributed_is_detected():
+    model = mlp()
+    with distribute(model, sgd(model[2])) as optimizer:
+        train(model, optimizer, 0)
+        assert torch.equal(model[0].weight, mlp()[0].weight)
+        with pytest.raises(ValueError, match=r"0\.\w+ is not in the optimizer but was updated"):
+            train(model, [optimizer, sgd(model[0])], 0)
+
+
+def test_local_and_mean_clipping_exclude_each_other():
+    model = mlp()
+    with pytest.raises(ValueError, match="cannot be combined with clip_norm"):
+        distribute(model, sgd(model), sync_gradients=True, clip_norm=1.0)
