@@ -39,7 +39,9 @@ def _run(out, cases):
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     os.chdir(out)
     rank, size = rank_and_size()
-    dist.init_process_group("gloo", f"file://{out}/store", timedelta(seconds=60), rank=rank, world_size=size)
+    dist.init_process_group(
+        "gloo", f"file://{out}/store", timedelta(seconds=60), rank=rank, world_size=size
+    )
     failures = 0
     for case in cases:
         try:

@@ -19,7 +19,8 @@ def delay_compensated(
     Products are elementwise. All tensors have shape (d,); lambda may be a scalar. See Zheng et al.
     2017, eq. (5), with the diagonal approximation of section 3.2.
     """
-    return gradient + strength * gradient * gradient * (now - backup)
+    # Written so that -0.0, which marks a missing gradient, keeps its sign.
+    return gradient - (strength * gradient * gradient * (backup - now)).add_(0.0)
 
 
 def mean_square(gradient: Tensor, before: Tensor, decay: float) -> Tensor:

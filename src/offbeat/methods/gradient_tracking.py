@@ -70,7 +70,8 @@ class GradientTracking(DPSGD):
     async def step(self, node: Node) -> None:
         own = node.state(Tracking)
         if own.tracker is None or own.gradient is None:
-            own.tracker = torch.zeros_like(node.parameters)
+            # -0.0 marks parameters that have had no gradient yet.
+            own.tracker = torch.full_like(node.parameters, -0.0)
             own.gradient = torch.zeros_like(node.parameters)
         peers = node.peers(self.topology)
         for peer, weight in peers.out.items():
@@ -90,5 +91,5 @@ class GradientTracking(DPSGD):
             own_weight = 1.0
         # In this order one worker's y is its g to the bit.
         own.tracker = own.tracker - own.gradient + gradient.vector
-        own.gradient = gradient.vector.clone()
+        own.gradient = gradient.vector + 0.0  # Subtracting 0.0, unlike -0.0, keeps the mark.
         node.apply(own.tracker, taken_at=gradient.version)

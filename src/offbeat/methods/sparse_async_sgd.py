@@ -35,7 +35,8 @@ def part_of(indices: Tensor, values: Tensor, span: slice) -> tuple[Tensor, Tenso
 
 def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
     """The vector, of the shape (d,) of `like`, that is `values` at `indices` and else zero."""
-    return torch.zeros_like(like).index_copy_(0, indices.long(), values)
+    # -0.0 marks a missing gradient.
+    return torch.full_like(like, -0.0).index_copy_(0, indices.long(), values)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -284,7 +284,7 @@ def save_when_another_has_left(out: Path) -> None:
                 lambda: optimizer._channel.has_left(1) or None, "rank 1 to leave"
             )
             with pytest.raises(RunError, match="requires all ranks, but rank 1 has exited"):
-                optimizer.state_dict()
+                optimizer.state_dict(exact=True)
             train(model, optimizer)
 
 

@@ -103,8 +103,8 @@ def an_inferred_mesh_with_clipping_equals_ddp(rank):
 def async_sgd_trains(rank):
     for make in (fsdp, tensor_parallel):
         model = make()
-        before = loss(model)
-        with distribute(model, adamw(model), methods.AsyncSGD()) as optimizer:
+        inner, before = adamw(model), loss(model)
+        with distribute(model, inner, methods.AsyncSGD()) as optimizer:
             train(model, optimizer, 0, [0] * (8 + rank // 2))
         assert loss(model) < before / 2
         assert is_same_on_all_ranks(flat(model))

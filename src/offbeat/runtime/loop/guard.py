@@ -34,6 +34,8 @@ class Guard:
         self._foreign = {name: (p, p._version) for name, p in trained.foreign}
         """The parameters outside the optimizer, and their initial versions."""
         self._turns = itertools.cycle(self._foreign)
+        self.expects_write = False
+        """Whether to accept in-place changes made before the next step."""
         _OPEN[self] = set(trained.parameters)
         self._number = self._version = 0
         """The parameter that is looked at next, and its version as the module was given it."""
@@ -70,7 +72,10 @@ class Guard:
                 f"parameter {name} was moved or converted inside the distribute() block and is no "
                 "longer trained; call model.to(...) before distribute()"
             )
-        if parameter._version != self._version:
+        if self.expects_write:
+            self.expects_write = False
+            self._foreign = {key: (p, p._version) for key, (p, _) in self._foreign.items()}
+        elif parameter._version != self._version:
             raise ValueError(
                 f"parameter {name} was modified in place inside the distribute() block, so the "
                 "change would be overwritten or not reach other ranks; load model weights before "

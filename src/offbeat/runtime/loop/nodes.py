@@ -48,6 +48,11 @@ class LoopNode(Node):
     def make_optimizer(self) -> InnerOptimizer:
         return InnerOptimizer(self.parameters, self.layout, self.optimizer_factory, self.dtypes)
 
+    def free_memory(self) -> None:
+        """Drop all tensors now. A finished node is in reference cycles, so it is collected late."""
+        self.parameters.data = self.parameters.new_empty(0)
+        self._optimizer, self._outer, self.saved_outer, self.states = None, {}, {}, {}
+
     async def apply_mean(self, gradient: Gradient) -> None:
         if not self.is_averaged:
             if not (self.in_buckets and self.overwrites_gradient):

@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Generator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import TYPE_CHECKING, Any, NoReturn, Self, cast
 
 import torch
 from torch import Tensor, nn
@@ -37,7 +37,7 @@ from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffer
 from .model.ddp import DisabledWrappers
 from .model.inner_optimizer import clear_hooks, members
 from .model.sharding import require_shardable, shard_group
-from .nodes import Team, applies_mean_gradient, is_large
+from .nodes import LoopNode, Team, applies_mean_gradient, is_large
 from .optimizer_state import Memories, memories, remember_alike, take_over
 from .protocol.channel import RankGone, RankLeft
 from .protocol.join import Join
@@ -144,6 +144,7 @@ class DistributedOptimizer(Optimizer):
                 restart=self._go,
                 ending_on_error=self._ending_on_error,
             )
+            self._cleanup.callback(self._checkpoints.close)
             self._prepare_steps(method)
             self._begin(method, seed)
             self._checkpoints.start()
@@ -216,9 +217,15 @@ class DistributedOptimizer(Optimizer):
             averager.average_after_backward()
         elif sync_gradients is None:
             averager.watch_for_edits()
+
+        def on_found(is_new: bool) -> None:
+            self._guard.expects_write |= is_new  # DDP's constructor broadcasts the parameters.
+            if follows_wrapper:
+                averager.average_after_backward()
+
         wrappers = DisabledWrappers(
             self._trained.parameters,
-            on_found=averager.average_after_backward if follows_wrapper else lambda: None,
+            on_found=on_found,
             on_forward=averager.follow_wrapper,
             join=self.join,
         )
@@ -493,6 +500,9 @@ class DistributedOptimizer(Optimizer):
                 checksum=checksum(self._trained),
                 elapsed=self.host.elapsed,
             ).keep(self._user)
+        if is_large(self._trained):
+            for node in self.host.scheduler.nodes.values():
+                cast(LoopNode, node).free_memory()
         self._has_left = True
 
     def _give_back(self, found: Memories) -> None:

@@ -60,7 +60,7 @@ class UnevenInputs:
             return found if found or is_complete else None
 
         what, poll = (
-            "the other ranks to finish their steps",
+            "the other ranks to finish their steps (all ranks must make this call)",
             POLL_INTERVAL if len(blocks) > 1 else None,
         )
         with contextlib.ExitStack() as stack:

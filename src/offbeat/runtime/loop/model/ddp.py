@@ -23,7 +23,7 @@ class DisabledWrappers:
     """Turns existing and future wrappers of `parameters` into pass-throughs until `restore`.
 
     Args:
-        on_found: Called for each wrapper.
+        on_found: Called for each wrapper, with whether it is being constructed.
         on_forward: Called in each forward pass with whether DDP would average its gradients.
         join: Replaces `DistributedDataParallel.join`.
     """
@@ -32,14 +32,14 @@ class DisabledWrappers:
         self,
         parameters: Collection[Tensor],
         *,
-        on_found: Callable[[], None],
+        on_found: Callable[[bool], None],
         on_forward: Callable[[bool], None],
         join: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
         self._parameters = set(parameters)
         self._on_found, self.on_forward, self.join = on_found, on_forward, join
         for wrapper in _existing_wrappers():
-            self._disable(wrapper, "module", getattr(wrapper, "module", None))
+            self._disable(wrapper, "module", getattr(wrapper, "module", None), is_new=False)
         self._hook = register_module_module_registration_hook(self._disable)
 
     def restore(self) -> None:
@@ -51,13 +51,15 @@ class DisabledWrappers:
                 for name in _OVERRIDES:
                     del vars(wrapper)[name]
 
-    def _disable(self, wrapper: nn.Module, name: str, module: nn.Module | None) -> None:
+    def _disable(
+        self, wrapper: nn.Module, name: str, module: nn.Module | None, *, is_new: bool = True
+    ) -> None:
         if not isinstance(wrapper, DistributedDataParallel) or name != "module" or module is None:
             return
         if not self._parameters.isdisjoint(module.parameters()):
             _BLOCKS.setdefault(wrapper, []).append(self)
             vars(wrapper).update({key: new.__get__(wrapper) for key, new in _OVERRIDES.items()})
-            self._on_found()
+            self._on_found(is_new)
 
 
 def _existing_wrappers() -> list[DistributedDataParallel]:
@@ -66,7 +68,10 @@ def _existing_wrappers() -> list[DistributedDataParallel]:
         return []
     was_frozen = gc.get_freeze_count() > 0
     gc.unfreeze()
-    found = [item for item in gc.get_objects() if issubclass(type(item), DistributedDataParallel)]
+    kinds = [DistributedDataParallel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    found = [item for item in gc.get_referrers(*kinds) if type(item) in kinds]
     if was_frozen:
         gc.freeze()
     return found

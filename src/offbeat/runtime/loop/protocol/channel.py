@@ -183,6 +183,8 @@ class Channel:
                         f"{what} requires all ranks, but rank {rank} reports a missing rank"
                     )
             self.require_all(what, having=words)
+            if awaited not in words:
+                self.require_in_loop(awaited, what)
             return words.get(awaited)
 
         for rank in self.all_others:
@@ -195,7 +197,7 @@ class Channel:
         One that is gone is named first: for want of it others may have gone on, and left.
         """
         awaited = [rank for rank in self.all_others if rank not in having]
-        left = [rank for rank in awaited if self.has_stopped(rank)]
+        left = [rank for rank in awaited if self.has_left(rank)]
         for rank in awaited:
             if rank in self.host.router.departed and rank not in left:
                 raise RankGone(f"{what} requires all ranks, but rank {rank} has disconnected")
