@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
@@ -33,6 +34,8 @@ from .modelled_collectives import Meetings
 
 MOST_WAKES = 100_000
 """Sleeps without a gradient in between before a run counts as endless."""
+LARGE_BYTES = 64 << 20
+"""The size of all workers' parameters from which a garbage collection is worth its time."""
 
 
 class Deadlock(RunError):
@@ -53,6 +56,8 @@ class Simulation(Executor):
     ) -> None:
         self.experiment = experiment
         self.world = World(experiment)
+        if self.world.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
+            gc.collect()  # Earlier simulations hold their tensors in reference cycles.
         self.method = experiment.method
         self.scheduler = Scheduler(self, self.method)
         self.trace = Trace()
