@@ -74,7 +74,7 @@ def next_token(outputs, ids):
     ],
     ids=["tokens", "dict split", "dataset"],
 )
-def test_a_hugging_face_model_with_tied_weights_trains(data, loss):
+def test_a_hugging_face_model_with_tied_weights_trains(data, loss, recwarn, capfd):
     transformers = pytest.importorskip("transformers")
     config = transformers.LlamaConfig(
         vocab_size=64,
@@ -88,11 +88,13 @@ def test_a_hugging_face_model_with_tied_weights_trains(data, loss):
     run = offbeat.simulate(
         DiLoCo(local_steps=4),
         Supervised(model_factory=factory, train=data, test=data, loss_function=loss, batch_size=8),
-        cluster=offbeat.Cluster(workers=2),
-        budget=offbeat.Budget(samples=320),
+        cluster=offbeat.Cluster(workers=4),
+        budget=offbeat.Budget(samples=640),
         optimizer=partial(torch.optim.AdamW, lr=1e-2),
-        evaluate_every=320,
+        evaluate_every=640,
     )
+    assert not recwarn.list
+    assert "performance drop" not in capfd.readouterr().err
     model = factory()
     model.load_state_dict(run.state_dict)
     expected = model(IDS, labels=PADDED).loss.item()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Hashable, Sequence
 from functools import lru_cache
 from textwrap import shorten
@@ -120,7 +121,10 @@ class VmapEvaluator(Evaluator):
             shared = self._shared.get(key)
             if shared is not None and self._is_right(shared, parameters, inputs, targets):
                 return shared
-            program = make_fx(self._batched)(parameters, inputs, targets)
+            with warnings.catch_warnings():
+                # vmap loops over operators that have no batching rule, such as fused attention.
+                warnings.filterwarnings("ignore", "There is a performance drop")
+                program = make_fx(self._batched)(parameters, inputs, targets)
         except Exception as error:
             raise EvaluatorError(
                 "this model's gradients cannot be batched with vmap "
