@@ -96,6 +96,14 @@ def test_integer_targets_are_classes_if_there_are_few(path):
     assert CSV(path=path, target="HouseId").classes == []
 
 
+def test_doubtful_categories_are_pointed_out(path, capsys):
+    path.write_text("cost,y\n" + "$5,yes\n$7,no\n$9,Yes\n" * 3)
+    assert CSV(path=path, target="y").classes == ["Yes", "no", "yes"]
+    notes = capsys.readouterr().err
+    assert "'$5' is read as a category" in notes
+    assert "'Yes' and 'yes' are read as different categories" in notes
+
+
 def test_a_command_repeats_from_its_saved_config(path, tmp_path, capsys):
     command = f"""simulate --method AsyncSGD --cluster.workers 2 --budget.samples 96 --problem CSV
         --problem.path {path} --problem.target price --problem.ignore garden,city

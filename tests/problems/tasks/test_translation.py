@@ -80,8 +80,8 @@ def test_the_vocabulary_is_deterministic_and_covers_unseen_text():
 
 def test_lines_stay_aligned(tmp_path):
     (tmp_path / "a").write_text("a\u2028b\n\nc\n", encoding="utf-8")
-    (tmp_path / "b").write_text("1\n2\n3")
-    assert read_pairs(tmp_path / "a", tmp_path / "b") == [("a\u2028b", "1"), ("c", "3")]
+    (tmp_path / "b").write_text("1\n2\na\u0308", encoding="utf-8")
+    assert read_pairs(tmp_path / "a", tmp_path / "b") == [("a\u2028b", "1"), ("c", "ä")]
     (tmp_path / "b").write_text("1\n3\n")
     with pytest.raises(ValueError, match=r"a has 3 lines but .*b has 2"):
         read_pairs(tmp_path / "a", tmp_path / "b")

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Collection, Sequence
 from typing import Any, Literal
+from unicodedata import normalize
 
 import numpy as np
 import torch
@@ -10,12 +11,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.problem import DataError
+from offbeat.problems.tasks.common import note
 from offbeat.util.tables import MISSING, Table
 
 Task = Literal["auto", "classification", "regression"]
 MAX_INFERRED_CLASSES = 20
 """An integer target with more distinct values is taken to be a regression target."""
 _MISSING_TEXT = MISSING - {"-", "none"}
+_AMOUNT = re.compile(r"-?[$€£¥] ?-?\d[\d.,]*|-?\d[\d.,]* ?[^\d.,]{1,4}")
 _IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
 
 
@@ -37,6 +40,19 @@ def is_uninformative(table: Table, name: str) -> bool:
     return len(set(cells)) == len(cells)
 
 
+def _note_doubtful_categories(table: Table, name: str) -> None:
+    """Point out categories that look like numbers with units, or spellings of one value."""
+    values, where = sorted(set(categories(table, name)) - {""}), f"{table.source}, column {name!r}"
+    if values and all(map(_AMOUNT.fullmatch, values)):
+        note(f"{where}: {values[0]!r} is read as a category; remove the units to get numbers")
+    seen: dict[str, str] = {}
+    for value in values:
+        other = seen.setdefault(normalize("NFKC", value).casefold().rstrip("."), value)
+        if other != value:
+            note(f"{where}: {other[:40]!r} and {value[:40]!r} are read as different categories")
+            return
+
+
 class Features:
     """Imputation, scaling and one-hot encoding, fitted to the training `rows` only."""
 
@@ -53,6 +69,8 @@ class Features:
 
         self.numeric = [n for n in names if n not in categorical and table.is_numeric(n)]
         self.categorical = [n for n in names if n not in self.numeric]
+        for name in self.categorical:
+            _note_doubtful_categories(table, name)
         self._scaler: Any = StandardScaler()
         self._imputer: Any = SimpleImputer(
             strategy="median", add_indicator=True, keep_empty_features=True
@@ -109,6 +127,8 @@ class Target:
             few = repeated and len(distinct) <= MAX_INFERRED_CLASSES
             task = "classification" if few and all(v % 1 == 0 for v in distinct) else "regression"
         self.classes = [] if task == "regression" else distinct
+        if not self._numeric:
+            _note_doubtful_categories(table, name)
 
     def encode(self, table: Table) -> tuple[Tensor, Tensor]:
         """Return the rows that have a target, and their class indices or float64 values."""

@@ -21,8 +21,20 @@ from offbeat.problems.problem import Data, DataError, Summary
 from offbeat.problems.tasks.common import VARIES, check_at_least, note, store_paths_as_text
 
 TEST_FRACTION = 0.2
-EXTENSIONS = (".jpg", ".jpeg", ".jfif", ".png", ".bmp", ".gif", ".webp", ".tif", ".tiff")
-EXTENSIONS += (".ppm", ".pgm", ".avif")
+EXTENSIONS = (
+    ".jpg",
+    ".jpeg",
+    ".jfif",
+    ".png",
+    ".bmp",
+    ".gif",
+    ".webp",
+    ".tif",
+    ".tiff",
+    ".ppm",
+    ".pgm",
+    ".avif",
+)
 _SPLIT_NAMES = (("train", "training"), ("val", "valid", "validation"), ("test", "testing"))
 _IMAGENET_MEANS, _IMAGENET_DEVIATIONS = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
@@ -105,7 +117,7 @@ def read_image(path: str, size: int) -> Tensor:
             raise ValueError("floating-point pixels have no defined range")
         if image.mode.startswith("I"):  # `convert` would clip 16-bit pixels at 255.
             image = Image.fromarray((np.asarray(image) >> 8).clip(0, 255).astype(np.uint8))
-        if image.has_transparency_data:
+        if image.mode.endswith("A") or "transparency" in image.info:
             white = Image.new("RGBA", image.size, "white")
             image = Image.alpha_composite(white, image.convert("RGBA"))
         image = ImageOps.fit(image.convert("RGB"), (size, size), Image.Resampling.BILINEAR)

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
+from unicodedata import normalize
 
 import torch
 from torch import Tensor
@@ -87,7 +88,7 @@ def find_side(prefix: str, language: str) -> Path | None:
 def read_pairs(source: Path, target: Path) -> list[tuple[str, str]]:
     """Read two line-aligned files, skipping pairs in which either line is blank."""
     sides = [read_lines(path, "text") for path in (source, target)]
-    sources, targets = ([line.strip() for line in side] for side in sides)
+    sources, targets = ([normalize("NFC", line.strip()) for line in side] for side in sides)
     if any(sources[len(targets) :]) or any(targets[len(sources) :]):
         raise DataError(
             f"{source} has {len(sources):,} lines but {target} has {len(targets):,}; "
