@@ -22,6 +22,8 @@ from offbeat.analysis import (
     sensitivity,
     spectral_density,
 )
+from offbeat.models.linear import SparseLinear
+from offbeat.problems.least_squares import LinearModel
 
 MEASURES = [
     partial(ball_sharpness, radius=0.1, directions=2),
@@ -134,6 +136,10 @@ def test_sensitivity_of_least_squares():
     assert result == pytest.approx(
         {f"weight[0,{k}]": v for k, v in enumerate([*expected, 0])}, rel=1e-4
     )
+    sparse = torch.stack([torch.arange(3.0).expand(40, 3), x], dim=-1)
+    for model, inputs in (LinearModel(3, x.dtype), x), (SparseLinear(3), sparse):
+        result = sensitivity(model, F.mse_loss, [(inputs, torch.zeros(40))])
+        assert list(result.values()) == pytest.approx(expected, rel=1e-4)
 
 
 @pytest.mark.parametrize("by", ["coordinate", "layer"])

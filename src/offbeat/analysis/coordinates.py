@@ -10,6 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from ..models.linear import SparseLinear
+from ..problems.least_squares import LinearModel
 from .objective import Batches, LossFunction, Objective, objective, require_at_least
 
 MAX_COORDINATES = 256
@@ -67,7 +69,7 @@ def _inverse_scales(f: Objective) -> Tensor:
     counts: Counter[str] = Counter()
 
     def record(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
-        name, weight = names[id(layer.weight)], layer.weight
+        name, weight = names[id(layer.weight)], torch.atleast_2d(layer.weight)
         inputs = (*args, *kwargs.values())[0].detach().movedim(1 - weight.ndim, -1)
         rows = inputs.reshape(-1, inputs.shape[-1])  # (positions, channels)
         groups = getattr(layer, "groups", 1)
@@ -75,11 +77,19 @@ def _inverse_scales(f: Objective) -> Tensor:
         grouped += rows.square().sum(0).view(groups, 1, -1, 1)
         counts[name] += len(rows)
 
+    def record_sparse(layer: Any, args: tuple[Tensor, ...], scores: Tensor) -> None:
+        name, entries = names[id(layer.weights.weight)], args[0].reshape(-1, 2)
+        values = entries[:, 1:].square().expand(-1, squares[name].shape[1]).to(f.center)
+        squares[name].index_add_(0, entries[:, 0].long(), values)
+        counts[name] += len(scores)
+
     with ExitStack() as hooks:
         for layer in f.model.modules():
-            standard = isinstance(layer, nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
+            standard = isinstance(layer, LinearModel | nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
             if standard and id(layer.weight) in names:
                 hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
+            elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names:
+                hooks.enter_context(layer.register_forward_hook(record_sparse))
         # With gradients enabled, Transformer layers do not take their fused path around the hooks.
         for _ in f.batch_losses(f.center):
             pass
