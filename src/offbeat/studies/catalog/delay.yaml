@@ -33,10 +33,10 @@ parts:
     arms: &optimizers
       SGDM:
         optimizer: SGD(momentum=0.9)
-        let: {samples: {smoke: 320, laptop: 16000, paper: 1800000}, unstable_lr: 0.032}
+        let: {samples: {smoke: 320, laptop: 16000, paper: 1800000}, unstable_lr: 0.01}
       Adam:
         optimizer: Adam
-        let: {samples: {smoke: 320, laptop: 16000, paper: 1200000}, unstable_lr: 0.01}
+        let: {samples: {smoke: 320, laptop: 16000, paper: 1200000}, unstable_lr: 0.0032}
     over:
       delay: {smoke: [8], laptop: [0, 1, 4, 8, 16], paper: [0, 1, 2, 4, 6, 8, 16, 32, 128, 256]}
       optimizer.lr: &learning_rates
@@ -67,7 +67,7 @@ parts:
     arms: *optimizers
     settings:
       delay: 8
-      # Three times the smallest learning rate that fails at this delay in the paper.
+      # The smallest learning rate that fails at this delay in the paper.
       optimizer.lr: "{{ unstable_lr }}"
       evaluate_every: {default: "{{ samples // 10 }}", smoke: 160}
     over:
@@ -96,7 +96,7 @@ parts:
       optimizer.lr: 0.0001
       cluster.compute: Normal(seconds=1.0, deviation=0.2)
       budget.samples: {smoke: 20, default: "{{ 25 * workers }}"}
-      evaluate_every: 100000
+      let: {samples: 100000}  # no intermediate evaluations
     over:
       workers: {smoke: [2], default: [2, 9, 33, 257]}
     measures:
@@ -156,7 +156,7 @@ figures:
   long: {title: Long delays with tuned learning rates, kind: bar, of: {part: long}, x: delay, y: accuracy}
   warmup:
     title: Warm-up to an unstable learning rate
-    caption: Delay 8. The learning rate reaches 0.032 (SGDM) or 0.01 (Adam) halfway through the run.
+    caption: Delay 8. The learning rate reaches 0.01 (SGDM) or 0.0032 (Adam) halfway through the run.
     kind: curve
     of: {part: warmup}
     x: epoch

@@ -1,0 +1,127 @@
+question: Do LARS and LAMB keep their accuracy as the batch size grows?
+description: >-
+  A LeNet is trained on CIFAR-100. Optuna tunes the learning rate, batch size, momentum (beta1 for
+  AdamW), weight decay and cosine T_max of two baselines: momentum SGD (SGDM) and AdamW. The batch size
+  then grows at a fixed number of epochs, with the learning rate either retuned or fixed.
+notes:
+  - LARS takes its momentum, weight decay and T_max from SGDM, and LAMB from AdamW.
+  - Every run warms up for 10% of its epochs. t_max is the length of the cosine schedule relative to the run.
+  - laptop: >-
+      Scaled down to the first 10 classes of CIFAR-100 at 16×16 pixels (4,500 training, 500 validation
+      and 1,000 test images), a LeNet with 8 channels instead of 64, and 12 epochs instead of 150,
+      without augmentation. Chance is 10%, so compare trends with the published numbers, not levels.
+    paper: The published network, augmentation and 150 epochs. The search ranges are our choice.
+settings:
+  let: {epochs: {smoke: 0.2, laptop: 12, paper: 150}}
+  problem:
+    smoke: Digits
+    laptop: CIFAR100(num_classes=10, size=16, width=8)
+    paper: CIFAR100(augment=True)
+  method: SGD
+  workers: 1
+  budget.epochs: "{{ epochs }}"
+  schedule: Cosine
+  schedule.epochs: "{{ t_max * epochs }}"
+  schedule.warmup_epochs: "{{ epochs / 10 }}"
+  evaluate_every: {default: 18000, paper: 450000}
+  evaluate_train: 1024
+labels: {accuracy: test accuracy, problem.batch_size: batch size}
+parts:
+  baseline:
+    title: Baselines tuned with Optuna
+    arms:
+      SGDM:
+        optimizer: &sgdm "SGD(momentum={{ momentum }})"
+        tune:
+          optimizer.lr: {low: {default: 0.01, paper: 0.001}, high: 0.2, log: true}
+          optimizer.weight_decay: {low: 0.0001, high: 0.01, log: true}
+      AdamW:
+        optimizer: &adamw "AdamW(betas=[{{ momentum }}, 0.999])"
+        tune:
+          optimizer.lr: {low: {default: 0.001, paper: 0.0001}, high: 0.02, log: true}
+          optimizer.weight_decay: {low: 0.003, high: 0.3, log: true}
+    tune:
+      trials: {smoke: 1, laptop: 12, paper: 100}
+      by: accuracy
+      over:
+        problem.batch_size: {low: 32, high: 128, log: true}
+        momentum: {low: 0.7, high: 0.95}
+        t_max: {low: 0.8, high: 1.5}
+  growth:
+    title: Learning rate tuned for each batch size
+    arms: &optimizers
+      SGDM:
+        optimizer: *sgdm
+        reuse: {part: baseline, arm: SGDM}
+        tune: {optimizer.lr: {smoke: null, default: [0.05, 0.1, 0.2]}}
+      AdamW:
+        optimizer: *adamw
+        reuse: {part: baseline, arm: AdamW}
+        tune: {optimizer.lr: {smoke: null, default: [0.005, 0.01, 0.02]}}
+      LARS:
+        optimizer: "LARS(momentum={{ momentum }}, trust_coefficient={{ trust }})"
+        # Biases use the global learning rate, which short runs would make too large at 0.001.
+        let: {trust: {default: 0.02, paper: 0.001}}
+        reuse: {part: baseline, arm: SGDM}
+        tune: {optimizer.lr: {smoke: null, default: [0.25, 0.5, 1.0]}}
+      LAMB:
+        optimizer: "LAMB(betas=[{{ momentum }}, 0.999])"
+        reuse: {part: baseline, arm: AdamW}
+        tune: {optimizer.lr: {smoke: null, default: [0.02, 0.04, 0.08]}}
+    over: &batch_sizes
+      problem.batch_size: {smoke: [128], laptop: [64, 256, 1024], paper: [64, 128, 256, 512, 1024, 2048, 4096, 8192]}
+    tune: {by: accuracy, extend: {default: 3, paper: 8}}
+    measures: &drop
+      drop: {value: "ref('accuracy', batch_size='min') - accuracy", label: accuracy lost from the smallest batch size, unit: "%"}
+  fixed:
+    title: Learning rate tuned for the smallest batch size only
+    arms: *optimizers
+    over: *batch_sizes
+    tune: {by: accuracy, extend: {default: 3, paper: 8}, at: {batch_size: min}}
+    measures: *drop
+claims:
+  - claim: At the largest batch size, tuned LARS and LAMB are more accurate than tuned momentum SGD
+    measure: accuracy
+    of: {part: growth, arm: [LARS, LAMB], batch_size: max}
+    is: higher
+    than: {arm: SGDM}
+  - claim: Tuned LARS and LAMB lose less than two points of accuracy from the smallest to the largest batch size
+    measure: drop
+    of: {part: growth, arm: [LARS, LAMB], batch_size: max}
+    is: lower
+    than: 0.02
+  - claim: At the largest batch size, tuned LAMB is more accurate than tuned AdamW
+    measure: accuracy
+    of: {part: growth, arm: LAMB, batch_size: max}
+    is: higher
+    than: {arm: AdamW}
+  - claim: With a fixed learning rate, the other optimizers lose less accuracy than momentum SGD
+    measure: drop
+    of: {part: fixed, arm: [AdamW, LARS, LAMB], batch_size: max}
+    is: lower
+    than: {arm: SGDM}
+  - claim: The SGDM baseline is more accurate than the AdamW baseline
+    measure: accuracy
+    of: {part: baseline, arm: SGDM}
+    is: higher
+    than: {arm: AdamW}
+figures:
+  large-batch: {title: Learning rate tuned for each batch size, of: {part: growth}, x: batch_size, y: [accuracy, train_loss], log: x}
+  fixed: {title: Fixed learning rate, of: {part: fixed}, x: batch_size, y: [accuracy, train_loss], log: x}
+published:
+  - source: Politecnico di Torino course project on distributed learning (not peer reviewed)
+    note: Accuracy on all 100 classes after 150 epochs. Learning rates are fixed as the batch size grows.
+    measure: accuracy
+    rows:
+      - {label: SGDM baseline, value: 56.6% (validation), of: {part: baseline, arm: SGDM}}
+      - {label: AdamW baseline, value: 49.9% (validation), of: {part: baseline, arm: AdamW}}
+      - {label: "SGDM, batch size 256", value: 43.75%, of: {part: fixed, arm: SGDM, batch_size: 256}}
+      - {label: "SGDM, batch size 1024", value: 34.53%, of: {part: fixed, arm: SGDM, batch_size: 1024}}
+      - {label: "AdamW, batch size 256", value: 48.30%, of: {part: fixed, arm: AdamW, batch_size: 256}}
+      - {label: "AdamW, batch size 1024", value: 46.27%, of: {part: fixed, arm: AdamW, batch_size: 1024}}
+      - {label: "LARS, batch size 256", value: 44.36%, of: {part: fixed, arm: LARS, batch_size: 256}}
+      - {label: "LARS, batch size 1024", value: 41.85%, of: {part: fixed, arm: LARS, batch_size: 1024}}
+      - paper: {label: "LARS, batch size 8192", value: 30.88%, of: {part: fixed, arm: LARS, batch_size: 8192}}
+      - {label: "LAMB, batch size 256", value: 45.67%, of: {part: fixed, arm: LAMB, batch_size: 256}}
+      - {label: "LAMB, batch size 1024", value: 45.09%, of: {part: fixed, arm: LAMB, batch_size: 1024}}
+      - paper: {label: "LAMB, batch size 8192", value: 40.64%, of: {part: fixed, arm: LAMB, batch_size: 8192}}

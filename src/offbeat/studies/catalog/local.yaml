@@ -1,0 +1,141 @@
+question: How much accuracy do local steps cost, and do post-local SGD, SlowMo or DiLoCo recover it?
+description: >-
+  The momentum SGD baseline of the large-batch study, a LeNet on CIFAR-100, is split over simulated
+  workers that average their parameters every few steps. All runs process the same number of samples.
+  Momentum, weight decay and schedule come from the baseline; learning rates are retuned.
+notes:
+  - Shards are IID. Post-local SGD switches to local steps halfway through the run.
+  - Every method uses momentum SGD as its inner optimizer. The DiLoCo paper uses AdamW and 500 local steps.
+  - laptop: >-
+      Scaled down to the first 10 classes of CIFAR-100 at 16×16 pixels (4,500 training, 500 validation
+      and 1,000 test images), a LeNet with 8 channels instead of 64, and 12 epochs instead of 150,
+      without augmentation. Chance is 10%, so compare trends with the published numbers, not levels.
+    paper: The published network, augmentation and 150 epochs. The search ranges are our choice.
+settings:
+  let: {epochs: {smoke: 0.2, laptop: 12, paper: 150}}
+  problem:
+    smoke: Digits
+    laptop: CIFAR100(num_classes=10, size=16, width=8)
+    paper: CIFAR100(augment=True)
+  method: SGD
+  workers: 1
+  budget.epochs: "{{ epochs }}"
+  schedule: Cosine
+  schedule.epochs: "{{ t_max * epochs }}"
+  schedule.warmup_epochs: "{{ epochs / 10 }}"
+  evaluate_every: {default: 18000, paper: 450000}
+  evaluate_train: 1024
+labels: {accuracy: test accuracy, method.local_steps: local steps}
+measures:
+  traffic: {value: bytes / 1e6, label: data sent, unit: MB}
+# The baseline must match that of large-batch.yaml.
+parts:
+  baseline:
+    title: Baseline tuned with Optuna
+    arms:
+      SGDM:
+        optimizer: &sgdm "SGD(momentum={{ momentum }})"
+        tune:
+          optimizer.lr: {low: {default: 0.01, paper: 0.001}, high: 0.2, log: true}
+          optimizer.weight_decay: {low: 0.0001, high: 0.01, log: true}
+    tune:
+      trials: {smoke: 1, laptop: 12, paper: 100}
+      by: accuracy
+      over:
+        problem.batch_size: {low: 32, high: 128, log: true}
+        momentum: {low: 0.7, high: 0.95}
+        t_max: {low: 0.8, high: 1.5}
+  grid:
+    title: Local SGD by workers and local steps
+    settings: &local
+      reuse: {part: baseline, arm: SGDM}
+      optimizer: *sgdm
+      problem.batch_size: {default: 32, paper: 64}
+      method: LocalSGD
+    over:
+      workers: {smoke: [2], default: [2, 4, 8]}
+      method.local_steps: {smoke: [2], laptop: [4, 16, 64], paper: [4, 8, 16, 32, 64]}
+    tune:
+      over: &learning_rates {optimizer.lr: {smoke: null, default: [0.05, 0.1, 0.2]}}
+      by: accuracy
+      at: {local_steps: {smoke: 2, default: 16}}
+      extend: {default: 3, paper: 8}
+  methods:
+    title: {smoke: Methods, default: Methods with 8 workers and 16 local steps}
+    settings:
+      <<: *local
+      workers: {smoke: 2, default: 8}
+      let:
+        period: {smoke: 2, default: 16}
+        halfway: {smoke: 2, laptop: 105, paper: 6592}  # steps per worker
+    arms:
+      All-reduce: {method: AllReduceSGD}
+      Local SGD: {method.local_steps: "{{ period }}"}
+      Post-local SGD: {method: "PostLocalSGD(local_steps={{ period }}, switch={{ halfway }})"}
+      SlowMo:
+        method: "SlowMo(inner=LocalSGD(local_steps={{ period }}), period={{ period }})"
+        # Tuning the odds m / (1 - m) keeps the momentum m below 1 when the grid is extended.
+        method.beta: &outer_momentum "{{ momentum_odds / (1 + momentum_odds) }}"
+        tune: &odds {momentum_odds: {smoke: [1.0], default: [1.0, 3.0]}}
+      DiLoCo:
+        method: "DiLoCo(local_steps={{ period }})"
+        method.outer_momentum: *outer_momentum
+        tune: *odds
+    tune: {over: *learning_rates, by: accuracy, extend: {default: 2, paper: 8}}
+claims:
+  - claim: With 8 workers, Local SGD ends less than two points of accuracy below the single-worker baseline
+    measure: accuracy
+    of: {part: grid, workers: max}
+    is: higher
+    than: {part: baseline, arm: SGDM}
+    margin: -0.02
+  - claim: Going from 4 to 64 local steps costs less than two points of accuracy
+    measure: accuracy
+    of: {part: grid, local_steps: max}
+    is: higher
+    than: {local_steps: min}
+    margin: -0.02
+  - claim: Going from 4 to 64 local steps cuts communication more than tenfold
+    measure: traffic
+    of: {part: grid, local_steps: max}
+    is: lower
+    than: {local_steps: min}
+    factor: 0.1
+  - claim: SlowMo and DiLoCo reach a lower training loss than Local SGD
+    measure: train_loss
+    of: {part: methods, arm: [SlowMo, DiLoCo]}
+    is: lower
+    than: {arm: Local SGD}
+  - claim: SlowMo and DiLoCo are more accurate than Local SGD
+    measure: accuracy
+    of: {part: methods, arm: [SlowMo, DiLoCo]}
+    is: higher
+    than: {arm: Local SGD}
+  - claim: Post-local SGD is more accurate than all-reduce SGD
+    measure: accuracy
+    of: {part: methods, arm: Post-local SGD}
+    is: higher
+    than: {arm: All-reduce}
+figures:
+  local: {title: Local SGD by workers and local steps, of: {part: grid}, x: local_steps, y: [accuracy, traffic], log: [x, traffic]}
+  methods: {title: Methods compared, kind: bar, of: {part: methods}, x: arm, y: [accuracy, train_loss, traffic]}
+published:
+  - source: Politecnico di Torino course project on distributed learning (not peer reviewed)
+    note: Test accuracy on all 100 classes after 150 epochs.
+    measure: accuracy
+    rows:
+      - {label: One worker, value: 51.53%, of: {part: baseline, arm: SGDM}}
+      - {label: "2 workers, 4 local steps", value: 51.93%, of: {part: grid, workers: 2, local_steps: 4}}
+      - {label: "2 workers, 64 local steps", value: 52.53%, of: {part: grid, workers: 2, local_steps: 64}}
+      - {label: "4 workers, 4 local steps", value: 51.10%, of: {part: grid, workers: 4, local_steps: 4}}
+      - {label: "4 workers, 64 local steps", value: 51.48%, of: {part: grid, workers: 4, local_steps: 64}}
+      - {label: "8 workers, 4 local steps", value: 50.55%, of: {part: grid, workers: 8, local_steps: 4}}
+      - {label: "8 workers, 64 local steps", value: 51.47%, of: {part: grid, workers: 8, local_steps: 64}}
+  - source: Wang et al., SlowMo, ICLR 2020
+    note: Validation accuracy of ResNet-18 on CIFAR-10 with 32 workers and 12 local steps, after 200 epochs.
+    measure: accuracy
+    of: {part: methods}
+    rows:
+      - {label: All-reduce, value: 92.66%, of: {arm: All-reduce}}
+      - {label: Local SGD, value: 91.73%, of: {arm: Local SGD}}
+      - {label: SlowMo, value: 93.20%, of: {arm: SlowMo}}
