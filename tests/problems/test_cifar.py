@@ -241,6 +241,38 @@ def test_the_model_takes_bytes():
     assert CIFAR100().model()(images).shape == (2, 100)
 
 
+def test_classes_size_and_test_limit_reduce_the_data(tmp_path, monkeypatch):
+    monkeypatch.setattr(CIFAR100, "published", HUNDRED)
+    content = records([(0, label) for label in (9, 1, 3, 0, 2, 50, 1, 0)])
+    write(tmp_path, {"train.bin": content, "test.bin": content})
+    full = CIFAR100(data_dir=str(tmp_path))
+    data = replace(full, num_classes=3, size=16, limit=4, test_limit=3).data()
+    assert sorted([*data.train.targets, *data.validation.targets]) == [0, 1, 1, 2]
+    assert data.test.targets.tolist() == [1, 0, 2]
+    blocks = full.data().test.inputs[[1, 3, 4]].float().view(3, 3, 16, 2, 16, 2)
+    torch.testing.assert_close(data.test.inputs, blocks.mean((3, 5)).round().byte())
+    assert len(replace(full, test_limit=100).data().test) == COUNT
+
+
+@pytest.mark.parametrize("network", ["lenet5", "course-lenet", "resnet8-gn", "mlp"])
+def test_networks_match_the_reduced_data(network):
+    model = CIFAR100(network=network, num_classes=7, size=16).model()
+    assert model(torch.zeros(2, 3, 16, 16, dtype=torch.uint8)).shape == (2, 7)
+
+
+def test_width_scales_every_hidden_layer_of_course_lenet():
+    biases = [p for p in CIFAR100(width=8).model().parameters() if p.ndim == 1]
+    assert [len(bias) for bias in biases] == [8, 8, 48, 24, 100]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("num_classes", 1), ("num_classes", 11), ("size", 20), ("test_limit", 0)]
+)
+def test_invalid_reductions_are_rejected(name, value):
+    with pytest.raises(ValueError, match=f"{name} must be .*, not {value}"):
+        CIFAR10(**{name: value})
+
+
 # Not in ../shared/data, which has it in a packed form of its own.
 UNPACKED = Path(os.environ.get("OFFBEAT_DATA", REAL_DATA))
 

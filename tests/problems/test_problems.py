@@ -136,7 +136,7 @@ def test_problems_can_be_built_by_name_and_fields():
         (lambda: MNIST(validation=1.0), "validation must be a fraction .* not 1.0"),
         (lambda: MNIST(batch_size=-1), "batch_size must be at least 1, not -1"),
         (lambda: MNIST(limit=1), "limit must be at least 2 or None, not 1"),
-        (lambda: MNIST(width=8), "width applies only to ResNets, not to network lenet5"),
+        (lambda: MNIST(width=8), "width applies only to ResNets and course-lenet"),
         (lambda: FashionMNIST(network="resnet8-gn", width=0), "width must be at least 1, not 0"),
         (lambda: CIFAR10(batches=6), "batches must be from 1 to 5, not 6"),
         (lambda: CIFAR100(limit=0), "limit must be at least 2 or None, not 0"),

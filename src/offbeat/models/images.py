@@ -14,42 +14,45 @@ ImageNetwork = Literal[
 ]
 
 RESNET_WIDTH = 16
+COURSE_LENET_WIDTH = 64
 MLP_WIDTH = 64
 
 
 def image_network(
     name: ImageNetwork, shape: tuple[int, int, int], classes: int, width: int | None = None
 ) -> nn.Module:
-    """Create a network for images of `shape` (channels, p, p), where p is 28 or 32.
+    """Create a network for images of `shape` (channels, p, p), where p is 16, 28 or 32.
 
-    `width` is the number of channels in the first ResNet stage (default: 16).
+    `width` is the number of channels in the first layer: by default 16, or 64 for course-lenet.
 
     Raises:
         ValueError: if `width` is below 1, or is given for a network that has no such setting.
     """
     check_width(name, width)
-    return IMAGE_NETWORKS[name](shape, classes, RESNET_WIDTH if width is None else width)
+    default = COURSE_LENET_WIDTH if name == "course-lenet" else RESNET_WIDTH
+    return IMAGE_NETWORKS[name](shape, classes, default if width is None else width)
 
 
 def check_width(name: ImageNetwork, width: int | None) -> None:
     """Raise ValueError unless that network can have that width."""
     if width is None:
         return
-    if not name.startswith("resnet"):
-        raise ValueError(f"width applies only to ResNets, not to network {name}")
+    if name in ("lenet5", "mlp"):
+        raise ValueError(f"width applies only to ResNets and course-lenet, not to network {name}")
     if width < 1:
         raise ValueError(f"width must be at least 1, not {width}")
 
 
-def _padding(shape: tuple[int, int, int]) -> int:
-    """So that images of 28x28 pixels give as many features as those of 32x32."""
-    return (32 - shape[-1]) // 2
+def _padding(shape: tuple[int, int, int]) -> dict[str, int]:
+    """Return LeNet's padding arguments: 16x16 images are padded to 20x20, others to 32x32."""
+    padded_size = 20 if shape[-1] == 16 else 32
+    return {"padding": (padded_size - shape[-1]) // 2, "padded_size": padded_size}
 
 
 IMAGE_NETWORKS: dict[ImageNetwork, Callable[[tuple[int, int, int], int, int], nn.Module]] = {
-    "lenet5": lambda shape, classes, width: lenet5(shape[0], classes, padding=_padding(shape)),
+    "lenet5": lambda shape, classes, width: lenet5(shape[0], classes, **_padding(shape)),
     "course-lenet": lambda shape, classes, width: course_lenet(
-        shape[0], classes, padding=_padding(shape)
+        shape[0], classes, width=width, **_padding(shape)
     ),
     "resnet8-gn": lambda shape, classes, width: ResNet(
         8, shape[0], classes, width=width, norm="group"

@@ -1,15 +1,22 @@
-"""LeNets for images of 28x28 and 32x32 pixels."""
+"""LeNets for small square images."""
 
 from collections import OrderedDict
 
 from torch import nn
 
 
-def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequential:
+def _positions(padded_size: int) -> int:
+    """Return the pixels left after two 5x5 convolutions, each followed by 2x2 pooling."""
+    return (((padded_size - 4) // 2 - 4) // 2) ** 2
+
+
+def lenet5(
+    channels: int = 1, classes: int = 10, *, padding: int = 2, padded_size: int = 32
+) -> nn.Sequential:
     """LeNet-5 with ReLUs and max-pooling: (N, channels, p, p) to logits (N, classes).
 
-    p is 28 with a `padding` of 2 and 32 with none. It has 61,706 parameters for one channel and
-    ten classes. The layers' sizes are those of LeCun, Bottou, Bengio, Haffner (1998), figure 2.
+    p is `padded_size` - 2 * `padding`. With the default arguments, it has 61,706 parameters.
+    The layers' sizes are those of LeCun, Bottou, Bengio, Haffner (1998), figure 2.
     Differences: ReLU replaces tanh, max-pooling replaces learned subsampling, the second
     convolution uses all input channels, and the last layer is linear.
     """
@@ -22,7 +29,7 @@ def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequ
             relu2=nn.ReLU(),
             pool2=nn.MaxPool2d(2),
             flatten=nn.Flatten(),
-            linear1=nn.Linear(400, 120),
+            linear1=nn.Linear(16 * _positions(padded_size), 120),
             relu3=nn.ReLU(),
             linear2=nn.Linear(120, 84),
             relu4=nn.ReLU(),
@@ -31,26 +38,33 @@ def lenet5(channels: int = 1, classes: int = 10, *, padding: int = 2) -> nn.Sequ
     )
 
 
-def course_lenet(channels: int = 3, classes: int = 100, *, padding: int = 0) -> nn.Sequential:
+def course_lenet(
+    channels: int = 3,
+    classes: int = 100,
+    *,
+    padding: int = 0,
+    padded_size: int = 32,
+    width: int = 64,
+) -> nn.Sequential:
     """The wide LeNet of course projects on CIFAR: (N, channels, p, p) to logits (N, classes).
 
     Two 5x5 convolutions with 64 channels, each with ReLU and 2x2 max-pooling, and linear
     layers of 1600-384-192-classes with ReLUs between; p as for `lenet5`. 815,332 parameters for
-    CIFAR-100.
+    CIFAR-100. `width` sets the channels, and scales the hidden linear layers in proportion.
     """
     return nn.Sequential(
         OrderedDict(
-            conv1=nn.Conv2d(channels, 64, 5, padding=padding),
+            conv1=nn.Conv2d(channels, width, 5, padding=padding),
             relu1=nn.ReLU(),
             pool1=nn.MaxPool2d(2),
-            conv2=nn.Conv2d(64, 64, 5),
+            conv2=nn.Conv2d(width, width, 5),
             relu2=nn.ReLU(),
             pool2=nn.MaxPool2d(2),
             flatten=nn.Flatten(),
-            linear1=nn.Linear(1600, 384),
+            linear1=nn.Linear(width * _positions(padded_size), 6 * width),
             relu3=nn.ReLU(),
-            linear2=nn.Linear(384, 192),
+            linear2=nn.Linear(6 * width, 3 * width),
             relu4=nn.ReLU(),
-            linear3=nn.Linear(192, classes),
+            linear3=nn.Linear(3 * width, classes),
         )
     )

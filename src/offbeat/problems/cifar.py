@@ -16,9 +16,10 @@ from pathlib import Path
 from typing import ClassVar
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
-from offbeat.models.images import ImageNetwork
+from offbeat.models.images import ImageNetwork, image_network
 from offbeat.models.standardize import Standardize
 from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
 from offbeat.problems.images import ImageFiles, Images, check_labels, crop_and_flip
@@ -93,9 +94,22 @@ class CIFARImages(Images):
 
     network: ImageNetwork = "course-lenet"
     augment: bool = field(default=False, metadata=OMIT_DEFAULT)
+    num_classes: int | None = field(default=None, metadata=OMIT_DEFAULT)
+    size: int = field(default=32, metadata=OMIT_DEFAULT)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.num_classes is not None and not 2 <= self.num_classes <= self.classes:
+            raise ValueError(
+                f"num_classes must be from 2 to {self.classes}, not {self.num_classes}"
+            )
+        if self.size not in (16, 32):
+            raise ValueError(f"size must be 16 or 32, not {self.size}")
 
     def model(self) -> nn.Module:
-        return nn.Sequential(Standardize(self.means, self.deviations), super().model())
+        shape = (3, self.size, self.size)
+        network = image_network(self.network, shape, self.num_classes or self.classes, self.width)
+        return nn.Sequential(Standardize(self.means, self.deviations), network)
 
     def data(self) -> Data:
         data = super().data()
@@ -108,6 +122,8 @@ class CIFARImages(Images):
             limit=self.limit,
             validation=self.validation,
             batches=self.training_files,
+            num_classes=self.num_classes,
+            size=self.size,
         )
 
     @property
@@ -123,7 +139,7 @@ class CIFARImages(Images):
 class CIFAR10(CIFARImages):
     """Photographs of vehicles and animals in ten classes: 50,000 training and 10,000 test images.
 
-    Inputs are uint8 (N, 3, 32, 32); the model's first layer normalizes each channel to
+    Inputs are uint8 (N, 3, size, size); the model's first layer normalizes each channel to
     zero mean and unit variance over the training images.
 
     Args:
@@ -131,12 +147,15 @@ class CIFAR10(CIFARImages):
             in cifar-10-batches-bin or in cifar-10. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat/cifar-10, where a missing archive is downloaded.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         batch_size: batch size per worker.
         batches: number of training files to use, from 1 to 5, with 10,000 images each.
         limit: maximum number of training images and of test images to read; None reads all.
+        test_limit: maximum number of test images, to speed up evaluation.
         validation: fraction of the training data held out for validation.
-        augment: randomly crop (with 4 pixels of padding) and horizontally flip training images.
+        augment: randomly crop (with size / 8 padding) and horizontally flip training images.
+        num_classes: use only the first classes; None uses all. Applied before `limit`.
+        size: image height and width: 32, or 16 to average each 2x2 block of pixels.
 
     Raises:
         ValueError: if a field is out of range.
@@ -166,7 +185,7 @@ class CIFAR10(CIFARImages):
 class CIFAR100(CIFARImages):
     """Photographs in a hundred classes: 50,000 training and 10,000 test images.
 
-    Inputs are uint8 (N, 3, 32, 32); the model's first layer normalizes each channel to
+    Inputs are uint8 (N, 3, size, size); the model's first layer normalizes each channel to
     zero mean and unit variance over the training images. Uses the fine labels.
 
     Args:
@@ -174,11 +193,14 @@ class CIFAR100(CIFARImages):
             in cifar-100-binary or in cifar-100. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat/cifar-100, where a missing archive is downloaded.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         batch_size: batch size per worker.
         limit: maximum number of training images and of test images to read; None reads all.
+        test_limit: maximum number of test images, to speed up evaluation.
         validation: fraction of the training data held out for validation.
-        augment: randomly crop (with 4 pixels of padding) and horizontally flip training images.
+        augment: randomly crop (with size / 8 padding) and horizontally flip training images.
+        num_classes: use only the first classes; None uses all. Applied before `limit`.
+        size: image height and width: 32, or 16 to average each 2x2 block of pixels.
 
     Raises:
         ValueError: if a field is out of range.
@@ -203,6 +225,8 @@ class CIFARFiles(ImageFiles):
 
     published: CIFARSet
     batches: int
+    num_classes: int | None = None
+    size: int = 32
 
     def read(self) -> tuple[Split, Split]:
         unpacked = self._unpacked()
@@ -222,10 +246,19 @@ class CIFARFiles(ImageFiles):
         *batches, test = parts
         images = torch.cat([batch.inputs for batch in batches])
         labels = torch.cat([batch.targets for batch in batches])
-        limit = self.limit
-        return Split(images[:limit], labels[:limit]), Split(
-            test.inputs[:limit], test.targets[:limit]
-        )
+        return self._reduced(images, labels), self._reduced(test.inputs, test.targets)
+
+    def _reduced(self, images: Tensor, labels: Tensor) -> Split:
+        """Apply `num_classes`, `limit` and `size`."""
+        if self.num_classes is not None:
+            selected = labels < self.num_classes
+            images, labels = images[selected], labels[selected]
+        images, labels = images[: self.limit], labels[: self.limit]
+        if (factor := SHAPE[-1] // self.size) > 1:
+            # In chunks, to avoid a float copy of the whole dataset.
+            chunks = (F.avg_pool2d(chunk.float(), factor) for chunk in images.split(1024))
+            images = torch.cat([chunk.round().byte() for chunk in chunks])
+        return Split(images, labels)
 
     def prepared(self, split: Split) -> Split:
         return Split(split.inputs, split.targets.to(torch.int64))

@@ -1,7 +1,7 @@
 """Settings, networks and label checks shared by the image datasets."""
 
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import ClassVar
@@ -14,6 +14,7 @@ from offbeat.models.images import ImageNetwork, check_width, image_network
 from offbeat.problems.classification import Classification
 from offbeat.problems.holdout import check_fraction, hold_out
 from offbeat.problems.problem import Data, DataError, Split
+from offbeat.util.fields import OMIT_DEFAULT
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,9 +25,10 @@ class Images(Classification):
         data_dir: directory containing the files. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat, where missing files are downloaded.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         batch_size: batch size per worker.
         limit: maximum number of training images and of test images to read; None reads all.
+        test_limit: maximum number of test images, to speed up evaluation.
         validation: fraction of the training data held out for validation.
 
     Raises:
@@ -42,6 +44,7 @@ class Images(Classification):
     width: int | None = None
     batch_size: int = 64
     limit: int | None = None
+    test_limit: int | None = field(default=None, metadata=OMIT_DEFAULT)
     validation: float = 0.1
 
     def __post_init__(self) -> None:
@@ -50,12 +53,17 @@ class Images(Classification):
         check_width(self.network, self.width)
         if self.limit is not None and self.limit < 2:
             raise ValueError(f"limit must be at least 2 or None, not {self.limit}")
+        if self.test_limit is not None and self.test_limit < 1:
+            raise ValueError(f"test_limit must be at least 1 or None, not {self.test_limit}")
 
     def model(self) -> nn.Module:
         return image_network(self.network, self.shape, self.classes, self.width)
 
     def data(self) -> Data:
-        return _load(self.files())
+        data = _load(self.files())
+        if self.test_limit is None or self.test_limit >= len(data.test):
+            return data
+        return replace(data, test=data.test.take(torch.arange(self.test_limit)))
 
     @abstractmethod
     def files(self) -> "ImageFiles":

@@ -152,9 +152,10 @@ class MNIST(IDXImages):
             mnist or in MNIST/raw. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat/mnist, where missing files are downloaded.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         batch_size: batch size per worker.
         limit: maximum number of training images and of test images to read; None reads all.
+        test_limit: maximum number of test images, to speed up evaluation.
         validation: fraction of the training data held out for validation.
 
     Raises:
@@ -180,9 +181,10 @@ class FashionMNIST(IDXImages):
             fashion-mnist or in FashionMNIST/raw. By default, OFFBEAT_DATA is searched, then
             ~/.cache/offbeat/fashion-mnist, where missing files are downloaded.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         batch_size: batch size per worker.
         limit: maximum number of training images and of test images to read; None reads all.
+        test_limit: maximum number of test images, to speed up evaluation.
         validation: fraction of the training data held out for validation.
 
     Raises:
