@@ -1,6 +1,7 @@
 """Loggers: what they wrote is read back."""
 
 import sys
+from unittest.mock import Mock
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
@@ -99,3 +100,11 @@ def test_a_missing_package_is_one_line(package, tmp_path, monkeypatch, capsys):
     (line,) = capsys.readouterr().err.splitlines()
     assert line == f"offbeat: {package} is not installed: pip install 'offbeat[{package}]'"
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize(("log", "mode"), [("wandb", "offline"), ("wandb-online", "online")])
+def test_the_command_uploads_only_when_asked(log, mode, tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
+    options = ["--problem", "LeastSquares", "--budget.samples", "640", "--log", log]
+    assert main(["simulate", "--method", "SGD", *options, "--out", str(tmp_path / "run")]) == 0
+    assert wandb.init.call_args.kwargs["mode"] == mode

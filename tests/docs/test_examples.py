@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import runpy
@@ -22,10 +21,6 @@ from tests.support.published import idx, published
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-needs_lightning = pytest.mark.skipif(
-    importlib.util.find_spec("lightning") is None,
-    reason="lightning is not installed; pip install -c constraints.txt 'offbeat[examples]'",
-)
 
 
 def run(out: Path, name: str, *arguments: str) -> None:
@@ -141,16 +136,3 @@ def test_transformer_alone_and_what_it_refuses(tmp_path: Path, capsys):
         run(tmp_path, "transformer.py", "--text", "nowhere")
     with pytest.raises(SystemExit, match="2520 characters; use a longer text"):
         run(tmp_path, "transformer.py", *text, "--length", "400")
-
-
-# Lightning
-
-
-@needs_lightning
-def test_lightning_on_two_ranks_and_resumed(tmp_path: Path):
-    folder = ["--checkpoints", str(tmp_path / "kept")]
-    lines = ["--epochs", "1", *folder], ["--epochs", "2", *folder, "--resume"]
-    ended = run_ranks(run_in_turn, 2, tmp_path, "lightning_strategy.py", *lines)
-    assert_fine(ended)
-    assert re.findall(r"2 ranks, epoch (\d), test accuracy", ended[0].output) == ["1", "2"]
-    assert len(list((tmp_path / "kept").glob("rank-*/last.ckpt"))) == 2

@@ -283,3 +283,59 @@ def test_parameters_keep_their_values_in_any_memory_format():
         for state in states:
             optimizer.load_state_dict(state | {"world_size": 2})
             assert step().equal(expected)
+
+
+def test_state_dict_hooks_run():
+    with job(LocalSGD()) as (_, optimizer):
+        calls = []
+        optimizer.register_state_dict_pre_hook(lambda _: calls.append("saving"))
+        optimizer.register_state_dict_post_hook(lambda _, state: {"wrapped": state})
+        optimizer.register_load_state_dict_pre_hook(lambda _, state: state["wrapped"])
+        optimizer.register_load_state_dict_post_hook(lambda _: calls.append("loaded"))
+        optimizer.load_state_dict(optimizer.state_dict())
+    assert calls == ["saving", "loaded"]
+
+
+def test_dcp_with_several_optimizers_and_unused_parameters(tmp_path):
+    def run(load=None):
+        model = model_of(int(load is True))
+        model[0].unused = nn.Parameter(torch.ones(3))
+        inner = [
+            torch.optim.Adam(model[0].parameters()),
+            torch.optim.Adagrad(model[2].parameters()),
+        ]
+        train(model, inner[0], range(2))  # The block begins with optimizer state.
+        model.zero_grad()
+        with distribute(model, inner, method=DiLoCo(local_steps=2)) as optimizer:
+            train(model, optimizer, range(0 if load else 3))
+            if load is not None:
+                through_dcp(model, optimizer, tmp_path, load=load)
+            train(model, optimizer, range(3, 8))
+        return flat(model)
+
+    expected = run()
+    assert run(load=False).equal(expected)
+    assert run(load=True).equal(expected)
+
+
+def sharded_through_dcp(out):
+    from tests.runtime.loop.test_sharded_workers import fsdp, mesh, unsharded
+    from tests.support import loop_cases
+
+    dist.init_process_group("gloo")
+
+    def run(model, method, *, load):
+        inner = loop_cases.adamw(model)
+        with loop_cases.distribute(model, inner, method, mesh=mesh()["worker"]) as optimizer:
+            loop_cases.train(model, optimizer, 0, range(0 if load else 3))
+            through_dcp(model, optimizer, out / type(method).__name__, load=load)
+            loop_cases.train(model, optimizer, 0, range(3, 6))
+        return loop_cases.flat(model)
+
+    for method, resumed in ((AllReduceSGD(), unsharded), (DiLoCo(local_steps=2), fsdp)):
+        expected = run(fsdp(), method, load=False)
+        loop_cases.assert_close(run(resumed(), method, load=True), expected, method)
+
+
+def test_sharded_workers_resume_through_dcp(tmp_path):
+    assert_fine(run_ranks(sharded_through_dcp, 4, tmp_path))

@@ -396,7 +396,12 @@ class DistributedOptimizer(Optimizer):
             return self._user.state_dict()
         if self._ended or not self._shows_common:
             self._require_going_on("state_dict()")
-        return self._checkpoints.save(exact=exact, in_consensus=self._shows_common)
+        for before in self._optimizer_state_dict_pre_hooks.values():
+            before(self)
+        saved = self._checkpoints.save(exact=exact, in_consensus=self._shows_common)
+        for after in self._optimizer_state_dict_post_hooks.values():
+            saved = after(self, saved) or saved
+        return saved
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Resume from a saved state and load its parameters into the module.
@@ -414,7 +419,12 @@ class DistributedOptimizer(Optimizer):
             self._user.load_state_dict(dict(state_dict))
             return
         self._require_going_on("load_state_dict()")
+        for before in self._optimizer_load_state_dict_pre_hooks.values():
+            state_dict = dict(state_dict)
+            state_dict = before(self, state_dict) or state_dict
         self._checkpoints.load(state_dict)
+        for after in self._optimizer_load_state_dict_post_hooks.values():
+            after(self)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(

@@ -18,6 +18,7 @@ from ....encoding import EncodingError
 from ....util.notices import say
 from ..gradients import UserGradients
 from ..hyperparameters import Settings
+from ..model.dtensors import local
 from ..optimizer_state import Memories, take_over
 from ..protocol.channel import RankGone
 from ..protocol.rank_host import RankHost
@@ -25,14 +26,7 @@ from ..protocol.saves import Saves
 from ..state_dict import all_have_parts, as_bytes, exact_part, header, own_part, require_loadable
 from ..trained_parameters import Trained
 from . import dcp, outer_state
-from .portable import (
-    METHOD_STATE,
-    Portable,
-    as_optimizer,
-    hyperparameters,
-    local,
-    standard_state_dict,
-)
+from .portable import METHOD_STATE, Portable, as_optimizer, hyperparameters, standard_state_dict
 from .transfer import Transfer
 
 _LOAD = "load_state_dict()"
@@ -59,7 +53,7 @@ class Checkpoints:
     def __post_init__(self) -> None:
         self._channel, self._host = self.local.channel, self.local.host
         self._method = self._host.scheduler.method
-        self._shard: int = getattr(self.trained, "shard", 0)
+        self._shard = self.trained.shard
         self._transfer = Transfer(self._channel)
         self.stepping = self._saves = Saves(
             self._channel, self.local.quiescence, self.local.checkpointer

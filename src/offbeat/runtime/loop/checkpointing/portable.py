@@ -15,6 +15,7 @@ from ....core.method import Method
 from ....core.node import Node
 from ....methods.sgp import PushSum
 from ...engine.node_state import NodeState
+from ..model.dtensors import local
 from ..optimizer_state import Memories, take_over
 from ..trained_parameters import plain
 from . import outer_state
@@ -97,11 +98,6 @@ def _require_shape(what: str, current: Tensor | None, saved: Tensor | None) -> N
             f"{what} has shape {here} here and {there} in the state dict; load it with the model "
             "and method that saved it"
         )
-
-
-def local(tensor: Any) -> Tensor:
-    """Return a tensor, or the local shard of a DTensor, without its graph."""
-    return (tensor.to_local() if hasattr(tensor, "to_local") else tensor).detach()
 
 
 def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,0 +1,62 @@
+"""Helpers shared by the integrations."""
+
+from __future__ import annotations
+
+import importlib.util
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from ..core.method import Method
+
+_MISSING = object()
+
+
+def require(package: str, extra: str) -> None:
+    if importlib.util.find_spec(package) is None:
+        raise ModuleNotFoundError(
+            f"{package} is not installed: pip install 'offbeat[{extra}]'", name=package
+        )
+
+
+@contextmanager
+def overridden(target: object, name: str, value: object) -> Generator[None]:
+    """Temporarily set an instance attribute."""
+    previous = vars(target).get(name, _MISSING)
+    setattr(target, name, value)
+    try:
+        yield
+    finally:
+        if previous is _MISSING:
+            delattr(target, name)
+        else:
+            setattr(target, name, previous)
+
+
+def exactness(method: Method) -> bool | None:
+    """Return `exact` for `state_dict`. One rank's state is complete for a replicated method."""
+    return False if method.replicated else None
+
+
+def rank_part(state: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return what this rank must store besides rank 0's state dict for an exact resume."""
+    if "nodes" not in state or state["rank"] == 0:
+        return None
+    return {key: value for key, value in state.items() if key != "parameters"} | {"state": {}}
+
+
+@contextmanager
+def reading_rank_file(path: object) -> Generator[None]:
+    """Report a damaged file. Depending on the damage, `torch.load` raises almost any error."""
+    try:
+        yield
+    except Exception as error:
+        raise ValueError(
+            f"cannot read {path} ({type(error).__name__}); restore it, or delete it to resume all "
+            "ranks from rank 0's state"
+        ) from error
+
+
+def state_to_load(main: Mapping[str, Any], part: Mapping[str, Any] | None) -> Mapping[str, Any]:
+    """Return this rank's part, unless it is missing or was left by an earlier save."""
+    return part if part is not None and part.get("save") == main.get("save") else main

@@ -1,0 +1,126 @@
+"""Use an offbeat method in a Hugging Face Accelerate training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from ..core.method import Method
+from ..runtime import loop
+from ._common import exactness, overridden, rank_part, reading_rank_file, state_to_load
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
+    from accelerate.optimizer import AcceleratedOptimizer
+
+__all__ = ["distribute"]
+
+
+@contextmanager
+def distribute(
+    accelerator: Accelerator,
+    model: nn.Module,
+    optimizer: AcceleratedOptimizer,
+    *,
+    method: Method,
+    **options: Any,
+) -> Generator[loop.DistributedOptimizer]:
+    """Train a prepared model with `method` instead of DDP for the duration of the block.
+
+    The loop keeps using the prepared objects::
+
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        with distribute(accelerator, model, optimizer, method=DiLoCo()):
+            for batch in loader:
+                accelerator.backward(model(**batch).loss)
+                optimizer.step()
+                optimizer.zero_grad()
+
+    Call `accelerator.save_state` and `load_state` inside the block to include the method's state.
+
+    Args:
+        accelerator: The accelerator that prepared `model` and `optimizer`.
+        model: The prepared model.
+        optimizer: The prepared optimizer.
+        method: The training method.
+        options: Other arguments of `offbeat.distribute`, such as `timeout`.
+
+    Yields:
+        The distributed optimizer, for `consensus()`.
+
+    Raises:
+        ValueError: If the optimizer is not prepared, or Accelerate is set up to shard the model.
+    """
+    require_data_parallel(accelerator)
+    if optimizer not in accelerator._optimizers:
+        raise ValueError(
+            f"this {type(optimizer).__name__} was not prepared by the accelerator; pass the "
+            "optimizer that accelerator.prepare() returned"
+        )
+    with ExitStack() as stack:
+        enter = stack.enter_context
+        inner, scaler = optimizer.optimizer, accelerator.scaler
+        distributed = enter(loop.distribute(model, inner, method=method, scaler=scaler, **options))
+        enter(overridden(optimizer, "optimizer", distributed))
+        if scaler is not None:
+            step = distributed.step
+
+            def scaled_step(closure: Any = None) -> Any:
+                # Accelerate would take any call for a step, but overflows must reach other ranks.
+                loss = step(closure)
+                optimizer._accelerate_step_called = not distributed.step_was_skipped
+                return loss
+
+            enter(overridden(optimizer, "_optimizer_original_step_method", step))
+            enter(overridden(optimizer, "_optimizer_patched_step_method", scaled_step))
+        files = RankFiles(distributed, method, accelerator._optimizers.index(optimizer))
+        enter(overridden(optimizer, "state_dict", files.state_dict))
+        enter(overridden(optimizer, "load_state_dict", files.load_state_dict))
+        enter(accelerator.register_save_state_pre_hook(lambda *args: files.write(args[-1])))
+        enter(accelerator.register_load_state_pre_hook(lambda *args: files.read(args[-1])))
+        yield distributed
+
+
+def require_data_parallel(accelerator: Accelerator) -> None:
+    kind = accelerator.distributed_type.value
+    if kind != "NO" and not kind.startswith("MULTI_"):
+        raise ValueError(
+            f"offbeat replaces DDP and cannot be combined with Accelerate's {kind} mode; for a "
+            "sharded model, use offbeat.distribute(mesh=...) in a plain training loop"
+        )
+
+
+class RankFiles:
+    """Stores each rank's state next to the optimizer file that rank 0 writes."""
+
+    def __init__(self, optimizer: loop.DistributedOptimizer, method: Method, index: int) -> None:
+        self._optimizer, self._exact = optimizer, exactness(method)
+        self._name = f"offbeat_{index}_rank{optimizer.rank}.pt"
+        self._part: Mapping[str, Any] | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return self._optimizer.state_dict(exact=self._exact)
+
+    def write(self, directory: str | Path) -> None:
+        if self._optimizer.rank == 0 or self._exact is False:
+            return
+        if (part := rank_part(self.state_dict())) is not None:
+            path = Path(directory, self._name)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            torch.save(part, path.with_suffix(".partial"))
+            path.with_suffix(".partial").replace(path)
+
+    def read(self, directory: str | Path) -> None:
+        """Read this rank's state, if there is one, for the next `load_state_dict`."""
+        path = Path(directory, self._name)
+        with reading_rank_file(path):
+            self._part = dict(torch.load(path, "cpu", weights_only=True)) if path.exists() else None
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        part, self._part = self._part, None
+        self._optimizer.load_state_dict(state_to_load(state_dict, part))

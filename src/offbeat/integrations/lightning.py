@@ -1,0 +1,188 @@
+"""A Lightning strategy that uses an offbeat method instead of DDP."""
+
+from __future__ import annotations
+
+import copy
+import os
+from collections.abc import Generator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ..core.method import Method
+from ..runtime.loop import DistributedOptimizer, distribute
+from ..util.arguments import require_made
+from ._common import exactness, overridden, rank_part, reading_rank_file, require, state_to_load
+
+require("lightning", "lightning")
+
+from lightning.fabric.utilities.cloud_io import get_filesystem  # noqa: E402
+from lightning.pytorch import Trainer  # noqa: E402
+from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
+from lightning.pytorch.trainer.states import TrainerFn  # noqa: E402
+
+__all__ = ["OffbeatStrategy"]
+
+_UNSCALES = "_step_supports_amp_scaling"
+_STATES = "optimizer_states"
+
+
+class OffbeatStrategy(DDPStrategy):
+    """Trains with `method`: `Trainer(devices=2, strategy=OffbeatStrategy(DiLoCo()))`.
+
+    Launching, samplers and `sync_dist` work as with `DDPStrategy`. Validation, checkpoints and the
+    final model use the consensus of all ranks. Checkpoints resume exactly at the same world size,
+    and from the consensus model at any other.
+
+    Args:
+        method: The training method. Each optimizer of the module runs its own instance.
+        distribute_options: Other arguments of `offbeat.distribute`, such as `all_reduce`.
+        kwargs: Arguments of `DDPStrategy`, such as `timeout` and `start_method`.
+    """
+
+    def __init__(
+        self, method: Method, *, distribute_options: Mapping[str, Any] | None = None, **kwargs: Any
+    ) -> None:
+        require_made("method", method, Method, "DiLoCo()")
+        super().__init__(**kwargs)
+        # This one is unnecessary rather than unsupported.
+        if unknown := self._ddp_kwargs.keys() - {"find_unused_parameters"}:
+            raise ValueError(
+                f"OffbeatStrategy does not support {', '.join(sorted(unknown))}; pass arguments "
+                "of offbeat.distribute in distribute_options"
+            )
+        self.method = method
+        self._distribute_options = dict(distribute_options or {})
+        self._block = ExitStack()
+        self._distributed: list[DistributedOptimizer] = []
+        self._in_consensus = False
+
+    def configure_ddp(self) -> None:
+        """Leave the module unwrapped."""
+
+    def setup(self, trainer: Trainer) -> None:
+        super().setup(trainer)
+        if trainer.state.fn != TrainerFn.FITTING:
+            return
+        enter, module = self._block.enter_context, trainer.lightning_module
+        scaler = getattr(self.precision_plugin, "scaler", None)
+        options: dict[str, Any] = {"method": self.method, "scaler": scaler}
+        options["sync_gradients"] = not self._distribute_options.keys() & {"clip_norm", "record"}
+        if self._timeout is not None:
+            options["timeout"] = self._timeout.total_seconds()
+        options |= self._distribute_options
+        with _environment(RANK=self.global_rank, WORLD_SIZE=self.world_size):
+            distributed = [enter(distribute(module, own, **options)) for own in self.optimizers]
+        enter(overridden(self, "_distributed", distributed))
+        self._block.callback(setattr, self, "optimizers", self.optimizers)
+        self.optimizers = [*distributed]
+        self._allow_clipping(scaler)
+        self._wrap_loops(trainer)
+
+    def _allow_clipping(self, scaler: Any) -> None:
+        """Let Lightning unscale and clip, but have the scaler report overflows to `step`."""
+        for optimizer in (*self._distributed, *self._lightning_optimizers):
+            setattr(optimizer, _UNSCALES, False)
+        if scaler is None:
+            return
+        scaler_step = scaler.step
+
+        def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            with overridden(optimizer, _UNSCALES, True):
+                return scaler_step(optimizer, *args, **kwargs)
+
+        self._block.enter_context(overridden(scaler, "step", step))
+
+    def _wrap_loops(self, trainer: Trainer) -> None:
+        """Strategy hooks run after callbacks, which must already see the consensus model."""
+        enter, fit_loop = self._block.enter_context, trainer.fit_loop
+        for target, name in (
+            (fit_loop.epoch_loop.val_loop, "run"),
+            (trainer._checkpoint_connector, "dump_checkpoint"),
+        ):
+            enter(overridden(target, name, self._consensus()(getattr(target, name))))
+
+        def end() -> None:
+            self._block.close()  # Also restores `on_run_end`.
+            fit_loop.on_run_end()
+
+        enter(overridden(fit_loop, "on_run_end", end))
+
+    @contextmanager
+    def _consensus(self) -> Generator[None]:
+        with ExitStack() as stack:
+            if not self._in_consensus:
+                stack.enter_context(overridden(self, "_in_consensus", True))
+                for optimizer in self._distributed:
+                    stack.enter_context(optimizer.consensus())
+            yield
+
+    @contextmanager
+    def block_backward_sync(self) -> Generator[None]:
+        with ExitStack() as stack:
+            for optimizer in self._distributed:
+                stack.enter_context(optimizer.no_sync())
+            yield
+
+    def lightning_module_state_dict(self) -> dict[str, Any]:
+        state = super().lightning_module_state_dict()
+        # The local parameters return before the file is written.
+        return copy.deepcopy(state) if self._in_consensus else state
+
+    def optimizer_state(self, optimizer: Optimizer) -> dict[str, Tensor]:
+        if isinstance(optimizer, DistributedOptimizer):
+            return optimizer.state_dict(exact=exactness(self.method))
+        return super().optimizer_state(optimizer)
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None
+    ) -> None:
+        super().save_checkpoint(checkpoint, filepath, storage_options)
+        parts = [rank_part(state) for state in checkpoint.get(_STATES, ())]
+        if any(parts):
+            path = self._rank_file(filepath)
+            self.checkpoint_io.save_checkpoint({_STATES: parts}, path, storage_options)
+
+    def load_checkpoint(
+        self, checkpoint_path: str | Path, weights_only: bool | None = None
+    ) -> dict[str, Any]:
+        checkpoint = super().load_checkpoint(checkpoint_path, weights_only)
+        is_link = os.path.islink(checkpoint_path)  # ModelCheckpoint(save_last="link")
+        path = self._rank_file(os.path.realpath(checkpoint_path) if is_link else checkpoint_path)
+        if _STATES in checkpoint and get_filesystem(path).exists(path):
+            with reading_rank_file(path):
+                parts = self.checkpoint_io.load_checkpoint(path, weights_only=True)[_STATES]
+            if len(parts) == len(checkpoint[_STATES]):
+                checkpoint[_STATES] = [*map(state_to_load, checkpoint[_STATES], parts)]
+        return checkpoint
+
+    def remove_checkpoint(self, filepath: str | Path) -> None:
+        super().remove_checkpoint(filepath)
+        if not self.is_global_zero:
+            self.checkpoint_io.remove_checkpoint(self._rank_file(filepath))
+
+    def _rank_file(self, checkpoint: str | Path) -> str:
+        return f"{checkpoint}.rank{self.global_rank}"
+
+    def on_exception(self, exception: BaseException) -> None:
+        self._block.__exit__(type(exception), exception, exception.__traceback__)
+
+    def teardown(self) -> None:
+        self._block.close()
+        super().teardown()
+
+
+@contextmanager
+def _environment(**variables: int) -> Generator[None]:
+    """Set the rendezvous variables that Lightning's own launchers leave out."""
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(previous)

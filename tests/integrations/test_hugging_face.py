@@ -1,0 +1,237 @@
+"""Trainer and Accelerate on two ranks. The cases share one job because the imports are slow."""
+
+import importlib
+import os
+import re
+import sys
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from offbeat.integrations.accelerate import RankFiles
+from offbeat.methods import AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
+from tests.docs.test_examples import TEXT, run
+from tests.support.loop_job import flat
+from tests.support.loop_ranks import assert_fine, run_ranks
+
+
+def language_model(seed=0):
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(seed)
+    sizes = {"vocab_size": 64, "hidden_size": 16, "intermediate_size": 32}
+    return LlamaForCausalLM(
+        LlamaConfig(**sizes, num_hidden_layers=1, num_attention_heads=2, tie_word_embeddings=True)
+    )
+
+
+def sample(number):
+    ids = (number + 3 * torch.arange(12)) % 64
+    return {"input_ids": ids, "labels": ids.masked_fill(torch.arange(12) < number % 7, -100)}
+
+
+DATA = [sample(number) for number in range(64)]
+
+
+def same_on_both_ranks(tensor):
+    dist.all_gather(both := [torch.empty_like(tensor) for _ in range(2)], tensor)
+    return torch.equal(*both)
+
+
+def assert_close(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=0, atol=1e-5)
+
+
+def fit(folder, method, *, resume=None, model=None, optimizer=None, **settings):
+    """Return the trainer, and whether the ranks agreed after each step. None means no method."""
+    from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
+
+    from offbeat.integrations.transformers import OffbeatTrainer
+
+    model, agreed = model or language_model(1 if resume else 0), []
+
+    class Compare(TrainerCallback):
+        def on_step_end(self, *args, **kwargs):
+            agreed.append(same_on_both_ranks(flat(model)))
+
+    arguments = TrainingArguments(
+        str(folder),
+        use_cpu=True,
+        max_steps=8,
+        learning_rate=0.01,
+        max_grad_norm=0.1,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2,
+        save_steps=3,
+        disable_tqdm=True,
+        ddp_timeout=60,
+        **settings,
+    )
+    trainer = (OffbeatTrainer if method else Trainer)(
+        model,
+        arguments,
+        train_dataset=DATA,
+        eval_dataset=DATA[:16],
+        optimizers=(optimizer, None),
+        callbacks=[Compare()],
+        **({"method": method} if method else {}),
+    )
+    trainer.remove_callback(PrinterCallback)
+    trainer.accelerator.free_memory = lambda: None  # Skips a slow garbage collection.
+    trainer.train(resume and str(resume))
+    dist.barrier()
+    return trainer, agreed
+
+
+def trainer_matches_ddp_and_shares_its_checkpoints(out):
+    expected = flat(fit(out / "ddp", None)[0].model)
+    assert_close(flat(fit(out / "ours", AllReduceSGD())[0].model), expected)
+    for method, source in ((AllReduceSGD(), "ddp"), (AllReduceSGD(), "ours"), (None, "ours")):
+        trainer, _ = fit(out / "resumed", method, resume=out / source / "checkpoint-6")
+        assert_close(flat(trainer.model), expected)
+
+
+def trainer_evaluates_saves_and_resumes_local_steps(out):
+    method = DiLoCo(local_steps=4)
+    whole, agreed = fit(out / "whole", method, eval_strategy="steps", eval_steps=3)
+    assert agreed == [False, False, False, True] * 2
+    resumed, agreed = fit(out / "resumed", method, resume=out / "whole/checkpoint-6")
+    assert agreed == [False, True]
+    assert flat(resumed.model).equal(flat(whole.model))
+
+    logged = next(row for row in whole.state.log_history if row["step"] == 6)
+    resumed._load_from_checkpoint(str(out / "whole/checkpoint-6"))
+    assert resumed.evaluate()["eval_loss"] == pytest.approx(logged["eval_loss"], abs=1e-6)
+
+    (out / "whole/checkpoint-6/offbeat_0_rank1.pt").unlink(missing_ok=True)
+    portable, agreed = fit(out / "portable", method, resume=out / "whole/checkpoint-6")
+    assert agreed == [False, True]
+    assert 0 < (flat(portable.model) - flat(whole.model)).abs().max() < 0.01
+
+
+def trainer_loads_the_best_model_of_an_asynchronous_method(out):
+    trainer, _ = fit(
+        out, AsyncSGD(), eval_strategy="steps", eval_steps=3, load_best_model_at_end=True
+    )
+    assert trainer.evaluate()["eval_loss"] == pytest.approx(trainer.state.best_metric, abs=1e-6)
+
+
+def stock_trainer_accepts_a_distributed_optimizer(out):
+    from offbeat import distribute
+
+    for resume, expected in ((None, [False, False, False, True] * 2), (6, [False, True])):
+        model = language_model()
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        with distribute(model, optimizer, method=LocalSGD(local_steps=4), timeout=60) as optimizer:
+            checkpoint = resume and out / f"checkpoint-{resume}"
+            _, agreed = fit(out, None, model=model, optimizer=optimizer, resume=checkpoint)
+        assert agreed == expected
+
+
+def accelerated(out, method, *, resume=False, main_only=False, overflow_at=None):
+    from accelerate import Accelerator
+
+    from offbeat.integrations.accelerate import distribute
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    if overflow_at is not None:
+        accelerator.scaler = torch.amp.GradScaler("cpu")
+    model = language_model(int(resume))
+    plain = torch.optim.AdamW(model.parameters(), lr=0.01)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(plain, 0.9)
+    loader = torch.utils.data.DataLoader(DATA, batch_size=2)
+    model, optimizer, scheduler, loader = accelerator.prepare(model, plain, scheduler, loader)
+    with pytest.raises(ValueError, match="AdamW was not prepared by the accelerator"):
+        distribute(accelerator, model, plain, method=method).__enter__()
+    block = distribute(accelerator, model, optimizer, method=method, timeout=60)
+    with block if method else nullcontext():
+        if resume:
+            accelerator.load_state(out)
+        for number, batch in enumerate(loader):
+            if resume and number < 10:
+                continue
+            with accelerator.accumulate(model):
+                overflows = number == overflow_at and accelerator.is_main_process
+                accelerator.backward(model(**batch).loss * (torch.inf if overflows else 1))
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                scheduler.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                assert optimizer.step_was_skipped == (number == overflow_at)
+            if number == 9 and (accelerator.is_main_process or not main_only):
+                accelerator.save_state(out)
+    assert optimizer.optimizer is plain
+    assert same_on_both_ranks(flat(model))
+    return flat(model)
+
+
+def accelerate_matches_ddp_saves_and_resumes(out):
+    expected = accelerated(out / "ddp", None)
+    assert_close(accelerated(out, AllReduceSGD(), main_only=True), expected)
+    assert_close(accelerated(out, AllReduceSGD(), resume=True), expected)
+    method = DiLoCo(local_steps=3)
+    whole = accelerated(out, method)
+    assert accelerated(out, method, resume=True).equal(whole)
+    assert accelerated(out, method, main_only=True).equal(whole)
+    assert 0 < (accelerated(out, method, resume=True) - whole).abs().max() < 0.05
+    assert accelerated(out, method, overflow_at=3).isfinite().all()
+
+
+def lora_example(out):
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    own = out / "model"
+    words = Tokenizer(models.WordLevel({w: n for n, w in enumerate(sorted(set(TEXT.split())))}))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    if dist.get_rank() == 0:
+        language_model().save_pretrained(own)
+        PreTrainedTokenizerFast(tokenizer_object=words, pad_token="to").save_pretrained(own)
+        (own / "text").write_text(TEXT)
+    dist.barrier()
+    options = ["--model", str(own), "--text", str(own / "text"), "--out", str(out), "--length=8"]
+    run(out, "lora_diloco.py", *options, "--local-steps=2", "--steps=4")
+    run(out, "lora_diloco.py", *options, "--local-steps=2", "--steps=8", "--resume")
+
+
+def all_cases(out):
+    os.environ.update(HF_HUB_OFFLINE="1", LOCAL_WORLD_SIZE="2", GLOO_SOCKET_IFNAME="lo")
+    for case in (
+        trainer_matches_ddp_and_shares_its_checkpoints,
+        trainer_evaluates_saves_and_resumes_local_steps,
+        trainer_loads_the_best_model_of_an_asynchronous_method,
+        accelerate_matches_ddp_saves_and_resumes,
+        lora_example,
+        stock_trainer_accepts_a_distributed_optimizer,
+    ):
+        case(out / case.__name__)
+
+
+def test_trainer_and_accelerate_on_two_ranks(tmp_path):
+    ended = run_ranks(all_cases, 2, tmp_path)
+    assert_fine(ended)
+    losses = re.findall(r"2 ranks, held-out loss ([\d.]+) -> ([\d.]+)", ended[0].output)
+    (start, first), (_, second) = losses
+    assert float(start) > float(first) > float(second)
+    assert (tmp_path / "lora_example/adapter_model.safetensors").exists()
+
+
+@pytest.mark.parametrize("length", [0, 10, 500])
+def test_a_truncated_rank_file_is_reported(length, tmp_path):
+    torch.save({"nodes": torch.zeros(100)}, path := tmp_path / "offbeat_0_rank1.pt")
+    os.truncate(path, length)
+    with pytest.raises(ValueError, match=r"cannot read .*rank1.pt .* or delete it to resume"):
+        RankFiles(SimpleNamespace(rank=1), LocalSGD(), 0).read(tmp_path)
+
+
+@pytest.mark.parametrize(("package", "extra"), [("transformers", "hf"), ("lightning", "lightning")])
+def test_a_missing_package_names_its_extra(package, extra, monkeypatch):
+    monkeypatch.setitem(sys.modules, package, None)
+    monkeypatch.delitem(sys.modules, f"offbeat.integrations.{package}", raising=False)
+    with pytest.raises(ImportError, match=re.escape(f"pip install 'offbeat[{extra}]'")):
+        importlib.import_module(f"offbeat.integrations.{package}")

@@ -1,0 +1,15 @@
+"""The Lightning strategy on two ranks. The cases share one job because the imports are slow."""
+
+import re
+import sys
+from pathlib import Path
+
+from tests.integrations.scripts import run_script
+
+
+def test_the_strategy_trains_saves_and_resumes_on_two_ranks(tmp_path):
+    script = Path(__file__).with_name("lightning_cases.py")
+    output = run_script([sys.executable, script, tmp_path], tmp_path)
+    first, second = re.findall(r"2 ranks, epoch (\d), test accuracy ([\d.]+)%", output)
+    assert (first[0], second[0]) == ("1", "2")
+    assert float(second[1]) > max(75, float(first[1]))
