@@ -5,6 +5,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.testing._internal.two_tensor import TwoTensor
 
 from offbeat.tensors import vectors
 
@@ -155,3 +156,17 @@ def test_a_compiled_function_refuses_what_it_cannot_read():
     assert not compiled.join([x], torch.ones(5))
     assert not compiled.mean([x], x)
     assert same(x, torch.ones(4))
+
+
+@pytest.mark.parametrize("offset", [0, 3])
+def test_tensors_without_storage_are_left_to_torch(offset):
+    plain = torch.arange(8.0)[offset:]
+    x = TwoTensor(torch.arange(8.0)[offset:], torch.arange(8.0)[offset:])
+    assert x.data_ptr() == 4 * offset
+    assert torch.equal(vectors.scaled(x, 2).a, 2 * plain)
+    assert torch.equal(vectors.mean_of([x, 3 * x]).a, 2 * plain)
+    assert torch.equal(vectors.join([x, x], 2 * len(x)).a, plain.repeat(2))
+    assert vectors.are_finite(x)
+    assert not vectors.descend(plain, x, None, torch.optim.SGD([plain]).param_groups[0])
+    vectors.mix(x, 2, x.clone())
+    assert torch.equal(x.a, 3 * plain)

@@ -32,7 +32,7 @@ enum {
 };
 
 static PyObject *single, *get_num_threads; /* torch's */
-static PyObject *dtype, *is_cpu, *is_contiguous, *nbytes, *data_ptr; /* names */
+static PyObject *dtype, *is_cpu, *is_contiguous, *nbytes, *data_ptr, *storage_offset; /* names */
 
 typedef struct {
     float *numbers;
@@ -54,11 +54,21 @@ static int look(PyObject *tensor, Vector *vector) {
         return 0;
     vector->size = PyLong_AsSsize_t(found);
     Py_DECREF(found);
-    if ((found = PyObject_CallMethodNoArgs(tensor, data_ptr)) == NULL)
+    if ((found = PyObject_CallMethodNoArgs(tensor, data_ptr)) == NULL) {
+        if (PyErr_ExceptionMatches(PyExc_RuntimeError)) /* No storage, as under torch.func. */
+            PyErr_Clear();
         return 0;
+    }
     vector->numbers = PyLong_AsVoidPtr(found);
     Py_DECREF(found);
-    return !PyErr_Occurred();
+    if (vector->numbers == NULL)
+        return vector->size == 0 && !PyErr_Occurred();
+    /* Wrappers such as DTensor have null storage, so a view's address is just its offset. */
+    if ((found = PyObject_CallMethodNoArgs(tensor, storage_offset)) == NULL)
+        return 0;
+    size_t offset = PyLong_AsSize_t(found);
+    Py_DECREF(found);
+    return !PyErr_Occurred() && (uintptr_t)vector->numbers != offset * sizeof(float);
 }
 
 /* Whether torch would do it in one thread, too. */
@@ -329,5 +339,6 @@ PyMODINIT_FUNC PyInit__vectors(void) {
     is_contiguous = PyUnicode_InternFromString("is_contiguous");
     nbytes = PyUnicode_InternFromString("nbytes");
     data_ptr = PyUnicode_InternFromString("data_ptr");
+    storage_offset = PyUnicode_InternFromString("storage_offset");
     return PyErr_Occurred() ? NULL : PyModule_Create(&definition);
 }

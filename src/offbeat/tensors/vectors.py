@@ -75,7 +75,7 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         out = torch.empty_like(first)
     if _vectors is not None and _vectors.mean(terms, out):
         return out
-    if size > BLOCK:
+    if size > BLOCK and first.is_cpu:
         for start in range(0, size, BLOCK):
             span = slice(start, start + BLOCK)
             mean_of([term[span] for term in terms], out=out[span])
@@ -105,10 +105,18 @@ def join(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Ten
 def are_finite(values: Tensor) -> bool:
     """Whether none is infinite or no number."""
     dense = values.is_cpu and values.layout is torch.strided and values.is_contiguous()
-    if _vectors is not None and dense and values.dtype in _FLOATS:
+    if _vectors is not None and dense and values.dtype in _FLOATS and _has_storage(values):
         return _vectors.are_finite(values.data_ptr(), values.numel(), values.itemsize)
     # One pass is enough where the sum is finite; that of large numbers may overflow.
     return math.isfinite(values.sum().item()) or bool(values.isfinite().all())
+
+
+def _has_storage(tensor: Tensor) -> bool:
+    """Return whether `data_ptr()` points to memory, which it does not for wrappers like DTensor."""
+    try:
+        return tensor.data_ptr() > tensor.storage_offset() * tensor.itemsize
+    except RuntimeError:
+        return False
 
 
 def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:

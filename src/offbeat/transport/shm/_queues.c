@@ -179,6 +179,8 @@ static int look_at_tensor(PyObject *tensor, Py_buffer *view) {
     if (size != NULL) {
         view->buf = PyLong_AsVoidPtr(address);
         view->len = PyLong_AsSsize_t(size);
+        if (view->buf == NULL && view->len > 0 && !PyErr_Occurred())
+            PyErr_SetString(PyExc_ValueError, "cannot send a tensor without storage");
     }
     view->obj = NULL;
     Py_XDECREF(address);
