@@ -207,10 +207,9 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
     ],
 )
 def test_variables_that_make_no_sense_are_named(variables, line, code, monkeypatch, capsys):
-    monkeypatch.setattr(torchrun, "NAMING", 0.2)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert line in told(capsys, "run", *SMALL, code=code)
+    assert line in told(capsys, "run", *SMALL, "--patience", "0.2", code=code)
     assert not Path("runs").exists()
 
 

@@ -12,7 +12,9 @@ from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
 from ...runtime.coordination.processes import require_fits_one_machine
 from ...runtime.launch import torchrun
+from ...runtime.launch.launchers import local_rank
 from ...runtime.training.validation import require_device
+from ...runtime.worker.devices import own_device
 from ...system.forks import fork_server_of_forks
 from ...util.errors import NotResumed
 from ...util.notices import say
@@ -40,7 +42,7 @@ def run(options: Sequence[str]) -> int:
     resumed, options = resuming.resumption(with_config_options(parser, options))
     parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
     try:
-        require_device(experiment.device)
+        require_device(own_device(experiment.device, local_rank()))
         if parsed.nodes is None and not machines.are_to_come(parsed):
             require_fits_one_machine(experiment)
     except ValueError as error:

@@ -19,7 +19,7 @@ from ...experiments.runs import Run
 from ...runtime.launch.agent import Agent, Joining
 from ...runtime.launch.control_channel import Line
 from ...runtime.members.placement import Gathering
-from ...runtime.training.world import Progress, World
+from ...runtime.training.world import Progress, process_count
 from ...runtime.worker.control import COORDINATOR, Offer, Over
 from ...system.interrupts import ended_by_sigterm
 from ...transport.wire.addresses import socket_address
@@ -51,7 +51,7 @@ def join(parsed: Namespace, experiment: Experiment, keeping: Keeping) -> Generat
     if slots < 0:
         raise UsageError(f"--slots is {slots}; it must be at least 0")
     secret, tls = shared_secret(parsed.secret), certificates(parsed.tls)
-    needed = World(experiment).host_count()
+    needed = process_count(experiment)
     gathering = Gathering(
         listen=address,
         slots=min(slots, needed),

@@ -8,7 +8,7 @@ from ...experiments.experiment import Experiment
 from ...runtime.launch import torchrun
 from ...runtime.launch.agent import Joining
 from ...runtime.members.placement import Gathering
-from ...runtime.training.world import World
+from ...runtime.training.world import process_count
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
@@ -25,7 +25,7 @@ def ranked(patience: float, experiment: Experiment, keeping: Keeping) -> Execute
             f"cluster.faults makes worker {late[0]} join late, but the launcher starts all ranks "
             "together: remove its first join, or run without the launcher"
         )
-    needed = World(experiment).host_count()
+    needed = process_count(experiment)
     try:
         rank = torchrun.meet(patience)
         if rank.size != needed:

@@ -12,7 +12,8 @@ from torch._C._distributed_c10d import PrefixStore
 
 from ...util.errors import RunError
 from .endpoints import any_port, peer_address
-from .torchrun import Rank, awaited, meet
+from .launchers import current_launcher
+from .torchrun import Rank, awaited, from_process_group, meet
 
 _MET: list[Rank] = []
 """This rank, once it has met the others: a process has one store, as torchrun has."""
@@ -26,12 +27,14 @@ class Rendezvous(Rank):
 
     @classmethod
     def of_job(cls, timeout: float) -> Rendezvous:
-        """As RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT say; a lone rank without them.
+        """Join the launcher's ranks or the default process group's; run alone without either.
 
         Raises:
             RunError: the others do not come, or these variables make no sense.
         """
-        is_alone = os.environ.get("WORLD_SIZE", "1") == "1"
+        if (job := from_process_group(timeout)) is not None:
+            return cls(rank=job.rank, size=job.size, store=job.store)
+        is_alone = os.environ.get(current_launcher().size, "1") == "1"
         job = _MET[0] if _MET and not is_alone else meet(timeout)
         if job.size == 1:  # Not kept: it may be the parent of ranks.
             return cls(rank=job.rank, size=job.size, store=job.store)

@@ -10,6 +10,7 @@ import select
 import signal
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 from ...experiments.experiment import Experiment
@@ -25,6 +26,7 @@ from ...system.linux import pidfd_open, pidfd_send_signal
 from ...system.signals import DeferredSignals
 from ...util.errors import RunError
 from ..worker.assignment import Assignment
+from .launchers import local_rank
 from .pickling import Parcel
 
 
@@ -115,8 +117,13 @@ class Spawner:
         self._experiment = experiment
         self._parcel: Parcel | None = None
         self._started: dict[int, _Started] = {}
+        self._local_ranks: dict[int, int] = {}
         self._ends = select.poll()
         """Of what can be read once a process has ended; exit codes take long to ask for."""
+
+    def local_rank(self, host: int) -> int:
+        """Return a process's index on this machine, which its replacement keeps."""
+        return self._local_ranks.setdefault(host, local_rank() + len(self._local_ranks))
 
     def start(self, assignments: Iterable[Assignment]) -> None:
         """Start one process for each assignment.
@@ -135,7 +142,8 @@ class Spawner:
         await_server()
         for assignment in assignments:
             ours, theirs = context.Pipe()
-            given = (self._parcel, assignment, theirs)
+            placed = replace(assignment, local_rank=self.local_rank(assignment.host))
+            given = (self._parcel, placed, theirs)
             process = context.Process(target=_main, args=given, daemon=True)
             self._forget(assignment.host)
             if (before := self._started.get(assignment.host)) is not None:

@@ -1,7 +1,6 @@
-"""Rank discovery for jobs started by torchrun or a compatible launcher.
+"""Rank discovery for jobs started by torchrun, srun, mpirun or a compatible launcher.
 
-Whoever starts the ranks sets RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT. The store that these
-lead to serves for nothing but what ranks need to know before they are connected.
+The store at MASTER_ADDR and MASTER_PORT holds only what ranks need before they are connected.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from ipaddress import ip_address
 from pathlib import Path
 
 from torch._C._distributed_c10d import HashStore, PrefixStore, Store
+from torch.distributed import distributed_c10d
 from torch.distributed.rendezvous import rendezvous
 
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
 from ...util.notices import noticed
+from .launchers import TORCHRUN, current_launcher
 
-VARIABLES = ("RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-NAMING = 30.0
-"""Seconds in which MASTER_ADDR is to be known: some clusters start ranks before they name them."""
+VARIABLES = TORCHRUN.required
 _ADDRESS, _INTERFACE = "address", "interface"
 _MOMENT = 0.01
 """Seconds between two looks at who has come."""
@@ -54,7 +53,7 @@ class Rank:
         Raises:
             RunError: there is no way to MASTER_ADDR, or a rank has not come in time.
         """
-        master = os.environ["MASTER_ADDR"]
+        master = os.environ.get("MASTER_ADDR") or _host_of(self.store)
         try:
             own = address_towards(master)
         except OSError as error:
@@ -94,6 +93,13 @@ class Rank:
             return self.store.get(_ADDRESS).decode()
 
 
+def _host_of(store: Store) -> str:
+    """Return the host of a TCP store, or this machine's name for any other store."""
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return getattr(store, "host", None) or socket.gethostname()
+
+
 @contextmanager
 def awaited(rank: int, what: str) -> Generator[None]:
     """Say from time to time what a rank awaits, and turn what the store raises into a RunError."""
@@ -104,19 +110,19 @@ def awaited(rank: int, what: str) -> Generator[None]:
         line = str(error).strip().partition("\n")[0]
         raise RunError(
             f"rendezvous failed while waiting for {what}: a rank exited, was never started or "
-            f"cannot be reached at MASTER_ADDR {os.environ['MASTER_ADDR']}, MASTER_PORT "
-            f"{os.environ['MASTER_PORT']} ({line})"
+            f"cannot be reached at MASTER_ADDR {os.environ.get('MASTER_ADDR', 'unset')}, "
+            f"MASTER_PORT {os.environ.get('MASTER_PORT', 'unset')} ({line})"
         ) from error
 
 
 def present() -> bool:
     """Whether this process is one of several ranks of a job."""
-    return all(name in os.environ for name in VARIABLES)
+    return all(name in os.environ for name in current_launcher().required)
 
 
 def leads() -> bool:
     """Whether it is the one that coordinates the others, and has the run directory."""
-    return present() and os.environ["RANK"] == "0"
+    return present() and os.environ[current_launcher().rank] == "0"
 
 
 def job() -> str | None:
@@ -148,14 +154,19 @@ def is_of_this_job(other: str) -> bool:
 
 def require_alone() -> None:
     """Raise RunError if this process has a rank, or others, but not all by which to find them."""
-    if os.environ.get("RANK", "0") == "0" and os.environ.get("WORLD_SIZE", "1") == "1":
+    launcher = current_launcher()
+    if os.environ.get(launcher.rank, "0") == "0" and os.environ.get(launcher.size, "1") == "1":
         return
-    has = ", ".join(f"{name}={os.environ[name]}" for name in VARIABLES if name in os.environ)
-    missing = ", ".join(name for name in VARIABLES if name not in os.environ)
-    raise RunError(
-        f"the environment has {has}, but {missing} is not set: set all four variables, as "
-        "torchrun does, or none"
-    )
+    names = launcher.required
+    has = ", ".join(f"{name}={os.environ[name]}" for name in names if name in os.environ)
+    missing = ", ".join(name for name in names if name not in os.environ)
+    advice = "set all four variables, as torchrun does, or none"
+    if launcher is not TORCHRUN:
+        advice = (
+            "export rank 0's hostname and a free port to all ranks, or set WORLD_SIZE=1 to run "
+            "each process independently"
+        )
+    raise RunError(f"the environment has {has}, but {missing} is not set: {advice}")
 
 
 def _number(name: str, least: int, below: float = math.inf) -> int:
@@ -189,8 +200,9 @@ def meet(timeout: float) -> Rank:
         RunError: they do not come, or the variables that lead to them make no sense.
     """
     if present():
-        size = _number("WORLD_SIZE", 1)
-        rank = _number("RANK", 0, size)
+        launcher = current_launcher()
+        size = _number(launcher.size, 1)
+        rank = _number(launcher.rank, 0, size)
     else:
         require_alone()
         rank, size = 0, 1
@@ -201,9 +213,24 @@ def meet(timeout: float) -> Rank:
     with noticed(
         f"rank {rank} is waiting for MASTER_ADDR {os.environ['MASTER_ADDR']!r} to resolve"
     ):
-        _resolved(os.environ["MASTER_ADDR"], min(timeout, NAMING))
+        _resolved(os.environ["MASTER_ADDR"], timeout)
     with awaited(rank, "the ranks of the job"):
-        store, *_ = next(rendezvous("env://", timeout=timedelta(seconds=timeout)))
+        store, *_ = next(rendezvous("env://", rank, size, timeout=timedelta(seconds=timeout)))
+        return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
+
+
+def from_process_group(timeout: float) -> Rank | None:
+    """Return this rank of the default process group, unless the environment defines the job."""
+    if present() or os.environ.get("WORLD_SIZE") == "1" or not distributed_c10d.is_initialized():
+        return None
+    rank, size = distributed_c10d.get_rank(), distributed_c10d.get_world_size()
+    if size == 1:
+        return None
+    with awaited(rank, "the ranks of the job"):
+        store = distributed_c10d._get_default_store()
+        if hasattr(store, "clone"):  # Keeps the process group's timeout; missing in torch 2.6.
+            store = store.clone()
+        store.set_timeout(timedelta(seconds=timeout))
         return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
 
 

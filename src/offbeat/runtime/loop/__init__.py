@@ -47,8 +47,8 @@ def distribute(
                 optimizer.step()
                 optimizer.zero_grad()
 
-    Ranks connect using the environment variables that torchrun sets (RANK, WORLD_SIZE, MASTER_ADDR
-    and MASTER_PORT). Without them, the process runs as a single rank. Rank 0 broadcasts its
+    Ranks come from torchrun, srun or mpirun, with MASTER_ADDR and MASTER_PORT, or else from the
+    default process group. Without either, the process runs as a single rank. Rank 0 broadcasts its
     parameters, including frozen ones, and its buffers at the start. Parameter servers run inside
     the worker processes.
 

@@ -89,9 +89,7 @@ class World:
     @property
     def hosts(self) -> list[int]:
         """The host of each node: its own, or for a colocated server that of a worker."""
-        n = len(self.workers)
-        colocate = self.experiment.method.colocate
-        return [*self.workers, *(s - n if colocate else s for s in self.servers)]
+        return _hosts(self.experiment)
 
     def host_count(self) -> int:
         return max(self.hosts) + 1
@@ -279,6 +277,21 @@ class World:
             "epoch": samples / self.epoch_size,
         }
         return Metrics.from_dict(progress | self._evaluation.columns(model)), model
+
+
+def _hosts(experiment: Experiment) -> list[int]:
+    workers, method = experiment.cluster.workers, experiment.method
+    first = 0 if method.colocate else workers
+    return [*range(workers), *range(first, first + method.server_count)]
+
+
+def process_count(experiment: Experiment) -> int:
+    """Return how many processes a run needs, after the checks that use no accelerator memory."""
+    if torch.device(experiment.device).type == "cpu":
+        World(experiment)
+    else:
+        experiment.problem.data()
+    return max(_hosts(experiment)) + 1
 
 
 def require_same_layout(expected: Layout, found: Layout, expected_at: str, found_at: str) -> None:

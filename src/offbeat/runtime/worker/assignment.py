@@ -25,6 +25,7 @@ class Assignment:
         shared: the parameters, where all workers of the machine share them.
         replica: the same, where the method's workers hold the same parameters anyway.
         chaos: where the process kills itself, as `offbeat.testing.chaos` reads it.
+        local_rank: the index of the process on its machine, which selects its GPU.
     """
 
     host: int
@@ -39,3 +40,4 @@ class Assignment:
     shared: MappedParameters | None = None
     replica: MappedParameters | None = None
     chaos: str | None = None
+    local_rank: int = 0

@@ -50,7 +50,8 @@ class Child:
 
     def __init__(self, experiment: Experiment, assignment: Assignment) -> None:
         self.assignment = assignment
-        experiment = replace(experiment, device=own_device(experiment.device, assignment.host))
+        device = own_device(experiment.device, assignment.local_rank)
+        experiment = replace(experiment, device=device)
         make_present(experiment.device)
         self.experiment = experiment
         self.world = World(self.experiment)

@@ -11,11 +11,11 @@ import torch
 from ...transport.transport import Transport
 
 
-def own_device(device: str, host: int) -> str:
-    """That of one process: "cuda" alone gives each of a machine a GPU of its own, in turn."""
-    if torch.device(device) != torch.device("cuda"):
+def own_device(device: str, local_rank: int) -> str:
+    """Return a process's device. Plain "cuda" assigns the machine's GPUs round-robin."""
+    if str(device) != "cuda" or not torch.cuda.device_count():
         return device
-    return f"cuda:{host % torch.cuda.device_count()}"
+    return f"cuda:{local_rank % torch.cuda.device_count()}"
 
 
 def make_present(device: str | torch.device, transport: Transport | None = None) -> None:

@@ -1,0 +1,51 @@
+"""The environment variables in which launchers pass a process its rank."""
+
+from __future__ import annotations
+
+import os
+from typing import NamedTuple
+
+
+class Launcher(NamedTuple):
+    """The names of a launcher's variables."""
+
+    rank: str
+    size: str
+    local_rank: str
+
+    @property
+    def required(self) -> tuple[str, ...]:
+        """The variables needed to connect to the other ranks."""
+        return (self.rank, self.size, "MASTER_ADDR", "MASTER_PORT")
+
+
+TORCHRUN = Launcher("RANK", "WORLD_SIZE", "LOCAL_RANK")
+OPEN_MPI = Launcher("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_RANK")
+# Not SLURM_NTASKS, which is also set for a single process in a batch script.
+SLURM = Launcher("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "SLURM_LOCALID")
+
+
+def current_launcher() -> Launcher:
+    """Return the innermost launcher that started several ranks, or `TORCHRUN` by default."""
+    variables = os.environ
+    if "RANK" in variables:
+        return TORCHRUN
+    launcher = OPEN_MPI if OPEN_MPI.rank in variables else SLURM
+    size = variables.get(launcher.size, "1")
+    if size == "1" or variables.get("WORLD_SIZE", size) != size:
+        return TORCHRUN
+    # In the shell of `srun --pty`, only task 0 runs the user's commands.
+    is_shell = "SLURM_PTY_PORT" in variables and variables.get(SLURM.rank) == "0"
+    if launcher is SLURM and is_shell and "MASTER_ADDR" not in variables:
+        return TORCHRUN
+    return launcher
+
+
+def local_rank() -> int:
+    """Return this process's rank on its machine, falling back to its global rank, then to 0."""
+    own = current_launcher()
+    rank = os.environ.get(own.rank, "")
+    # A wrapper script may have copied only the global rank from another launcher.
+    same = [other for other in (OPEN_MPI, SLURM) if os.environ.get(other.rank) == rank]
+    values = [*(os.environ.get(each.local_rank, "") for each in (own, *same)), rank]
+    return next((int(value) for value in values if value.isdecimal()), 0)
