@@ -53,7 +53,8 @@ def test_links_and_anchors_resolve(page: str):
 
 def test_the_index_lists_every_page():
     for page in PAGES:
-        assert page == "README.md" or f"({page})" in PAGES["README.md"]
+        in_studies = f"({page.removeprefix('studies/')})" in PAGES["studies/README.md"]
+        assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
 
 
 def test_the_tutorial_shows_the_complete_example_method():

@@ -78,6 +78,7 @@ claims:
     than: 1
     margin: 0.02
   - claim: Four Hogwild processes need less than twice the model-related memory of one
+    headline: true
     measure: copies
     of: {part: memory, arm: Hogwild, workers: 4, megabytes: max}
     is: lower
