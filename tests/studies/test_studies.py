@@ -163,6 +163,8 @@ def test_command_rejects_bad_files_before_running(write, tmp_path, capsys, old, 
 def test_varied_settings_cannot_be_overridden(write):
     with pytest.raises(StudyError, match="this part varies it"):
         check_study(load_study(write(), overrides={"optimizer.lr": 1}))
+    with pytest.raises(StudyError, match="this part varies it"):
+        check_study(load_study("stragglers", overrides={"cluster.slow": {0: 2}}))
 
 
 def test_directory_must_be_free(write, tmp_path):

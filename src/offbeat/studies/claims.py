@@ -61,7 +61,9 @@ class Finding:
         evidence = self.weakest.evidence
         if len(self.checks) > 1:
             held = sum(check.verdict is Verdict.HELD for check in self.checks)
-            evidence += f" (the weakest of {len(self.checks)} comparisons; {held} held)"
+            count = len(self.checks)
+            evidence += f" in the weakest of {count} comparisons"
+            evidence += f", of which {held} held" if held < count else ""
         return f"{self.verdict.capitalize()}: “{self.claim.rstrip('.')}”; {evidence}."
 
 

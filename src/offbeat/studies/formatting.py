@@ -15,6 +15,8 @@ def number(value: float, unit: str = "", digits: int = 3) -> str:
     """Format a number with its unit. The unit "%" multiplies it by 100."""
     value = 100 * value if unit == "%" else value
     text = f"{value:,.0f}" if 10**digits - 0.5 <= abs(value) < 1e9 else f"{value:.{digits}g}"
+    if abs(value) < 10 ** (digits - 1) and not math.isclose(float(text), value):
+        text = f"{value:#.{digits}g}".rstrip(".")  # Trailing zeros of a rounded value count.
     return f"{text} {unit}" if unit[:1].isalpha() else f"{text}{unit}"
 
 

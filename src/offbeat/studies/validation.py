@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 
 from .cells import Cell, Planner, canonical
 from .claims import comparisons
-from .expressions import names_in
+from .expressions import names_in, substitute
 from .grid import NoMatch, describe, require_axis, select, select_one, short
 from .runners import runner_named
 from .schema import Study, StudyError, unknown
@@ -97,14 +97,14 @@ def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
     """Reject overrides that would make the labels of an axis false."""
     planner = Planner(study)
     for key in study.overrides:
-        values = {
-            repr(value)
-            for cell in cells
-            for layer in planner.layers(name, cell.point)[1:]
-            for setting, value in layer.items()
-            if canonical(setting) == canonical(key)
-        }
-        if values:
+        on_axis, variables = False, set[str]()
+        for cell in cells:
+            for depth, layer in enumerate([study.settings, *planner.layers(name, cell.point)]):
+                for setting, value in layer.items():
+                    if canonical(setting) == canonical(key):
+                        on_axis |= depth > 1
+                        substitute(value, cell.variables, variables)
+        if on_axis or any(len({repr(c.variables.get(v)) for c in cells}) > 1 for v in variables):
             raise StudyError(
                 f"--{key} cannot be overridden because this part varies it; edit a copy of the "
                 "study instead (see --print)"

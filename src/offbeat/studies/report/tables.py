@@ -33,7 +33,7 @@ def published_table(result: StudyResult, source: Published) -> Table:
             except NoMatch:
                 ours = "not run at this scale"
         rows.append([row.label, row.value, ours])
-    return Table(source.source, ["", "Published", "offbeat"], rows, source.note)
+    return Table(source.source, ["", "Published", "This study"], rows, source.note)
 
 
 def part_table(result: StudyResult, name: str) -> Table:
