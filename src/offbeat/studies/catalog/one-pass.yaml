@@ -54,6 +54,7 @@ claims:
     than: {arm: Averaged ASGD, passes: 1}
     factor: 0.98
   - claim: On logistic regression, one averaged pass comes within 2% of the test loss of several passes of SGD or ASGD
+    headline: true
     measure: loss
     of: {arm: [SGD, ASGD], model: Logistic regression, passes: max}
     is: higher

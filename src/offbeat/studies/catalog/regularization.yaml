@@ -93,6 +93,7 @@ claims:
     is: lower
     than: 1
   - claim: On the diagonal network, ASGD at a large learning rate generalizes better than GD
+    headline: true
     measure: relative_loss
     of: {arm: [ASGD (4 workers), ASGD (8 workers)], rate: max}
     is: lower
@@ -118,11 +119,13 @@ claims:
     is: higher
     than: 0.01
   - claim: On real data, SGD generalizes better than GD
+    headline: true
     measure: test_loss
     of: {part: real, arm: SGD}
     is: lower
     than: {arm: GD}
   - claim: On real data, ASGD generalizes better than GD
+    headline: true
     measure: test_loss
     of: {part: real, arm: ASGD (8 workers)}
     is: lower

@@ -47,13 +47,13 @@ parts:
       Asynchronous:
         method: AsyncSGD
         let: {gradients_per_update: 1}
-        tune: {optimizer.lr: {laptop: [0.002, 0.004, 0.008]}}
+        tune: {optimizer.lr: {laptop: [0.001, 0.002]}}
       Global accumulation: {method: AccumulatedAsyncSGD(global_accumulation=4)}
       Local and global: {paper: {method: "AccumulatedAsyncSGD(global_accumulation=2, local_accumulation=2)"}}
     tune:
       over:
-        optimizer.lr: {smoke: [0.01], laptop: [0.004, 0.008, 0.016], paper: [0.0002, 0.0003, 0.0006, 0.0012]}
-      extend: {smoke: 0, default: 2}
+        optimizer.lr: {smoke: [0.01], laptop: [0.004, 0.008], paper: [0.0002, 0.0003, 0.0006, 0.0012]}
+      extend: {smoke: 0, default: 3}
       settings: {problem.bleu_sentences: {laptop: 0, paper: 0}}
 claims:
   - claim: Staleness alone hurts more than the smaller batch alone
@@ -72,11 +72,13 @@ claims:
     is: higher
     than: {arm: Synchronous}
   - claim: Global accumulation improves on plain asynchronous training
+    headline: true
     measure: loss
     of: {arm: Global accumulation}
     is: lower
     than: {arm: Asynchronous}
   - claim: Global accumulation ends less than 0.05 nats above synchronous training
+    headline: true
     measure: loss
     of: {arm: Global accumulation}
     is: lower

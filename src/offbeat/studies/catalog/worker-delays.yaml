@@ -76,6 +76,7 @@ claims:
     than: {delays: Equal}
     margin: 0.02
   - claim: Slowing all workers equally changes accuracy by less than one point
+    headline: true
     measure: accuracy
     of: {delays: Equal}
     is: close
