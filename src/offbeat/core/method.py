@@ -130,6 +130,17 @@ class Method(ABC):
             if isinstance(value, Topology):
                 value.validate(workers)
 
+    def vector_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        """Return the dtype of `node.parameters` for a model of the given dtype.
+
+        Rounding errors accumulate when parameters are averaged in 16 bits, so this is at least
+        float32 unless the method only applies gradients.
+        """
+        only_applies = self.family in ("serial", "all-reduce", "parameter server")
+        if only_applies or self.replicated or self.shares_parameters:
+            return dtype
+        return torch.promote_types(dtype, torch.float32)
+
     @property
     def server_count(self) -> int:
         return 0

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ..schedule import Schedule
 from ..tensors.flat_optimizer import OptimizerFactory, OuterOptimizer, ParameterOptimizer
+from ..tensors.mixed_precision import MixedPrecisionOptimizer
 from ..tensors.parameters import COPIED, Dense, Layout
 from ..tensors.vectors import mix, scaled
 from ..topology import Neighbors, Topology, neighbors
@@ -73,6 +74,8 @@ class Node:
     """Whether this worker updates its own parameters asynchronously."""
     survives_loss: bool = True
     """Whether the method tolerates node failure. If not, `peers` includes departed nodes."""
+    dtypes: Sequence[torch.dtype] = ()
+    """The dtype of each parameter in the model, if it may differ from that of `parameters`."""
 
     round: int = 0
     """Number of `step` or `serve` calls that this node has completed."""
@@ -196,7 +199,11 @@ class Node:
 
     def make_optimizer(self) -> ParameterOptimizer:
         """Create a new inner optimizer over all parameters."""
-        optimizer = ParameterOptimizer(self.parameters, self.layout, self.optimizer_factory)
+        given = self.parameters, self.layout, self.optimizer_factory
+        dtypes = self.dtypes
+        optimizer = (
+            MixedPrecisionOptimizer(*given, dtypes) if dtypes else ParameterOptimizer(*given)
+        )
         optimizer.scale(self.schedule.factor(self.samples))
         return optimizer
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import torch
 from torch import Tensor
 
 from ..core.method import Holder
@@ -56,6 +57,9 @@ class AveragedAsyncSGD(AsyncSGD):
         if average.mean is None:
             average.mean = node.parameters.clone()
         average.mean.lerp_(node.parameters, 1 / max(1, node.version - self.start))
+
+    def vector_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        return torch.promote_types(dtype, torch.float32)  # A 16-bit running mean stalls.
 
     def part_of_model(self, server: Holder) -> Tensor:
         mean = server.state(Average).mean

@@ -55,7 +55,9 @@ class ParameterOptimizer:
         self._only_reads = _only_reads(self.inner)
         self.part: slice | None = None
         """What of the vector it steps; all of it if None."""
-        self._may_join = parameters.nbytes <= COPIED and _may_join(self.inner)
+        self._may_join = (
+            not self.is_separate and parameters.nbytes <= COPIED and _may_join(self.inner)
+        )
         """Whether neighbouring tensors are worth stepping as one."""
         self._arrange(joined=False)
         if self._may_join:

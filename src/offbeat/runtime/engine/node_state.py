@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
@@ -14,6 +14,7 @@ from ...core.method import NextRound
 from ...core.node import Node
 from ...core.suspensions import GradientRequest, Receive
 from ...encoding import decode, encode
+from ...tensors.mixed_precision import converted
 from ...tensors.optimizer_state import OptimizerState, OuterState
 from ...util.errors import CaptureError
 from .scheduler import Scheduler
@@ -138,6 +139,7 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     if state.rank not in scheduler.nodes:
         raise CaptureError(f"the state belongs to node {state.rank}, which is not in this process")
     node, mailbox = scheduler.nodes[state.rank], scheduler.mailboxes[state.rank]
+    state = _widened(state, node)
     _require_layout(node, state.parameters)
     for view, (_, saved) in zip(
         node.layout.views(node.parameters), state.parameters.items(), strict=True
@@ -167,6 +169,15 @@ def restore(scheduler: Scheduler, state: NodeState) -> None:
     mailbox.by_type = {}
     for source, number, message in state.unread:
         mailbox.by_type.setdefault(type(message), deque()).append((source, message, number))
+
+
+def _widened(state: NodeState, node: Node) -> NodeState:
+    """Convert a state from a release that kept all vectors in the model's 16-bit dtype."""
+    saved, dtype = {tensor.dtype for tensor in state.parameters.values()}, node.parameters.dtype
+    if len(saved) != 1 or saved != set(node.dtypes) or dtype in saved:
+        return state
+    widened = converted(replace(state, optimizer=None), saved.pop(), dtype)
+    return replace(widened, optimizer=state.optimizer)
 
 
 def _begins_anew(scheduler: Scheduler, task: Task, *, unread: bool) -> bool:

@@ -113,4 +113,5 @@ def replay_loop(
     for rank in range(workers + method.server_count):
         follower.add(team.node(rank, follower, start.to(trained.device, copy=True)))
     follower.follow()
-    return method.model([follower.snapshot(node) for node in follower.scheduler.nodes.values()])
+    snapshots = [follower.snapshot(node) for node in follower.scheduler.nodes.values()]
+    return method.model(snapshots).to(trained.dtype)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
 
 import torch
@@ -36,8 +36,6 @@ def applies_mean_gradient(method: Method) -> bool:
 class LoopNode(Node):
     """A node whose gradients come from the user's training loop."""
 
-    dtypes: Sequence[torch.dtype]
-    """The dtype of each parameter in the module."""
     in_buckets: bool
     """Whether to all-reduce in buckets."""
     overwrites_gradient: bool

@@ -93,7 +93,7 @@ class DistributedOptimizer(Optimizer):
                 "sync_gradients=True cannot be combined with clip_norm or record, which act on "
                 "each rank's own gradient; to clip the mean, call clip_grad_norm_ in the loop"
             )
-        self._trained = trained = Trained(module, optimizer)
+        self._trained = trained = Trained(module, optimizer, method)
         self._user, self._members = optimizer, members(optimizer)
         if not is_large(trained):
             keep_freed_memory()

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ...core.method import Method
 from ...optim import Delayed
 from ...tensors.parameters import Layout
 from ..training.validation import require_separate, require_shapes
@@ -35,7 +36,9 @@ class Trained:
         ValueError: If the module or the optimizer is not supported.
     """
 
-    def __init__(self, whole: nn.Module, optimizer: Optimizer) -> None:
+    def __init__(
+        self, whole: nn.Module, optimizer: Optimizer, method: Method | None = None
+    ) -> None:
         _require_types(whole, optimizer)
         require_shapes(whole, "distribute()")
         for member in members(optimizer):
@@ -56,6 +59,8 @@ class Trained:
         self.layout = Layout(tuple(shards), tuple(tuple(s.shape) for s in shards.values()))
         self.device = _common_device(shards)
         self.dtype = functools.reduce(torch.promote_types, (p.dtype for p in self.parameters))
+        if isinstance(method, Method):
+            self.dtype = method.vector_dtype(self.dtype)
         self.nbytes = self.layout.size * self.dtype.itemsize
         self.mesh, self.shard = worker_mesh(p for _, p in named), 0
         self.binding = Binding(whole, self.parameters, self.layout, self.dtype)

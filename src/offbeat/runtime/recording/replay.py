@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from ...core.method import ModelLost
 from ...core.node import Node
 from ...core.suspensions import GradientRequest
 from ...experiments.experiment import Experiment
-from ...experiments.runs import Run
+from ...experiments.runs import Run, load_parameters
 from ...tensors.parameters import Values
 from ..engine.clock import SECOND
 from ..training.world import World
@@ -27,6 +28,10 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             surviving node holds a model.
     """
     world = World(experiment)
+    if world.initial.dtype != world.model_dtype:
+        # Earlier releases kept all vectors in the model's dtype, as their saved model shows.
+        with contextlib.suppress(ValueError):
+            world.initial = world.initial.to(load_parameters(journals.parent, world.layout).dtype)
     evaluator = world.serial_evaluator()
 
     def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:

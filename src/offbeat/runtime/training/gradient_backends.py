@@ -82,8 +82,8 @@ class EvaluationBuffer:
         if snapshot is self._held:
             return
         again = again or snapshot is self._copied
-        aligned = snapshot.data_ptr() % ALIGNMENT == 0
-        if (again or snapshot.nbytes > COPIED) and aligned and snapshot.is_contiguous():
+        fits = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
+        if (again or snapshot.nbytes > COPIED) and fits and snapshot.is_contiguous():
             self._bind(snapshot)
         else:
             self.load(snapshot)
@@ -149,6 +149,8 @@ class SerialEvaluator(Evaluator):
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
         found = gradients(loss, self.buffer.parameters)
         layout, new = self.buffer.layout, self._new
+        if job.snapshot.dtype != self.buffer.flat.dtype:
+            found, new = [gradient.to(job.snapshot.dtype) for gradient in found], None
         if any(map(_is_sparse, found)):
             job.vector = layout.flatten_sparse(found)
         elif new is None or self.buffer.flat.nbytes <= COPIED:

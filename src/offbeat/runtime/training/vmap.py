@@ -14,7 +14,7 @@ from torch.func import functional_call, grad_and_value, replace_all_batch_norm_m
 from torch.fx.experimental.proxy_tensor import make_fx
 
 from ...problems import Samples
-from ...tensors.parameters import Layout
+from ...tensors.parameters import Layout, trained_parameters
 from .gradient_backends import Evaluator, EvaluatorError, Job, Loss
 
 ROUNDING = 1e-4
@@ -52,6 +52,7 @@ class VmapEvaluator(Evaluator):
         self, module: nn.Module, loss: Loss, train: Samples, programs: Programs | None = None
     ) -> None:
         self.layout = Layout.of(module)
+        self._dtype = trained_parameters(module)[0][1].dtype
         self._train = train
         module.requires_grad_(False)
         # In training it normalises by the minibatch; running statistics could not be batched.
@@ -90,7 +91,7 @@ class VmapEvaluator(Evaluator):
         rows = list(jobs) + [jobs[-1]] * (k - len(jobs))
         indices = torch.stack([job.indices for job in rows])
         inputs, targets = self._train.batch(indices)
-        snapshots = torch.stack([job.snapshot for job in rows])
+        snapshots = torch.stack([job.snapshot for job in rows]).to(self._dtype)
         parameters = {
             name: snapshots[:, span].view(k, *shape)
             for name, span, shape in zip(
@@ -103,6 +104,7 @@ class VmapEvaluator(Evaluator):
         if program is None:
             program = self._programs[key] = self._program(key, parameters, inputs, targets)
         flat, losses = self._flat(program(parameters, inputs, targets))
+        flat = flat.to(jobs[0].snapshot.dtype)
         for job, vector, loss in zip(jobs, flat.unbind(), losses.tolist(), strict=False):
             job.vector = vector
             job.loss = loss

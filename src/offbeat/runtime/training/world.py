@@ -59,7 +59,9 @@ class World:
         self.module = self.models.make()
         self.layout = Layout.of(self.module)
         trained = trained_parameters(self.module)
-        self.initial = torch.cat([p.detach().reshape(-1) for _, p in trained])
+        initial = torch.cat([p.detach().reshape(-1) for _, p in trained])
+        self.model_dtype = initial.dtype
+        self.initial = initial.to(experiment.method.vector_dtype(initial.dtype))
         self.draws = require_fitting(self.problem, self.module, self.data)
         """Whether the model draws random numbers in training."""
         if self.models.are_copies:
@@ -135,6 +137,7 @@ class World:
             start = self.part(rank, start)
             parameters = torch.empty_like(start) if storage is None else storage
             parameters.copy_(start)
+        is_widened = self.initial.dtype != self.model_dtype
         return Node(
             rank=rank,
             workers=self.workers,
@@ -153,6 +156,7 @@ class World:
             part=part,
             free=not (method.synchronous or shared is not None or rank in self.servers),
             survives_loss=method.survives_loss,
+            dtypes=[self.model_dtype] * len(layout.names) if is_widened else (),
         )
 
     def minibatch(self, number: int) -> Tensor:

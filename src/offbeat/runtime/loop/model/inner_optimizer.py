@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, SparseAdam
 
 from ....optim import Combined
-from ....tensors.flat_optimizer import UNUSABLE, OptimizerFactory, ParameterOptimizer
+from ....tensors.flat_optimizer import UNUSABLE, OptimizerFactory
+from ....tensors.mixed_precision import MixedPrecisionOptimizer
 from ....tensors.parameters import Dense, Layout
 from .dtensors import local
 from .missing import missing_parameters, to_sparse
@@ -76,11 +77,10 @@ def rebind(
     return Combined(copies) if type(optimizer) is Combined else copies[0]
 
 
-class InnerOptimizer(ParameterOptimizer):
+class InnerOptimizer(MixedPrecisionOptimizer):
     """Gives the optimizer the gradients that it would get from the module.
 
-    Missing gradients are None, SparseAdam's are sparse, and each parameter is stepped in its own
-    dtype. If that is narrower than the vector's, the vector keeps the rounding residual.
+    Missing gradients are None, and SparseAdam's are sparse.
     """
 
     unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE["LBFGS"]}
@@ -94,37 +94,21 @@ class InnerOptimizer(ParameterOptimizer):
     ) -> None:
         self.skipped: Collection[int] = ()
         """Indices of parameters to skip even if their gradients are not marked as missing."""
-        super().__init__(parameters, layout, factory)
+        self._missing: Collection[int] = ()
+        super().__init__(parameters, layout, factory, dtypes)
         sparse = [member for member in members(self.inner) if isinstance(member, SparseAdam)]
         self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
-        self._narrow: list[tuple[Tensor, Tensor]] = []
-        """Each parameter that has its own dtype, and its view of the vector."""
-        if self._sparse or any(dtype != parameters.dtype for dtype in dtypes):
+        if self._sparse:
             self.separate()
-        for tensor, dtype in zip(self._tensors, dtypes, strict=True):
-            if dtype != parameters.dtype:
-                view, tensor.data = tensor.data, tensor.data.to(dtype)
-                self._narrow.append((tensor.data, view))
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
-        missing = self.skipped or missing_parameters(gradient, self._layout)
-        if not (missing or self.is_separate):
-            super().step(gradient, scale)
-            return
-        self.separate()
-        tensors = self._layout.views(gradient) if isinstance(gradient, Tensor) else gradient.tensors
-        skipped, copies = set(missing), not self._only_reads
-        for index, (parameter, tensor) in enumerate(zip(self._tensors, tensors, strict=True)):
-            if index not in skipped:
-                tensor = tensor.to(parameter.dtype, copy=copies)
-                parameter.grad = to_sparse(tensor) if parameter in self._sparse else tensor
-        for narrow, view in self._narrow:
-            view.sub_(narrow.copy_(view))
-        self.scale(scale)
-        try:
-            self._step()
-        finally:
-            for narrow, view in self._narrow:
-                view.add_(narrow)
-            self._let_go()
-        self.has_stepped = True
+        self._missing = set(self.skipped or missing_parameters(gradient, self._layout))
+        if self._missing:
+            self.separate()
+        super().step(gradient, scale)
+
+    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
+        found = None if index in self._missing else super()._gradient_of(index, tensor)
+        if found is not None and self._tensors[index] in self._sparse:
+            return to_sparse(found)
+        return found
