@@ -70,9 +70,10 @@ def distribute(
         timeout: Seconds to wait for other ranks to connect or to take a step.
         all_reduce: The all-reduce algorithm or backend. On GPUs, "nccl" avoids copies through
             CPU memory.
-        sync_gradients: Whether `AllReduceSGD` averages `.grad` at the end of each backward pass,
-            as DDP does, instead of in `step()`. Use it to clip or inspect the mean gradient. By
-            default it is enabled if the model has a DDP wrapper. Other methods ignore it.
+        sync_gradients: Whether `AllReduceSGD` averages `.grad` in each backward pass, as DDP does,
+            instead of in `step()`. Use it to clip or inspect the mean gradient, and to overlap
+            communication between machines with backward. By default it is enabled if the model
+            has a DDP wrapper. Other methods ignore it.
         mesh: If each worker spans several ranks, the one-dimensional `DeviceMesh` across workers.
             By default it is inferred from the model's DTensor parameters.
 

@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.autograd import Variable
 from torch.utils.hooks import RemovableHandle
 
-from ...collectives.bucketed import reduce_in_buckets
 from ...tensors.parameters import PiecewiseVector
-from ...util.errors import RunError
 from ...util.notices import say
 from ..worker.devices import as_in_any_thread
 from .protocol.channel import Channel
 from .protocol.join import Join
+from .protocol.reducer import Reducer, start_mean, wait_for_mean
 from .trained_parameters import Trained
-
-_KEY = -2
-"""Distinguishes these all-reduces from the method's."""
 
 
 class GradientAverager:
-    """Performs the all-reduce of `AllReduceSGD` early, on request or after each backward pass.
+    """Performs the all-reduce of `AllReduceSGD` early, on request or in each backward pass.
 
     Args:
         applies: Whether the method and the job allow it. If not, all methods do nothing.
@@ -48,6 +46,10 @@ class GradientAverager:
         self._hooks: list[RemovableHandle] = []
         self._versions: dict[Tensor, int] | None = None
         """The version of each gradient after backward, while watching for edits."""
+        self._reducer = Reducer.if_useful(trained, channel) if applies else None
+        self._has_begun = False
+        self._deferred: int | None = None
+        """The parameter whose gradient is ready once its other hooks have run."""
 
     def average(self) -> None:
         """Replace `.grad` with the mean of all ranks, unless it is the mean already."""
@@ -56,42 +58,28 @@ class GradientAverager:
         self._versions = None
         self._register_hooks()
         tensors = self._trained.gradients()
+        self._begin()
         with self._communicating():
-            self.reduce(tensors)
+            self.reduce(tensors, has_data=True)
         self._trained.set_gradients(tensors)
         self.is_averaged = True
 
-    def reduce(self, tensors: Sequence[Tensor]) -> None:
-        """Average one tensor per parameter in place."""
+    def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> None:
+        """Average one tensor per parameter in place. With `has_data`, they hold `.grad`."""
         channel, host = self._channel, self._channel.host
-        node, layout = host.scheduler.nodes[channel.rank], self._trained.layout
-        values = PiecewiseVector(
-            layout=layout, tensors=tensors, new=lambda: host.buffer(node.parameters)
-        )
-        tag = node._next_tag(node.workers, _KEY)
-
-        async def run() -> None:
-            try:
-                await reduce_in_buckets(
-                    node,
-                    values,
-                    channel.size,
-                    lambda x: host.reductions.all_reduce(
-                        node, x, node.workers, tag, read_only=True
-                    ),
-                )
-            finally:
-                host.changed.notify_all()
-
+        self._has_begun, self._deferred = False, None
+        # Not announced with the first bucket: a joined rank follows one nested block at a time,
+        # and must do so in the order in which this rank waits for them.
         self._join.announce(reductions=1)
         with as_in_any_thread(self._trained.device):
-            with host.lock:
-                task = host.start(node, "gradient averaging", run())
-                host.drain()
-            what = "the mean gradient (all ranks must average equally often in each step)"
-            _, error = channel.wait(lambda: task.outcome, what)
-        if error is not None:
-            raise RunError(f"rank {channel.rank} cannot average gradients: {error}")
+            if self._reducer is not None:
+                self._reducer.finish(tensors, has_data=has_data)
+                return
+            node, layout = host.scheduler.nodes[channel.rank], self._trained.layout
+            values = PiecewiseVector(
+                layout=layout, tensors=tensors, new=lambda: host.buffer(node.parameters)
+            )
+            wait_for_mean(channel, start_mean(channel, values))
 
     def average_after_backward(self) -> None:
         """From now on, average at the end of each backward pass."""
@@ -136,16 +124,52 @@ class GradientAverager:
 
     def _register_hooks(self) -> None:
         if self._applies and not self._hooks:
-            for _, parameter in self._trained.named:
+            for index, parameter in enumerate(self._trained.parameters):
+                hook = functools.partial(self._on_gradient, index)
                 required = parameter.requires_grad  # It may be frozen temporarily.
                 parameter.requires_grad_(True)
-                self._hooks.append(parameter.register_post_accumulate_grad_hook(self._on_gradient))
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
                 parameter.requires_grad_(required)
 
-    def _on_gradient(self, parameter: Tensor) -> None:
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
         self.is_averaged = False
         if self._versions is not None and parameter.grad is not None:
             self._versions[parameter] = parameter.grad._version
         if self._automatic and not (self._paused or self._wrapper_paused):
-            engine: Any = Variable._execution_engine
-            engine.queue_callback(self.average)  # All but the first call return immediately.
+            self._queue_average()
+            if self._reducer is not None:
+                self._overlap(self._reducer, index, parameter)
+
+    def _overlap(self, reducer: Reducer, index: int, parameter: Tensor) -> None:
+        self._begin()
+        if self._deferred is not None:
+            reducer.mark_ready(self._deferred)
+        has_other_hooks = len(parameter._post_accumulate_grad_hooks or ()) > 1
+        self._deferred = index if has_other_hooks else None
+        if not has_other_hooks:
+            reducer.mark_ready(index)
+
+    def _begin(self) -> None:
+        """Move past the point at which another rank's `state_dict()` can snapshot this one."""
+        if self._reducer is not None and not self._has_begun:
+            with self._communicating():
+                self._has_begun = True
+
+    def _queue_average(self) -> None:
+        engine: Any = Variable._execution_engine
+        engine.queue_callback(self._after_backward)
+
+    def _after_backward(self) -> None:
+        """Average, unless this pass is nested in another, as in reentrant checkpointing."""
+        outer: Any = torch._C._current_autograd_node()
+        edges = () if outer is None else outer.next_functions
+        following = next((node for node, _ in edges if node is not None), None)
+        if following is None:
+            self.average()  # All but the first call return immediately.
+            return
+
+        def queue_in_outer_pass(_: object) -> None:
+            handle.remove()
+            self._queue_average()
+
+        handle = following.register_prehook(queue_in_outer_pass)

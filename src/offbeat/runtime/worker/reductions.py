@@ -61,6 +61,11 @@ class Reductions:
         return algorithm.run(node, joined(values), group, tag)
 
     @property
+    def uses_backend(self) -> bool:
+        """Whether large vectors are reduced by Gloo or NCCL."""
+        return self._groups is not None
+
+    @property
     def busy(self) -> bool:
         """Whether a backend is at work."""
         return self._groups is not None and self._groups.busy

@@ -1,0 +1,220 @@
+"""All-reduce gradients in buckets while the backward pass is still running.
+
+A bucket is copied when its last gradient is ready, and the transport thread reduces the copy.
+After backward, one small all-reduce tells all ranks which buckets changed after they were copied,
+and must be reduced again, and in which order to start the buckets next time. The contents of the
+buckets are fixed, so the result does not depend on that order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from ....collectives.bucketed import reduce_in_buckets
+from ....core.node import Node
+from ....tensors.parameters import Dense
+from ....tensors.vectors import join
+from ....util.errors import RunError
+from ...engine.tasks import Task
+from ...worker.devices import as_in_any_thread
+from ..model.missing import MISSING, to_dense
+from ..trained_parameters import Trained
+from .channel import Channel
+
+MIN_BUCKET = 1 << 20
+"""The size in bytes at which a bucket is full. Small buckets put the link to use early."""
+MIN_BACKEND_BUCKET = 4 << 20
+"""The same for Gloo and NCCL, which are not used for small vectors."""
+MAX_BUCKETS = 64
+IN_FLIGHT = 8
+"""The number of concurrent all-reduces, which hide each other's latency."""
+_KEY = -2
+"""Distinguishes these all-reduces from the method's."""
+
+
+def start_mean(channel: Channel, values: Dense, after: Task | None = None) -> Task:
+    """Start averaging `values` in place. All ranks must make these calls in the same order."""
+    host = channel.host
+    node = host.scheduler.nodes[channel.rank]
+    tag = node._next_tag(node.workers, _KEY)
+
+    async def run() -> None:
+        try:
+            if after is not None:
+                await after
+            await reduce_in_buckets(
+                node,
+                values,
+                channel.size,
+                lambda x: host.reductions.all_reduce(node, x, node.workers, tag, read_only=True),
+            )
+        finally:
+            host.changed.notify_all()
+
+    with host.lock:
+        task = host.start(node, "gradient averaging", run())
+        host.drain()
+    host.transport.hand_over()
+    return task
+
+
+def wait_for_mean(channel: Channel, task: Task) -> None:
+    """Wait for a task from `start_mean`. Raises RunError if a rank fails or times out."""
+    what = "the mean gradient (all ranks must average equally often in each step)"
+    _, error = channel.wait(lambda: task.outcome, what)
+    if error is not None:
+        raise RunError(f"rank {channel.rank} cannot average gradients: {error}")
+
+
+def assign_buckets(sizes: Sequence[int], capacity: int) -> list[list[int]]:
+    """Group indices, last first, closing each bucket once its sizes add up to `capacity`."""
+    buckets: list[list[int]] = []
+    filled = capacity
+    for index in reversed(range(len(sizes))):
+        if not sizes[index]:
+            continue
+        if filled >= capacity:
+            buckets.append([])
+            filled = 0
+        buckets[-1].append(index)
+        filled += sizes[index]
+    return buckets
+
+
+@dataclass
+class _Reduction:
+    """The progress of one mean gradient. Buckets are identified by their index."""
+
+    node: Node
+    awaited: list[set[int]]
+    """The parameters of each bucket whose gradients are not ready."""
+    ready: list[int] = field(default_factory=list[int])
+    tasks: list[Task] = field(default_factory=list[Task])
+    started: dict[int, tuple[Task, Tensor]] = field(default_factory=dict[int, tuple[Task, Tensor]])
+    copied: list[tuple[int, Tensor | None, int]] = field(
+        default_factory=list[tuple[int, Tensor | None, int]]
+    )
+    """The parameter index, `.grad` and its version for each copy made during backward."""
+
+
+class Reducer:
+    """Averages the gradients of an unsharded model bucket by bucket."""
+
+    def __init__(self, trained: Trained, channel: Channel) -> None:
+        self._trained, self._channel = trained, channel
+        uses_backend = channel.host.reductions.uses_backend
+        # A process group runs one collective at a time.
+        self._in_flight = 1 if uses_backend else IN_FLIGHT
+        minimum = MIN_BACKEND_BUCKET if uses_backend else MIN_BUCKET
+        self._sizes = [span.stop - span.start for span in trained.layout.spans]
+        self._buckets = assign_buckets(
+            [size * trained.dtype.itemsize for size in self._sizes],
+            max(minimum, trained.nbytes // MAX_BUCKETS),
+        )
+        self._bucket_of = {i: b for b, indices in enumerate(self._buckets) for i in indices}
+        self._order = list(range(len(self._buckets)))
+        self._current: _Reduction | None = None
+
+    @classmethod
+    def if_useful(cls, trained: Trained, channel: Channel) -> Reducer | None:
+        """Return a reducer if there is a transfer to hide. All ranks decide alike."""
+        host = channel.host
+        uses_shared_memory = len(set(host.machines)) == 1 and not host.reductions.uses_backend
+        if uses_shared_memory or trained.mesh is not None:
+            return None
+        reducer = cls(trained, channel)
+        return reducer if len(reducer._buckets) > 1 else None
+
+    def mark_ready(self, index: int) -> None:
+        """Record that a parameter has its gradient, and start the buckets that are due."""
+        reduction, bucket = self._reduction(), self._bucket_of.get(index)
+        if bucket is None or index not in reduction.awaited[bucket]:
+            return
+        reduction.awaited[bucket].remove(index)
+        if reduction.awaited[bucket]:
+            return
+        reduction.ready.append(bucket)
+        with as_in_any_thread(self._trained.device), torch.no_grad():
+            for due in self._order[len(reduction.started) :]:
+                if reduction.awaited[due]:
+                    break
+                self._start(reduction, due, self._copy_gradients(reduction, due))
+
+    def finish(self, tensors: Sequence[Tensor], *, has_data: bool) -> None:
+        """Average one tensor per parameter in place.
+
+        Args:
+            has_data: Whether the tensors hold `.grad`, so that copies of it can be used.
+        """
+        reduction, self._current = self._reduction(), None
+
+        def start(buckets: Sequence[int]) -> None:
+            for bucket in buckets:
+                parts = [tensors[index] for index in self._buckets[bucket]]
+                self._start(reduction, bucket, join(parts, sum(map(torch.numel, parts))))
+
+        start(self._order[len(reduction.started) :])
+        stale, positions = self._agree(reduction, has_data=has_data)
+        start([bucket for bucket in self._order if stale[bucket]])
+        for bucket in self._order:
+            task, mean = reduction.started.pop(bucket)
+            wait_for_mean(self._channel, task)
+            for index, view in self._views(bucket, mean):
+                tensors[index].copy_(view)
+        for task in reduction.tasks:  # Includes those of stale copies.
+            wait_for_mean(self._channel, task)
+        self._order.sort(key=positions.__getitem__)
+
+    def _reduction(self) -> _Reduction:
+        """Return the open reduction. One that an exception in backward interrupted continues."""
+        node = self._channel.host.scheduler.nodes[self._channel.rank]
+        if self._current is None or self._current.node is not node:  # A checkpoint was loaded.
+            self._current = _Reduction(node, [set(indices) for indices in self._buckets])
+        return self._current
+
+    def _start(self, reduction: _Reduction, bucket: int, values: Tensor) -> None:
+        tasks = reduction.tasks
+        after = tasks[-self._in_flight] if len(tasks) >= self._in_flight else None
+        tasks.append(start_mean(self._channel, values, after))
+        reduction.started[bucket] = tasks[-1], values
+
+    def _agree(self, reduction: _Reduction, *, has_data: bool) -> list[list[float]]:
+        """Return the mean over ranks of whether each bucket is stale and of when it was ready."""
+        count = len(self._buckets)
+        stale, positions = [0] * count, [count] * count
+        for index, copied, version in reduction.copied:
+            gradient = self._trained.parameters[index].grad if has_data else None
+            if gradient is not copied or _version(gradient) != version:
+                stale[self._bucket_of[index]] = 1
+        for position, bucket in enumerate(reduction.ready):
+            positions[bucket] = position
+        votes = torch.tensor([stale, positions], dtype=torch.float32, device=self._trained.device)
+        wait_for_mean(self._channel, start_mean(self._channel, votes))
+        return votes.tolist()
+
+    def _copy_gradients(self, reduction: _Reduction, bucket: int) -> Tensor:
+        trained, size = self._trained, sum(self._sizes[i] for i in self._buckets[bucket])
+        values = torch.empty(size, dtype=trained.dtype, device=trained.device)
+        for index, view in self._views(bucket, values):
+            gradient = trained.parameters[index].grad
+            reduction.copied.append((index, gradient, _version(gradient)))
+            if gradient is None:
+                view.fill_(MISSING)
+            elif gradient.is_sparse:
+                view.copy_(to_dense(gradient))
+            else:
+                torch.add(gradient, 0.0, out=view)  # Turns -0.0, which means missing, into 0.0.
+        return values
+
+    def _views(self, bucket: int, values: Tensor) -> list[tuple[int, Tensor]]:
+        indices, shapes = self._buckets[bucket], self._trained.layout.shapes
+        parts = values.split([self._sizes[index] for index in indices])
+        return [(i, part.view(shapes[i])) for i, part in zip(indices, parts, strict=True)]
+
+
+def _version(gradient: Tensor | None) -> int:
+    return 0 if gradient is None else gradient._version
