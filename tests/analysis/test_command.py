@@ -83,3 +83,20 @@ def test_invalid_input_is_one_line_and_writes_nothing(line, message, command, tm
     (error,) = capsys.readouterr().err.splitlines()
     assert message in error
     assert not (tmp_path / "out").exists()
+
+
+def test_the_code_of_a_run_is_named_before_it_is_imported(command, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    source = tmp_path / "analyzed_problem.py"
+    source.write_text(
+        "import sys\nfrom offbeat.problems import Digits\n"
+        "print('executed', file=sys.stderr)\nclass Mine(Digits): pass\n"
+    )
+    options = f"--problem {source}:Mine --method AsyncSGD --budget.samples 64 --out {tmp_path}/run"
+    assert main(["simulate", *options.split()]) == 0
+    del sys.modules[source.stem]
+    capsys.readouterr()
+    assert command(f"{tmp_path}/run --measures [slice] --samples 8") == 0
+    del sys.modules[source.stem]
+    err = capsys.readouterr().err
+    assert err.index(source.name) < err.index("executed")

@@ -85,7 +85,9 @@ def _inverse_scales(f: Objective) -> Tensor:
 
     with ExitStack() as hooks:
         for layer in f.model.modules():
-            standard = isinstance(layer, LinearModel | nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d)
+            standard = isinstance(
+                layer, LinearModel | nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
+            )
             if standard and id(layer.weight) in names:
                 hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
             elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names:
