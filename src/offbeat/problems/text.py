@@ -114,10 +114,10 @@ def corpus_available(text: str | None, data_dir: str | None) -> bool:
     return text is not None or present([TINY_SHAKESPEARE], folders)
 
 
-def read_corpus(text: str | None, data_dir: str | None, *, keep_newlines: bool = False) -> str:
+def read_corpus(text: str | None, data_dir: str | None, *, verbatim: bool = False) -> str:
     """Return the contents of the file `text`, or of Tiny Shakespeare if it is None."""
     if text is not None:
-        return read_text(text, "text", keep_newlines=keep_newlines)
+        return read_text(text, "text", verbatim=verbatim)
     [path] = obtain("tinyshakespeare", [TINY_SHAKESPEARE], data_dir=data_dir, subfolders=SUBFOLDERS)
     return read_text(path, "text")
 
@@ -125,7 +125,8 @@ def read_corpus(text: str | None, data_dir: str | None, *, keep_newlines: bool =
 @lru_cache(maxsize=4)
 def _read(text: str | None, data_dir: str | None) -> tuple[str, Tensor]:
     """The characters in order, and the text as their numbers (n,)."""
-    content = read_corpus(text, data_dir, keep_newlines=True)
+    # The characters determine the model's shape, so dropping any would invalidate saved runs.
+    content = read_corpus(text, data_dir, verbatim=True)
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
     alphabet, numbers = np.unique(points, return_inverse=True)
     return "".join(map(chr, alphabet.tolist())), torch.from_numpy(numbers.astype(np.int64))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bz2
 import codecs
+import contextlib
 import gzip
 import lzma
 import re
@@ -27,7 +28,7 @@ class DataError(ValueError):
     """A dataset or input file is missing, corrupt or cannot be downloaded."""
 
 
-def read_text(path: Path | str, what: str = "file", *, keep_newlines: bool = False) -> str:
+def read_text(path: Path | str, what: str = "file", *, verbatim: bool = False) -> str:
     """Return the contents of a text file, which may be compressed as .gz, .bz2 or .xz.
 
     A byte order mark selects the encoding. Otherwise it is UTF-8, or Windows-1252 with a notice.
@@ -35,7 +36,7 @@ def read_text(path: Path | str, what: str = "file", *, keep_newlines: bool = Fal
     Args:
         path: the file; `~` is expanded.
         what: how error messages refer to the file, such as "edge list".
-        keep_newlines: do not convert CRLF and CR line endings to LF.
+        verbatim: keep line endings, and every character of valid UTF-8.
 
     Raises:
         DataError: if the file cannot be read or is not text.
@@ -50,8 +51,11 @@ def read_text(path: Path | str, what: str = "file", *, keep_newlines: bool = Fal
     except (OSError, EOFError, ValueError, zlib.error, lzma.LZMAError) as error:
         reason = getattr(error, "strerror", None) or error
         raise DataError(f"{name} cannot be read: {reason}") from error
+    if verbatim:
+        with contextlib.suppress(UnicodeDecodeError):
+            return content.decode()
     text = _decode(content, name)
-    return text if keep_newlines else text.replace("\r\n", "\n").replace("\r", "\n")
+    return text if verbatim else text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def read_lines(path: Path | str, what: str = "file") -> list[str]:
