@@ -33,15 +33,15 @@ from .form import (
 def decode(
     data: bytes | bytearray | memoryview,
     types: Iterable[type] = (),
-    device: str | torch.device = "cuda",
+    device: str | torch.device | None = None,
 ) -> Any:
     """Reconstruct the value that was passed to `encode`.
 
     Args:
         data: the result of `encode`. The returned value shares no memory with it.
         types: additional dataclasses, enums and named tuples, such as those defined in functions.
-        device: the device for tensors saved from CUDA; defaults to the current CUDA device. Other
-            tensors are loaded on the CPU, as are all tensors if CUDA is unavailable.
+        device: the device for tensors saved from an accelerator; defaults to the current device of
+            the saved type. They are loaded on the CPU if it is unavailable.
 
     Raises:
         EncodingError: if the data is invalid, or names a class that is missing or has changed.
@@ -50,7 +50,7 @@ def decode(
     try:
         tensors = load(data)
         text = _metadata(data)[TREE]
-        return _Decoder(tensors, types, torch.device(device)).value(json.loads(text))
+        return _Decoder(tensors, types, device).value(json.loads(text))
     except EncodingError:
         raise
     except KeyError as error:
@@ -70,6 +70,11 @@ def decode(
         raise EncodingError(f"invalid encoded data: {reason}") from None
 
 
+def _is_available(device: torch.device) -> bool:
+    check = getattr(getattr(torch, device.type, None), "is_available", None)
+    return check is not None and check()
+
+
 def _metadata(data: bytes) -> Mapping[str, str]:
     (length,) = struct.unpack_from("<Q", data)
     return json.loads(data[8 : 8 + length])["__metadata__"]
@@ -79,10 +84,13 @@ class _Decoder:
     """Turns JSON's types into the value, with the tensors that belong to it."""
 
     def __init__(
-        self, tensors: Mapping[str, Tensor], types: Iterable[type], device: torch.device
+        self,
+        tensors: Mapping[str, Tensor],
+        types: Iterable[type],
+        device: str | torch.device | None,
     ) -> None:
         self._tensors = tensors
-        self._device = device if torch.cuda.is_available() else torch.device("cpu")
+        self._device = device
         self._types = {type_name(cls): cls for cls in types}
         self._made: dict[tuple[str, str], Tensor] = {}
         self._readers: dict[str, Callable[..., Any]] = {
@@ -137,8 +145,10 @@ class _Decoder:
             made = self._tensors[name]
             if dtype is not None and shape is not None:
                 made = self._named(name, torch.uint8).view(AS_BYTES[dtype]).reshape(shape)
-            if torch.device(device).type == "cuda":
-                made = made.to(self._device)
+            if (kind := torch.device(device).type) != "cpu":
+                target = torch.device(self._device or kind)
+                if _is_available(target):
+                    made = made.to(target)
             self._made[name, device] = made
         return made
 

@@ -23,7 +23,7 @@ class Classification(Problem):
 def accuracy(outputs: Tensor, targets: Tensor) -> float:
     """Return the top-1 accuracy of logits (N, classes, ...), ignoring targets of -100."""
     counted = targets != IGNORED
-    return (outputs.argmax(1) == targets)[counted].double().mean().item()
+    return (outputs.argmax(1) == targets)[counted].cpu().double().mean().item()
 
 
 def class_beyond(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:

@@ -138,7 +138,7 @@ class LIBSVM(Problem):
         with torch.no_grad():
             loss = self.loss(outputs, targets).item()
         predicted = outputs.argmax(-1) if outputs.ndim > targets.ndim else outputs > 0
-        return {"loss": loss, "accuracy": (predicted == targets).double().mean().item()}
+        return {"loss": loss, "accuracy": (predicted == targets).cpu().double().mean().item()}
 
     def _folders(self) -> list[Path]:
         return folders_of("libsvm", self.data_dir, _SUBFOLDERS)

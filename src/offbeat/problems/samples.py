@@ -99,6 +99,8 @@ class Split(Samples):
         return len(self.targets)
 
     def batch(self, indices: Tensor | slice) -> Batch:
+        if not self.targets.is_cpu and isinstance(indices, Tensor):
+            indices = indices.to(self.targets.device)  # Once, instead of once per tensor.
         if isinstance(self.inputs, Tensor):
             return self.inputs[indices], self.targets[indices]
         return map_tensors(lambda rows: rows[indices], self.inputs), self.targets[indices]

@@ -129,7 +129,7 @@ class CSV(Problem):
         outputs = model(inputs.to(next(model.parameters()).device)).cpu()
         if classes := self.classes:
             return [classes[label] for label in outputs.argmax(1).tolist()]
-        return (outputs.flatten().double() * fitted.scale + fitted.mean).tolist()
+        return (outputs.flatten().cpu().double() * fitted.scale + fitted.mean).tolist()
 
 
 class _R2:

@@ -110,7 +110,7 @@ def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) ->
 
 
 def read_state(
-    data: bytes | memoryview, types: Iterable[type] = (), device: str | torch.device = "cuda"
+    data: bytes | memoryview, types: Iterable[type] = (), device: str | torch.device | None = None
 ) -> NodeState:
     """Deserialize a node state, such as a checkpoint's `node-*.safetensors` file.
 

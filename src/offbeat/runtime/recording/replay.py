@@ -15,6 +15,7 @@ from ...experiments.experiment import Experiment
 from ...experiments.runs import Run, load_parameters
 from ...tensors.parameters import Values
 from ..engine.clock import SECOND
+from ..training.determinism import reproducible
 from ..training.world import World
 from .journal import JournalError
 from .replay_executor import Follower
@@ -46,9 +47,10 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
     torch.set_num_threads(experiment.threads)
     began = time.perf_counter()
     try:
-        for rank in [*world.workers, *world.servers]:
-            replay.add(world.node(rank, replay, world.initial))
-        replay.follow()
+        with reproducible(experiment.device):
+            for rank in [*world.workers, *world.servers]:
+                replay.add(world.node(rank, replay, world.initial))
+            replay.follow()
         seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
         samples = replay.computed * world.batch_size
         # On the CPU, as those of real runs are.

@@ -24,6 +24,7 @@ from ..engine.executor import Executor
 from ..engine.in_flight import with_in_flight
 from ..engine.scheduler import Scheduler
 from ..engine.tasks import Task
+from ..training.determinism import reproducible
 from ..training.divergence import divergence, require_finite
 from ..training.shared_parameters import CommonParameters
 from ..training.world import Progress, World
@@ -137,7 +138,8 @@ class Simulation(Executor):
         threads, generator = torch.get_num_threads(), torch.get_rng_state()
         torch.set_num_threads(self.experiment.threads)
         try:
-            return self._result(self._carry_out())
+            with reproducible(self.experiment.device):
+                return self._result(self._carry_out())
         finally:
             torch.set_num_threads(threads)
             torch.set_rng_state(generator)

@@ -38,7 +38,7 @@ def require_finite(job: Job, rank: int, step: int, seconds: float) -> None:
     """
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
-    elif not all(map(are_finite, _looked_at(job.vector, step))):
+    elif not job.known_finite and not all(map(are_finite, _looked_at(job.vector, step))):
         what = f"loss {job.loss:.6g} and a non-finite gradient"
     else:
         return

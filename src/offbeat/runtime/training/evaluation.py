@@ -20,6 +20,7 @@ from ...problems.batch import Batch
 from ...problems.evaluation import evaluate_model, evaluation_batch_size, mean_metrics
 from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import SAMPLES, estimation_batches, has_running_statistics
+from .determinism import fork_generators
 from .gradient_backends import EvaluationBuffer, seed_generators
 from .validation import require_evaluable
 
@@ -96,7 +97,7 @@ class Evaluation:
     def _seeded(self) -> Generator[None]:
         device = self._initial.device
         with (
-            torch.random.fork_rng(devices=[device] if device.type == "cuda" else []),
+            fork_generators(device),
             GlobalRandomState(self._seed).active(),
             torch.no_grad(),
         ):
@@ -137,5 +138,6 @@ class _AnyInputs(nn.Module):
 def _distance(one: Tensor, other: Tensor) -> float:
     """Return the Euclidean distance, computed in blocks to avoid a model-sized temporary."""
     dtype = torch.promote_types(one.dtype, torch.float32)
-    blocks = zip(one.split(_NORM_BLOCK), other.split(_NORM_BLOCK), strict=True)
-    return math.hypot(*(torch.dist(a.to(dtype), b.to(dtype)).item() for a, b in blocks))
+    block = _NORM_BLOCK if other.is_cpu else 64 * _NORM_BLOCK  # Each block waits for the device.
+    blocks = zip(one.split(block), other.split(block), strict=True)
+    return math.hypot(*(torch.dist(a.to(b.device, dtype), b.to(dtype)).item() for a, b in blocks))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from operator import attrgetter
 from queue import SimpleQueue
@@ -30,7 +30,7 @@ class EvaluatorError(RunError):
 class Job:
     """One gradient to be computed: a pure function of what is fixed when it is asked for."""
 
-    __slots__ = ("batch", "indices", "loss", "seed", "snapshot", "vector")
+    __slots__ = ("batch", "indices", "known_finite", "loss", "seed", "snapshot", "vector")
 
     def __init__(self, snapshot: Tensor, indices: Tensor, seed: int) -> None:
         self.snapshot = snapshot  # (d,)
@@ -40,6 +40,15 @@ class Job:
         """The samples, if they had to be loaded or augmented."""
         self.vector: Values | None = None
         self.loss = float("nan")
+        self.known_finite = False
+        """Whether the backend has already found the gradient to be finite."""
+
+
+def read_losses(jobs: Sequence[Job], losses: Tensor, checks: Tensor) -> None:
+    """Read losses (k,) and gradient sums or norms (k,) from an accelerator in one transfer."""
+    rows = torch.stack([losses.detach(), checks.isfinite().to(losses)], dim=1).tolist()
+    for job, (loss, finite) in zip(jobs, rows, strict=False):
+        job.loss, job.known_finite = loss, bool(finite)
 
 
 def seed_generators(seed: int, device: torch.device) -> None:
@@ -160,7 +169,10 @@ class SerialEvaluator(Evaluator):
                 layout=layout, tensors=found, new=lambda: new(self.buffer.flat)
             )
             job.vector = pieces if pieces.can_stand else pieces.dense()
-        job.loss = loss.item()
+        if loss.is_cpu or any(map(_is_sparse, found)):
+            job.loss = loss.item()
+        else:
+            read_losses([job], loss.view(1), nn.utils.get_total_norm(found).view(1))
 
 
 class PoolEvaluator(Evaluator):

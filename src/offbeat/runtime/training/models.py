@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from ...problems import Problem
 from ...tensors.parameters import trained_parameters
+from .determinism import fork_generators
 from .gradient_backends import seed_generators
 from .validation import require_alike, require_trainable
 
@@ -43,7 +44,7 @@ class Models:
         return module
 
     def _given(self) -> nn.Module:
-        with torch.random.fork_rng(devices=[]):
+        with fork_generators(self._device):
             seed_generators(self._seed, self._device)
             return self._problem.model()
 

@@ -15,6 +15,7 @@ from ...problems.classification import class_beyond
 from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.parameters import trained_parameters
 from ...util.errors import place_of
+from .determinism import fork_generators
 from .loading import BatchLoader
 
 
@@ -198,13 +199,14 @@ def _device(module: nn.Module) -> torch.device:
 
 
 def _generators_kept(module: nn.Module) -> AbstractContextManager[None]:
-    device = _device(module)
-    return torch.random.fork_rng(devices=[device] if device.type == "cuda" else [])
+    return fork_generators(_device(module))
 
 
 def _generators(module: nn.Module) -> list[Tensor]:
     states, device = [torch.get_rng_state()], _device(module)
-    return [*states, torch.cuda.get_rng_state(device)] if device.type == "cuda" else states
+    if device.type != "cpu":
+        states.append(torch.get_device_module(device).get_rng_state(device))
+    return states
 
 
 def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Samples) -> None:

@@ -15,7 +15,7 @@ from torch.fx.experimental.proxy_tensor import make_fx
 
 from ...problems import Samples
 from ...tensors.parameters import Layout, trained_parameters
-from .gradient_backends import Evaluator, EvaluatorError, Job, Loss
+from .gradient_backends import Evaluator, EvaluatorError, Job, Loss, read_losses
 
 ROUNDING = 1e-4
 """By how much, relative to its norm, a gradient may differ that was computed with others."""
@@ -105,9 +105,13 @@ class VmapEvaluator(Evaluator):
             program = self._programs[key] = self._program(key, parameters, inputs, targets)
         flat, losses = self._flat(program(parameters, inputs, targets))
         flat = flat.to(jobs[0].snapshot.dtype)
-        for job, vector, loss in zip(jobs, flat.unbind(), losses.tolist(), strict=False):
+        for job, vector in zip(jobs, flat.unbind(), strict=False):
             job.vector = vector
-            job.loss = loss
+        if flat.is_cpu:
+            for job, loss in zip(jobs, losses.tolist(), strict=False):
+                job.loss = loss
+        else:
+            read_losses(jobs, losses, flat.sum(dim=1))
 
     def _flat(self, found: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
         """Gradients (k, d) and losses (k,)."""

@@ -21,6 +21,7 @@ from ...problems.partition import StreamBatches
 from ...problems.seeding import GlobalRandomState
 from ...tensors.parameters import Layout, trained_parameters
 from ...util.errors import RunError
+from .determinism import configure_cublas
 from .evaluation import Evaluation
 from .full_batch import FullBatchEvaluator
 from .gradient_backends import (
@@ -49,6 +50,7 @@ class World:
         self.experiment = experiment
         self.problem = experiment.problem
         require_device(experiment.device)
+        configure_cublas(experiment.device)
         self.data = self.problem.data().to(experiment.device)
         if isinstance(train := self.data.train, StreamSplit):
             self.data = replace(self.data, train=train.seeded(experiment.seed))

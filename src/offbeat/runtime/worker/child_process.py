@@ -25,6 +25,7 @@ from ...transport.wire.handshake import HostLate, HostTaken
 from ...util.errors import RunError, place_of
 from ..engine.node_state import CaptureError
 from ..engine.status import Status
+from ..training.determinism import reproducible
 from ..training.divergence import require_finite
 from ..training.world import World
 from . import control
@@ -371,7 +372,8 @@ def _live(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None
         lifeline.send_bytes(f"{type(error).__name__}: {error}".encode())
         return
     try:
-        child.run()
+        with reproducible(child.experiment.device):
+            child.run()
     except (SystemExit, ConnectionError) as error:
         if isinstance(error, ConnectionError):
             lifeline.send_bytes(str(error).encode())

@@ -105,7 +105,7 @@ class ProcessGroup:
     def end(self) -> None:
         """Give up what is under way."""
         self._jobs.put(None)
-        if self._backend is not None:
+        if hasattr(self._backend, "abort"):  # Gloo has none in torch 2.6.
             self._backend.abort()
 
     def _work(self) -> None:
@@ -283,15 +283,19 @@ def _gloo(store: Store, index: int, size: int, ip: str) -> Any:
     made = distributed.ProcessGroupGloo
     options = made._Options()  # pyright: ignore[reportAttributeAccessIssue]
     options._devices = [made.create_device(hostname=ip)]
-    options._timeout = CONNECTING
+    is_adjustable = hasattr(made, "set_timeout")  # Not in torch 2.6.
+    options._timeout = CONNECTING if is_adjustable else CARRYING
     backend = made(store, index, size, options)
-    backend.set_timeout(CARRYING)
+    if is_adjustable:
+        backend.set_timeout(CARRYING)
     return backend
 
 
 def _nccl(store: Store, index: int, size: int, ip: str) -> Any:
     made = distributed.ProcessGroupNCCL
-    return made(store, index, size, made.Options())
+    options: Any = made.Options()
+    options._timeout = CARRYING  # The watchdog kills the process when this expires.
+    return made(store, index, size, options)
 
 
 _MAKERS = {"gloo": _gloo, "nccl": _nccl}

@@ -1,0 +1,44 @@
+"""Reproducible computation on accelerators, without changing the caller's settings."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+
+import torch
+from torch.utils import deterministic
+
+
+def fork_generators(device: torch.device) -> AbstractContextManager[None]:
+    """Restore the generators of the CPU and of `device` after the block."""
+    if device.type == "cpu":
+        return torch.random.fork_rng(devices=[])
+    return torch.random.fork_rng(devices=[device], device_type=device.type)
+
+
+def configure_cublas(device: str) -> None:
+    """Select a reproducible cuBLAS workspace. Must precede the first matrix product."""
+    if torch.device(device).type == "cuda":
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
+
+
+@contextmanager
+def reproducible(device: str) -> Generator[None]:
+    """Use an accelerator's deterministic kernels in the block, and restore its generator after.
+
+    PyTorch warns about operators that have none, unless the caller has asked for errors.
+    """
+    with ExitStack() as stack:
+        if torch.device(device).type != "cpu":
+            stack.enter_context(fork_generators(torch.device(device)))
+            mode = torch.get_deterministic_debug_mode()
+            stack.callback(torch.set_deterministic_debug_mode, mode)
+            torch.set_deterministic_debug_mode(mode or "warn")
+            for module, flag in (
+                (torch.backends.cudnn, "benchmark"),
+                (deterministic, "fill_uninitialized_memory"),  # An extra pass over each buffer.
+            ):
+                stack.callback(setattr, module, flag, getattr(module, flag))
+                setattr(module, flag, False)
+        yield

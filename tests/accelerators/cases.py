@@ -1,0 +1,177 @@
+"""Tests on the stand-in device. `test_stand_in.py` runs them."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+import offbeat
+from offbeat import Fault, compression, methods, optim
+from offbeat.encoding import decode, encode
+from offbeat.problems import Digits
+from offbeat.runtime.coordination.processes import run_processes
+from offbeat.runtime.simulator.simulation import Simulation
+from offbeat.system.forks import server_of_forks
+from tests.accelerators import stand_in
+from tests.accelerators.stand_in import DEVICE
+from tests.runtime.coordination.test_processes import assert_replays, experiment
+from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
+
+
+@pytest.fixture(scope="module", autouse=True)
+def children_have_the_device():
+    server_of_forks([stand_in.__name__, "torch._dynamo"])
+
+
+def simulate(method, device=DEVICE, steps=32, evaluator="serial", progress=None, **changes):
+    workers, samples = 1 if type(method) is methods.SGD else 4, steps * Digits().batch_size
+    planned = experiment(method, workers, samples=samples, evaluate_every=samples)
+    return Simulation(
+        replace(planned, device=device, evaluator=evaluator, **changes), progress
+    ).run()
+
+
+def assert_matches_cpu(method, **changes):
+    run, expected = (simulate(method, device, **changes) for device in (DEVICE, "cpu"))
+    assert run.error is None
+    assert run.vector.device.type == DEVICE
+    torch.testing.assert_close(run.vector.cpu(), expected.vector)
+    assert run.metrics[-1].accuracy == expected.metrics[-1].accuracy
+
+
+def test_the_device_is_strict():
+    x = torch.ones(2, device=DEVICE)
+    with pytest.raises(RuntimeError, match="devices"):
+        x.add(torch.ones(2))
+    with pytest.raises(RuntimeError, match="CPU generator"):
+        x.uniform_(generator=torch.Generator())
+    with pytest.raises(RuntimeError, match="float64"):
+        x.double()
+    with pytest.raises(TypeError, match="numpy"):
+        x.numpy()
+
+
+@pytest.mark.parametrize("name", methods.METHODS)
+def test_methods_match_the_cpu(name):
+    method = methods.METHODS[name]()
+    assert_matches_cpu(method)
+
+
+@pytest.mark.parametrize("name", ["E3M0", "Half", "Identity", "QSGD", "RandomK", "Sign", "TopK"])
+def test_compressors_match_the_cpu(name):
+    compressor = getattr(compression, name)()
+    assert_matches_cpu(methods.CompressedAllReduceSGD(compressor=compressor), steps=8)
+
+
+@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, optim.LARS, optim.LAMB])
+def test_optimizers_match_the_cpu(optimizer):
+    assert_matches_cpu(methods.AllReduceSGD(), optimizer=partial(optimizer, lr=0.01), steps=8)
+
+
+@pytest.mark.parametrize(("evaluator", "batches"), [("serial", 32), ("vmap", 8)])
+def test_a_batch_of_gradients_takes_one_transfer_each_way(evaluator, batches):
+    def transfers(steps):
+        stand_in.downloads.value = stand_in.uploads.value = 0
+        simulate(methods.AllReduceSGD(), steps=steps, evaluator=evaluator)
+        return torch.tensor([stand_in.downloads.value, stand_in.uploads.value])
+
+    assert_matches_cpu(methods.AllReduceSGD(), evaluator=evaluator)
+    assert (transfers(64) - transfers(32)).tolist() == [batches, batches]
+
+
+class InfiniteSlope(Digits):
+    def loss(self, outputs, targets):
+        return (outputs - outputs.detach()).sqrt().mean()
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "vmap"])
+def test_a_non_finite_gradient_is_detected(evaluator):
+    run = simulate(methods.AllReduceSGD(), evaluator=evaluator, problem=InfiniteSlope())
+    assert "non-finite gradient at gradient 0" in run.error
+
+
+class Deterministic(Digits):
+    def loss(self, outputs, targets):
+        if outputs.requires_grad:
+            assert torch.are_deterministic_algorithms_enabled()
+            assert not torch.backends.cudnn.benchmark
+        return super().loss(outputs, targets)
+
+
+def test_a_simulation_is_deterministic_and_restores_global_state():
+    state = stand_in.generator.manual_seed(123).get_state()
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+        assert simulate(methods.SGD(), problem=Deterministic()).error is None
+        assert torch.backends.cudnn.benchmark
+    assert not torch.are_deterministic_algorithms_enabled()
+    assert torch.equal(stand_in.generator.get_state(), state)
+
+
+@pytest.mark.parametrize(("given", "found"), [(None, DEVICE), (DEVICE, DEVICE), ("cpu", "cpu")])
+def test_saved_tensors_return_to_their_device(given, found):
+    loaded = decode(encode([torch.ones(2, device=DEVICE), torch.ones(2)]), device=given)
+    assert [tensor.device.type for tensor in loaded] == [found, "cpu"]
+
+
+@pytest.mark.parametrize(
+    ("method", "faults"),
+    [
+        (methods.AllReduceSGD(), ()),
+        (methods.AsyncSGD(), ()),
+        (methods.StochasticGradientPush(overlap=1), ()),
+        (methods.ADPSGD(), (Fault(kind="join", rank=1, at=0.01),)),
+    ],
+)
+def test_a_real_run_replays(method, faults, tmp_path):
+    planned = replace(experiment(method, faults=faults), device=DEVICE, problem=Deterministic())
+    run = run_processes(planned, tmp_path, checkpoint_every=0.05)
+    assert run.error is None
+    assert_replays(run, tmp_path)
+
+
+def loop(method, device, dtype=torch.float32, **options):
+    rank, _ = rank_and_size()
+    torch.manual_seed(rank)
+    model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8)).to(device, dtype)
+    inputs = torch.randn(16, 8).to(device, dtype)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+
+    def train(optimizer):
+        for _ in range(3):
+            loss = F.mse_loss(model(inputs), inputs)
+            loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return loss.item()
+
+    first = train(sgd)
+    for _ in range(2):
+        with offbeat.distribute(model, sgd, method=method, timeout=120, **options) as optimizer:
+            train(optimizer)
+            state = optimizer.state_dict()
+            with optimizer.consensus():
+                pass
+            optimizer.load_state_dict(state)
+            train(optimizer)
+    assert train(sgd) < first
+    assert {tensor.device.type for tensor in model.state_dict().values()} == {device}
+    return [parameter.detach().cpu() for parameter in model.parameters()]
+
+
+def loops(out):
+    for method, options in [
+        (methods.AllReduceSGD(), {}),
+        (methods.AllReduceSGD(), {"sync_gradients": True}),
+        (methods.DiLoCo(local_steps=2), {"clip_norm": 1.0}),
+        (methods.StochasticGradientPush(), {}),
+    ]:
+        torch.testing.assert_close(loop(method, DEVICE, **options), loop(method, "cpu", **options))
+    loop(methods.ADPSGD(), DEVICE, torch.bfloat16)
+    loop(methods.AsyncSGD(), DEVICE)
+
+
+def test_a_loop_saves_loads_and_continues(tmp_path):
+    assert_fine(run_ranks(loops, 2, tmp_path))

@@ -1,0 +1,170 @@
+// A PrivateUse1 device in host memory. Like CUDA, it rejects CPU tensors and CPU generators in its
+// operators. Like MPS, it has no float64. Everything else falls back to the CPU kernels.
+#include <ATen/EmptyTensor.h>
+#include <ATen/core/Tensor.h>
+#include <ATen/detail/PrivateUse1HooksInterface.h>
+#include <ATen/native/CPUFallback.h>
+#include <ATen/ops/_reshape_alias_native.h>
+#include <ATen/ops/as_strided_native.h>
+#include <ATen/ops/from_blob.h>
+#include <ATen/ops/unfold_native.h>
+#include <ATen/ops/view_native.h>
+#include <c10/core/impl/DeviceGuardImplInterface.h>
+#include <c10/core/impl/alloc_cpu.h>
+#include <torch/library.h>
+
+extern "C" {
+long downloads, uploads;
+}
+
+namespace {
+using namespace at;
+using std::optional;
+
+constexpr auto TYPE = c10::DeviceType::PrivateUse1;
+const Device DEVICE(TYPE, 0);
+const c10::DispatchKeySet KEYS(c10::DispatchKey::PrivateUse1);
+thread_local int fallback_depth = 0; // The fallback's own copies are not counted.
+
+struct DeviceMemory : c10::Allocator {
+    DataPtr allocate(size_t size) override {
+        void *data = c10::alloc_cpu(size);
+        return {data, data, &c10::free_cpu, DEVICE};
+    }
+    void copy_data(void *to, const void *from, size_t size) const override {
+        memcpy(to, from, size);
+    }
+} memory;
+REGISTER_ALLOCATOR(TYPE, &memory)
+
+struct Guard : c10::impl::NoOpDeviceGuardImpl<TYPE> {
+    Device getDevice() const override { return DEVICE; }
+    Device exchangeDevice(Device) const override { return DEVICE; }
+    Stream getStream(Device) const noexcept override { return Stream(Stream::DEFAULT, DEVICE); }
+    Stream getDefaultStream(Device device) const override { return getStream(device); }
+    Stream exchangeStream(Stream stream) const noexcept override { return stream; }
+    void record(void **, const Stream &, const DeviceIndex, const c10::EventFlag) const override {}
+    void block(void *, const Stream &) const override {}
+};
+C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);
+
+struct Hooks : PrivateUse1HooksInterface {
+    bool hasPrimaryContext(DeviceIndex) const override { return true; }
+    bool isBuilt() const override { return true; }
+    bool isAvailable() const override { return true; }
+};
+const int registered = (RegisterPrivateUse1HooksInterface(new Hooks), 0);
+
+Tensor host_view(const Tensor &x) {
+    if (x.is_cpu())
+        return x;
+    return from_blob(x.data_ptr(), x.sizes(), x.strides(), x.options().device(kCPU));
+}
+
+ScalarType supported(optional<ScalarType> dtype) {
+    TORCH_CHECK(dtype != kDouble, "float64 is not supported");
+    return c10::dtype_or_default(dtype);
+}
+
+Tensor new_dense(IntArrayRef shape, optional<ScalarType> dtype, optional<Layout>, optional<Device>,
+                 optional<bool>, optional<MemoryFormat> format) {
+    return at::detail::empty_generic(shape, &memory, KEYS, supported(dtype), format);
+}
+
+Tensor new_strided(IntArrayRef shape, IntArrayRef strides, optional<ScalarType> dtype,
+                   optional<Layout>, optional<Device>, optional<bool>) {
+    return at::detail::empty_strided_generic(shape, strides, &memory, KEYS, supported(dtype));
+}
+
+const Tensor &set_shape(const Tensor &x, IntArrayRef shape, optional<MemoryFormat>) {
+    if (x.sizes() == shape)
+        return x;
+    x.unsafeGetTensorImpl()->set_sizes_contiguous(shape);
+    size_t size = (x.numel() + x.storage_offset()) * x.itemsize();
+    if (size > x.storage().nbytes()) {
+        x.storage().set_data_ptr_noswap(memory.allocate(size));
+        x.storage().set_nbytes(size);
+    }
+    return x;
+}
+
+Tensor transfer(const Tensor &from, const Tensor &to, bool) {
+    if (!fallback_depth) {
+        downloads += to.is_cpu();
+        uploads += from.is_cpu();
+    }
+    if (to.numel())
+        host_view(to).copy_(host_view(from));
+    return to;
+}
+
+Tensor resize_and_transfer(const Tensor &from, const Tensor &to) {
+    return transfer(from, to.resize_(from.sizes()), false);
+}
+
+Scalar read_scalar(const Tensor &x) {
+    downloads++;
+    return host_view(x).item();
+}
+
+Tensor strided(const Tensor &x, IntArrayRef shape, IntArrayRef strides, optional<int64_t> offset) {
+    return native::as_strided_tensorimpl(x, shape, strides, offset);
+}
+
+Tensor &set_view(Tensor &x, Storage data, int64_t offset, IntArrayRef shape, IntArrayRef strides) {
+    auto *impl = x.unsafeGetTensorImpl();
+    impl->set_storage_keep_dtype(data);
+    if (strides.empty())
+        impl->set_sizes_contiguous(shape);
+    else
+        impl->set_sizes_and_strides(shape, strides);
+    impl->set_storage_offset(offset);
+    return x;
+}
+
+Tensor &set_storage(Tensor &x, Storage data) {
+    return set_view(x, data, 0, {int64_t(data.nbytes() / x.itemsize())}, {});
+}
+
+void checked_fallback(const c10::OperatorHandle &op, torch::jit::Stack *stack) {
+    auto &arguments = op.schema().arguments();
+    for (size_t i = 0; i < arguments.size(); i++) {
+        auto &value = (*stack)[stack->size() - arguments.size() + i];
+        bool written = arguments[i].alias_info() && arguments[i].alias_info()->isWrite();
+        auto check = [&](const Tensor &x) {
+            TORCH_CHECK(!x.defined() || !x.is_cpu() || (x.dim() == 0 && !written),
+                        "mixed devices in ", op.schema().name(), " at ", arguments[i].name());
+        };
+        if (value.isTensor())
+            check(value.toTensor());
+        else if (value.isTensorList())
+            for (Tensor x : value.toTensorList())
+                check(x);
+        TORCH_CHECK(!value.isGenerator(), "CPU generator in ", op.schema().name());
+    }
+    struct Scope {
+        Scope() { fallback_depth++; }
+        ~Scope() { fallback_depth--; }
+    } scope;
+    native::cpu_fallback(op, stack);
+}
+
+TORCH_LIBRARY_IMPL(_, PrivateUse1, m) {
+    m.fallback(torch::CppFunction::makeFromBoxedFunction<&checked_fallback>());
+}
+
+TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
+    m.impl("empty.memory_format", new_dense);
+    m.impl("empty_strided", new_strided);
+    m.impl("resize_", set_shape);
+    m.impl("_copy_from", transfer);
+    m.impl("_copy_from_and_resize", resize_and_transfer);
+    m.impl("_local_scalar_dense", read_scalar);
+    m.impl("as_strided", strided);
+    m.impl("set_.source_Storage_storage_offset", set_view);
+    m.impl("set_.source_Storage", set_storage);
+    m.impl("view", native::view);
+    m.impl("unfold", native::unfold);
+    m.impl("_reshape_alias", native::_reshape_alias);
+}
+} // namespace

@@ -1,0 +1,29 @@
+"""Importing this registers the device "standin" for the rest of the process."""
+
+import ctypes
+import os
+import types
+
+import torch
+
+DEVICE = "standin"
+_library = ctypes.CDLL(os.environ["OFFBEAT_STAND_IN"])
+downloads, uploads = (ctypes.c_long.in_dll(_library, name) for name in ("downloads", "uploads"))
+generator = torch.Generator()
+"""Records how the device is seeded. Its kernels draw from the CPU's generator."""
+
+_module = types.ModuleType(DEVICE)
+vars(_module).update(
+    is_available=lambda: True,
+    is_initialized=lambda: True,
+    current_device=lambda: 0,
+    device_count=lambda: 1,
+    _is_in_bad_fork=lambda: False,
+    manual_seed=generator.manual_seed,
+    manual_seed_all=generator.manual_seed,
+    get_rng_state=lambda device: generator.get_state(),
+    set_rng_state=lambda state, device: generator.set_state(state),
+    get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
+)
+torch.utils.rename_privateuse1_backend(DEVICE)
+torch._register_device_module(DEVICE, _module)
