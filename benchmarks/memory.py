@@ -2,6 +2,7 @@
 
 Each rank trains layers of a million float32 parameters with AdamW. The figure is the highest
 resident set size of any rank, which counts shared memory in full on every rank that maps it.
+DDP is measured once, at the smallest world size.
 """
 
 from __future__ import annotations
@@ -77,8 +78,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
     print("method,ranks,peak_mb,ddp_mb,limit_mb", flush=True)
+    ddp = peak("DDP", min(options.ranks), options.millions)
     for ranks in options.ranks:
-        ddp = peak("DDP", ranks, options.millions)
         for name in options.methods:
             limit = 1.25 * ddp + METHODS[name][1] * 4 * options.millions
             found = peak(name, ranks, options.millions)

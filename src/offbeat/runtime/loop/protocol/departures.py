@@ -42,6 +42,8 @@ class Departures:
 
     def handle(self, rank: int, word: Any) -> None:
         """React to a control message. Under the lock, in the transport thread."""
+        if not isinstance(word, Left | Answered | Retuned):
+            return  # Queuing it would keep the whole initial broadcast in memory.
         if not self._host.monitor.running:
             self._early_words.append((rank, word))
         elif isinstance(word, Retuned):
