@@ -34,6 +34,7 @@ def test_ray_train_trains_and_saves_on_two_workers(tmp_path):
             tmp_path,
             HOME=str(tmp_path),
             RAY_USAGE_STATS_ENABLED="0",
+            RAY_worker_niceness="0",  # By default, other tests would starve the workers.
             RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0",  # Loopback only, on any system.
         )
     (accuracy,) = re.findall(r"2 ranks, epochs 1 to 2, test accuracy ([\d.]+)%", output)
