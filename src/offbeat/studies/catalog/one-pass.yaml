@@ -31,7 +31,7 @@ parts:
       model: &models
         Neural network: {problem: {smoke: Digits, laptop: "MNIST(network='mlp')", paper: MNIST}}
         Logistic regression: {problem: {smoke: Digits, default: "LIBSVM(name='a9a')"}}
-      passes: {default: [1, 4], paper: [1, 8]}
+      passes: {default: [1, 3], paper: [1, 8]}
     exclude: [{arm: Averaged ASGD, passes: max}]
     tune:
       over: {optimizer.lr: {smoke: [0.1], default: [0.1, 0.2, 0.4]}}

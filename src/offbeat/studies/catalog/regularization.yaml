@@ -138,7 +138,8 @@ claims:
 figures:
   regularization:
     title: Diagonal network at equal training loss
-    caption: Values below 1 mean more regularization than GD.
+    caption: Values below 1 mean more regularization than GD. Adam is in the table.
+    of: {arm: [GD, SGD, ASGD (4 workers), ASGD (8 workers)]}
     x: rate
     y: [relative_loss, relative_l1]
     log: x
