@@ -14,6 +14,7 @@ from ...methods.sgp import PushSum
 from ...tensors.parameters import ALIGNED, PiecewiseVector
 from ..engine.in_flight import unread_model_messages
 from ..engine.status import Snapshot
+from .protocol.broadcast import shareable
 from .protocol.channel import Channel
 from .protocol.control_messages import Copied, Copy
 from .state_dict import as_bytes, as_tensor
@@ -42,7 +43,7 @@ def common_model(channel: Channel, what: str) -> tuple[Sequence[Tensor], set[int
         slices: list[Snapshot] = []
         for offset, whole in contributions:
             values = whole.parameters[max(0, start - offset) : max(0, start + width - offset)]
-            slices.append(dataclasses.replace(whole, parameters=values.to("cpu", copy=True)))
+            slices.append(dataclasses.replace(whole, parameters=shareable(channel, values)))
         model, ranks = _gathered_model(channel, slices, what)
         parts = result.parts(start, start + width)
         for part, values in zip(parts, model.split([len(part) for part in parts]), strict=True):

@@ -27,13 +27,18 @@ class Receipt:
     """The sender has consumed all parts so far."""
 
 
+def shareable(channel: Channel, values: Tensor) -> Tensor:
+    """Return a CPU copy of a vector that all receivers read in place, not as one copy each."""
+    return channel.host.buffer(values[:0].cpu(), len(values)).copy_(values)
+
+
 def send_parts(channel: Channel, parts: Iterable[bytes], what: str) -> None:
     """Send non-empty parts to all other ranks, which must call `receive_parts`."""
     unconfirmed = 0
     for part in parts if channel.others else ():
         unconfirmed += len(part)
         data = torch.frombuffer(bytearray(part), dtype=torch.uint8)
-        channel.tell_others(Part(data, unconfirmed >= WINDOW))
+        channel.tell_others(Part(shareable(channel, data), unconfirmed >= WINDOW))
         if unconfirmed >= WINDOW:
             unconfirmed = 0
             for rank in channel.others:
