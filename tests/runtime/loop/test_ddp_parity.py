@@ -9,7 +9,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
 
 from offbeat import methods, reestimate_statistics
 from offbeat.runtime.loop.model import buffers
