@@ -13,8 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from offbeat import methods
 from offbeat.methods.sgp import Share
-from offbeat.runtime.loop import startup
-from offbeat.runtime.loop.protocol import reducer
+from offbeat.runtime.loop import reducer, startup
 from offbeat.util.errors import RunError
 from tests.runtime.loop import test_ddp_parity as parity
 from tests.support.loop_cases import (

@@ -17,7 +17,7 @@ from ...util.notices import say
 from ..worker.devices import as_in_any_thread
 from .protocol.channel import Channel
 from .protocol.join import Join
-from .protocol.reducer import Reducer, start_mean, wait_for_mean
+from .reducer import Reducer, start_mean, wait_for_mean
 from .trained_parameters import Trained
 
 

@@ -14,16 +14,16 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from ....collectives.bucketed import reduce_in_buckets
-from ....core.node import Node
-from ....tensors.parameters import Dense
-from ....tensors.vectors import join
-from ....util.errors import RunError
-from ...engine.tasks import Task
-from ...worker.devices import as_in_any_thread
-from ..model.missing import MISSING, to_dense
-from ..trained_parameters import Trained
-from .channel import Channel
+from ...collectives.bucketed import reduce_in_buckets
+from ...core.node import Node
+from ...tensors.parameters import Dense
+from ...tensors.vectors import join
+from ...util.errors import RunError
+from ..engine.tasks import Task
+from ..worker.devices import as_in_any_thread
+from .model.missing import MISSING, to_dense
+from .protocol.channel import Channel
+from .trained_parameters import Trained
 
 MIN_BUCKET = 1 << 20
 """The size in bytes at which a bucket is full. Small buckets put the link to use early."""
