@@ -98,6 +98,11 @@ def test_sentence_counts_runs_without_a_value():
     assert "2 [2 of 3 diverged]" in sentence
 
 
+def test_sentence_explains_a_missing_verdict():
+    assert "lacks this metric" in finding([[nan] * 3] * 2).sentence
+    assert "needs 3 seeds" in finding([[1], [2]]).sentence
+
+
 def test_interval_matches_scipy():
     values = np.array([0.3, 1.2, 0.7, 2.0])
     assert interval(values) == pytest.approx(stats.ttest_1samp(values, 0).confidence_interval(0.9))

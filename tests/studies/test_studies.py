@@ -167,6 +167,13 @@ def test_varied_settings_cannot_be_overridden(write):
         check_study(load_study("stragglers", overrides={"cluster.slow": {0: 2}}))
 
 
+def test_data_directory_applies_only_to_problems_with_files(write):
+    text = STUDY.replace("optimizer.lr: 0.001", "problem: MNIST, problem.hidden: null")
+    study = load_study(write(text), overrides={"problem.data_dir": "nowhere"})
+    with pytest.raises(StudyError, match=r"train-images.*nowhere"):
+        check_study(study, load_data=True)
+
+
 def test_directory_must_be_free(write, tmp_path):
     with pytest.raises(StudyError, match="not empty"):
         run_study(write(), tmp_path)

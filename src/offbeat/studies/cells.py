@@ -118,9 +118,9 @@ class Planner:
         settings = {key: value for key, value in settings.items() if value is not None}
         if replaced := tuple(f"{key}." for key in overrides):
             fixed = settings.keys() - overrides.keys() - point.keys() - tuned.keys()
-            settings = runner.without_unsupported(
-                settings, {key for key in fixed if key.startswith(replaced)}
-            )
+            optional = {key for key in fixed if key.startswith(replaced)}
+            optional |= overrides.keys() & {"problem.data_dir"}  # Synthetic problems have none.
+            settings = runner.without_unsupported(settings, optional)
         return Cell(
             part=name,
             point=point,

@@ -121,6 +121,10 @@ def decide(data: Measurements, claim: Claim) -> Finding:
         if math.isnan(lower):
             verdict = Verdict.INCONCLUSIVE
             text = "too few seeds" if len(differences) < MIN_SEEDS else "missing values"
+            if len(differences) < MIN_SEEDS:
+                evidence += f" [a verdict needs {MIN_SEEDS} seeds]"
+            elif "n/a" in evidence:
+                evidence += " [n/a: the problem lacks this metric, or a target was not reached]"
         elif (lower > low or low == -math.inf) and (upper < high or high == math.inf):
             verdict = Verdict.HELD
         elif upper <= low != -math.inf or lower >= high != math.inf:

@@ -13,7 +13,7 @@ notes:
 seeds: {smoke: 1, default: 5}
 settings:
   let:
-    epochs: {smoke: 0.5, laptop: 40, paper: 160}
+    epochs: {smoke: 0.6, laptop: 40, paper: 160}
     target: {smoke: 0.1, laptop: 0.95, paper: 0.85}
   problem: {default: Digits, paper: "CIFAR10(network='resnet20-bn', batch_size=128, augment=True)"}
   workers: {smoke: 4, default: 16}
