@@ -10,7 +10,7 @@ from .util import moved as _moved
 from .util.version import __version__ as __version__
 
 if TYPE_CHECKING:
-    from . import cluster, compare, loggers, methods, problems, sweep, topology
+    from . import analysis, cluster, compare, loggers, methods, problems, studies, sweep, topology
     from . import topology as topologies
     from .api import replay, run, simulate
     from .cluster import Cluster, Fault
@@ -44,11 +44,13 @@ _HOME = {
     "simulate": "api",
 }
 _MODULES = {
+    "analysis": "analysis",
     "cluster": "cluster",
     "compare": "compare",
     "loggers": "loggers",
     "methods": "methods",
     "problems": "problems",
+    "studies": "studies",
     "sweep": "sweep",
     "topologies": "topology",
     "topology": "topology",
@@ -63,6 +65,7 @@ __all__ = [
     "Node",
     "PeerLost",
     "ServerMethod",
+    "analysis",
     "cluster",
     "compare",
     "distribute",
@@ -75,6 +78,7 @@ __all__ = [
     "replay",
     "run",
     "simulate",
+    "studies",
     "sweep",
     "topologies",
     "topology",

@@ -70,8 +70,8 @@ def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
     before = contents(copied)
     assert main(["run", "--resume", "kept", "--budget.seconds", budget]) == 0
     assert re.fullmatch(
-        r"offbeat: the run in kept already ended after \S+ seconds; increase --budget.samples or "
-        r"--budget.seconds to continue\n",
+        r"offbeat: the run in kept already ended after \S+ seconds; increase --budget.samples, "
+        r"--budget.epochs or --budget.seconds to continue\n",
         capsys.readouterr().err,
     )
     assert contents(copied) == before

@@ -382,7 +382,7 @@ def test_a_diverging_rate_is_passed_over_and_told():
     assert entry.rate == 0.1
     assert [bool(t.error) for t in entry.trials] == [False] * 3 + [True] * 3
     assert "diverged" in entry.trials[3].error
-    assert "sync: failed at learning rate 1e+30" in footnotes(result)
+    assert "sync: diverged at learning rate 1e+30" in footnotes(result)
 
 
 def test_methods_that_fail_do_not_stop_the_others(tmp_path):
@@ -464,7 +464,7 @@ def test_the_command_prints_a_table_and_saves_everything(tmp_path, monkeypatch, 
     out = capsys.readouterr().out
     lines = {line.split()[0]: line.split() for line in out.splitlines() if line}
     assert lines["LocalSGD(local_steps=4)"][1] == "0.1"
-    assert "AsyncSGD: failed at learning rate 1e+30" in out
+    assert "AsyncSGD: diverged at learning rate 1e+30" in out
     assert {path.name for path in (tmp_path / "out").iterdir()} == {
         "AsyncSGD",
         "LocalSGD-local_steps=4",

@@ -17,6 +17,7 @@ from ..problems.evaluation import evaluation_batch_size, mean_metrics
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
 from ..runtime.training.models import Models
+from ..tensors.mixed_precision import converted
 from .ball import BallSharpness, ball_sharpness
 from .coordinates import sensitivity
 from .hessian import Estimate, SpectralDensity, hessian_eigenvalues, hessian_trace, spectral_density
@@ -150,7 +151,7 @@ def analyze(
         if name == "noise":
             data = _batches(samples, min(size, math.ceil(len(samples) / NOISE_BATCHES)), seed)
         try:
-            return function(model, problem.loss, data, **options)
+            return function(model, problem.loss, _widen(model, data), **options)
         except (ImportError, RuntimeError, NotFinite) as error:
             notes.append(f"skipped {name}: {' '.join(str(error).split())}")
             return None
@@ -178,7 +179,7 @@ def path_between(first: Run, second: Run, settings: Settings | None = None) -> L
     """Return the first run's loss on the line between the final models of two runs."""
     settings = settings or Settings()
     model, samples, size = _prepare(first, settings)
-    batches = _batches(samples, size, settings.seed)
+    batches = _widen(model, _batches(samples, size, settings.seed))
     return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
 
 
@@ -201,6 +202,15 @@ def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
             samples = samples.take(torch.randperm(len(samples)))
         samples = samples.to(settings.device)
         return model, samples, settings.batch_size or evaluation_batch_size(problem, model, samples)
+
+
+def _widen(model: nn.Module, batches: list[Batch]) -> list[Batch]:
+    """Convert 16-bit tensors to float32, in place for the model. Return the converted batches."""
+    for dtype in (torch.bfloat16, torch.float16):
+        for tensor in (*model.parameters(), *model.buffers()):
+            tensor.data = converted(tensor.data, dtype, torch.float32)
+        batches = converted(batches, dtype, torch.float32)
+    return batches
 
 
 def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:

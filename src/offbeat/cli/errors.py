@@ -53,7 +53,7 @@ def explain(error: Exception, parser: ArgumentParser) -> str:
     missing = re.search(r"arguments? (?:is|are) required: (.+)", text)
     if missing:
         return _missing(missing[1], path)
-    file = re.search(r"Unexpected import path format: (\S+\.py)$", text, re.MULTILINE)
+    file = re.search(r"Unexpected import path format: (\S+\.(?:py|csv|tsv))$", text, re.MULTILINE)
     if file:
         return _unknown_class(file[1], path, path)
     name = re.search(r"Expected a dot import path string: (\S+)", text)
@@ -89,6 +89,8 @@ TYPES = {
     "str": "a string",
     "bool": "true or false",
     "dict": "a mapping",
+    "list": "a list in brackets, such as '[a,b]'",
+    "tuple": "a list in brackets, such as '[a,b]'",
     "NoneType": "null",
 }
 
@@ -122,6 +124,8 @@ KINDS: dict[str, tuple[str, Sequence[str], str]] = {
 def _unknown_class(name: str, path: str, kind: str) -> str:
     if name.endswith(".py"):
         return f"{path}: specify a class or function in {name}, as in {name}:MyClass"
+    if kind == "problem" and name.lower().endswith((".csv", ".tsv")):
+        return f"to train on the table {name}, use --problem CSV --problem.path {name}"
     word, known, otherwise = KINDS.get(kind, (kind, [], ""))
     listed = otherwise or f"choose from {', '.join(known)}"
     hint = nearest(name.rpartition(".")[2], known, f"; {listed}")

@@ -169,5 +169,7 @@ def summary(run: Run) -> list[tuple[str, str]]:
         if run.seconds > 0 and run.mode != "replay":
             lines.append(("idle", f"{1 - run.busy.mean():.1%} of worker time"))
         lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
-    lines.append(("stopped", STOPS.get(run.stop, run.stop)))
+    by_epochs = run.stop == "samples" and experiment.sample_budget != experiment.budget.samples
+    reason = "epoch budget reached" if by_epochs else STOPS.get(run.stop, run.stop)
+    lines.append(("stopped", reason))
     return lines + [("note", note) for note in run.notes]

@@ -15,6 +15,7 @@ from typing import Any
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment, optimizer_class
+from ..experiments.labels import label
 from ..experiments.runs import Metrics, Run
 from ..runtime.simulator.simulation import Simulation
 from ..system.parallel import shared
@@ -25,7 +26,7 @@ from .target import DEFAULT_TARGET, MissingMetric, Target
 
 
 def compare(
-    methods: Mapping[str, Method],
+    methods: Mapping[str, Method] | Sequence[Method],
     experiment: Experiment,
     *,
     rates: Sequence[float] = HALF_DECADES,
@@ -44,7 +45,7 @@ def compare(
     returned. The result does not depend on `jobs`.
 
     Args:
-        methods: the methods, keyed by display name.
+        methods: the methods, as a list or keyed by display name.
         experiment: the shared settings. Its method, learning rate, seed and evaluation split are
             replaced. Its budget must not stop at an accuracy.
         rates: the learning rate grid; "optuna" searches between its minimum and maximum.
@@ -65,6 +66,11 @@ def compare(
     Raises:
         ValueError: if a setting is invalid or the target's metric is not recorded.
     """
+    if not isinstance(methods, Mapping):
+        named = {label(method): method for method in methods}
+        if len(named) < len(methods):
+            raise ValueError("two methods have the same name; pass a dict keyed by display name")
+        methods = named
     own = learning_rate(experiment)
     tried_rates = (own,) if tune == "none" else tuple(sorted(set(rates)))
     _check(methods, tried_rates, seeds, trials)

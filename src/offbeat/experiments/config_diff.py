@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from ..util.userfile import is_moved, is_reference, within_its_folder
 
 ABSENT = object()
+_CLASS_PATH = re.compile(r"([\w<>]+\.)+_?[A-Z]\w*")
 
 
 def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -71,12 +73,12 @@ def within(name: str, field: str) -> bool:
 
 
 def shown(flat: Mapping[str, Any], name: str) -> str:
-    """A setting's value, as text."""
+    """Format a setting's value. Classes are shown without their module."""
     if name not in flat:
         return "not set"
     value = flat[name]
     if isinstance(value, float):
         return f"{value:g}"
-    if isinstance(value, str) and "(" not in value and not is_reference(value):
+    if isinstance(value, str) and _CLASS_PATH.fullmatch(value):
         return value.rpartition(".")[2]
     return "null" if value is None else str(value)

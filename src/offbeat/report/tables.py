@@ -69,7 +69,9 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
         lost = sorted({trial.rate for trial in entry.trials if trial.error})
         if lost and entry.rate is not None:
             rates = ", ".join(f"{rate:g}" for rate in lost)
-            notes.append(f"{entry.label}: failed at learning rate {rates}")
+            errors = [trial.error for trial in entry.trials if trial.error]
+            word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
+            notes.append(f"{entry.label}: {word} at learning rate {rates}")
     return notes
 
 

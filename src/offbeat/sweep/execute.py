@@ -22,6 +22,7 @@ from ..experiments.runs import Run, versions
 from ..system.parallel import shared
 from ..util import yaml12
 from ..util.files import PART, hold, whole
+from ..util.notices import say
 from ..util.progress import count_runs
 from ..util.text import read_text
 from .cells import Cell, grid
@@ -123,7 +124,8 @@ def claim(directory: Path, cells: Sequence[Cell], light: bool) -> None:
             f"{directory} contains a different sweep: saved over {', '.join(theirs['over'])}, "
             f"requested over {', '.join(mine['over'])} (order matters); choose another directory"
         )
-    found = differing(there, here)
+    release = "versions.offbeat"
+    found = [name for name in differing(there, here) if name != release]
     if found:
         name = found[0]
         if within(name, "files"):
@@ -136,6 +138,11 @@ def claim(directory: Path, cells: Sequence[Cell], light: bool) -> None:
             f"{directory} contains a different sweep: {told}; choose another directory"
         )
     _require_same(directory, cells)
+    if there.get(release) != here[release]:
+        say(
+            f"{directory} was started with offbeat {shown(there, release)}; finished cells are "
+            f"kept, and any others run with {here[release]}"
+        )
 
 
 def _require_same(directory: Path, cells: Sequence[Cell]) -> None:

@@ -330,8 +330,8 @@ def test_whoever_comes_for_a_run_that_is_over_is_told_so(port: int, tmp_path: Pa
     )
     before = contents(tmp_path)
     line = (
-        "offbeat: the run in run already ended after 1,600 samples; increase --budget.samples or "
-        "--budget.seconds to continue\n"
+        "offbeat: the run in run already ended after 1,600 samples; increase --budget.samples, "
+        "--budget.epochs or --budget.seconds to continue\n"
     )
     join = ["--join", f"127.0.0.1:{port}"]
     first = started("--resume", "run", *join, cwd=tmp_path)

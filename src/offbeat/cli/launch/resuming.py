@@ -246,7 +246,11 @@ def resumption(options: Sequence[str]) -> tuple[Resumption, list[str]]:
         announce_imports(path, dict(found.checkpoint.experiment))
     except ValueError as error:
         raise UsageError(one_line(error)) from error
-    return found, ["--config", str(path), *options]
+    # Samples and epochs measure the same limit, so either replaces the saved one.
+    limits = ("--budget.samples", "--budget.epochs")
+    omitted = [name for name in limits if value_of(name, options) in (None, "null")]
+    cleared = [*omitted, "null"] if len(omitted) == 1 else []
+    return found, ["--config", str(path), *cleared, *options]
 
 
 def _latest(directory: Path) -> Resumption:

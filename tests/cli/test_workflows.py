@@ -1,0 +1,97 @@
+"""Common first steps, and continuing earlier work."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+import offbeat
+from offbeat.analysis import Settings, analyze, path_between
+from offbeat.cli import main
+from offbeat.compare import compare
+from offbeat.experiments.config_diff import shown
+from offbeat.methods import AsyncSGD, LocalSGD
+from offbeat.problems import Split, Supervised
+from offbeat.sweep import sweep
+from offbeat.testing import small_experiment
+
+SMALL = "--method AsyncSGD --problem LeastSquares --workers 2"
+
+
+@pytest.fixture(autouse=True)
+def scratch_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_sweep_resumes_after_an_upgrade(monkeypatch, capsys):
+    arguments = small_experiment(AsyncSGD(), steps=1), {"seed": [0, 1]}, "out"
+    with monkeypatch.context() as patch:
+        patch.setattr("offbeat.experiments.runs.__version__", "0.1.0")
+        before = sweep(*arguments)
+    kept, removed = Path("out").glob("cells/*/cell.json")
+    removed.unlink()
+    written = kept.stat().st_mtime_ns
+    assert [row.loss for row in sweep(*arguments)] == [row.loss for row in before]
+    assert kept.stat().st_mtime_ns == written
+    assert capsys.readouterr().err.count("started with offbeat 0.1.0") == 1
+
+
+def test_epochs_and_samples_replace_each_other_on_resume(capsys):
+    assert main(f"run {SMALL} --budget.samples 64 --checkpoint 60 --out out".split()) == 0
+    assert main(["run", "--resume", "out", "--budget.epochs", "1"]) == 0
+    assert "epoch budget reached" in capsys.readouterr().out
+    last = offbeat.load_run("out").metrics[-1]
+    assert last.epoch == pytest.approx(1, abs=0.05)
+    assert main(["run", "--resume", "out", f"--budget.samples={last.samples + 64}"]) == 0
+    assert "sample budget reached" in capsys.readouterr().out
+    assert offbeat.load_run("out").metrics[-1].samples == last.samples + 64
+
+
+def test_a_bfloat16_run_is_analyzed_in_float32():
+    x = torch.tensor([[3.0, 0], [0, 1]] * 8).bfloat16()
+    problem = Supervised(
+        model_factory=lambda: torch.nn.Linear(2, 1, bias=False).bfloat16(),
+        train=Split(x, x[:, :1]),
+        test=Split(x, x[:, :1]),
+        loss_function=torch.nn.functional.mse_loss,
+        batch_size=2,
+    )
+    cluster, budget = offbeat.Cluster(workers=2), offbeat.Budget(samples=8)
+    run = offbeat.simulate(LocalSGD(), problem, cluster=cluster, budget=budget)
+    result = analyze(run, Settings(measures=("eigenvalues", "noise"), split="test"))
+    assert not result.notes
+    assert result.eigenvalues.tolist() == pytest.approx([9, 1], rel=1e-5)
+    assert path_between(run, run).barrier == pytest.approx(0, abs=1e-5)
+
+
+def test_only_class_paths_are_shortened():
+    for value in ("houses.csv", "data/a9a.t", "0.1.0", "Qwen/Qwen2.5-0.5B", "my.py:Method"):
+        assert shown({"setting": value}, "setting") == value
+    assert shown({"optimizer": "torch.optim.SGD"}, "optimizer") == "SGD"
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"),
+    [
+        ("simulate --method SGD --problem a.csv", "--problem CSV --problem.path a.csv"),
+        ("simulate --method SGD --problem data/a.csv", "--problem CSV --problem.path data/a.csv"),
+        ("analyze run --measures trace,ball", "must be a list in brackets"),
+    ],
+)
+def test_errors_show_the_right_syntax(command, advice, capsys):
+    assert main(command.split()) == 2
+    assert advice in capsys.readouterr().err
+
+
+def test_compare_accepts_a_list_of_methods():
+    experiment = small_experiment(AsyncSGD(), steps=1)
+    result = compare([AsyncSGD(), LocalSGD(local_steps=3)], experiment, tune="none")
+    assert list(result.runs) == ["AsyncSGD", "LocalSGD(local_steps=3)"]
+    with pytest.raises(ValueError, match="same name"):
+        compare([AsyncSGD(), AsyncSGD()], experiment)
+
+
+@pytest.mark.parametrize("name", ["analysis", "studies"])
+def test_subpackages_load_on_first_access(name, monkeypatch):
+    monkeypatch.delitem(vars(offbeat), name, raising=False)
+    assert getattr(offbeat, name).__name__ == f"offbeat.{name}"
