@@ -67,7 +67,7 @@ parts:
       problem: {smoke: Digits, laptop: "MNIST(network='mlp', limit=2000, validation=0.5)", paper: MNIST}
       problem.batch_size: 16
       budget.epochs: {smoke: 0.2, default: 30}
-      evaluate_every: {laptop: 500}
+      evaluate_every: {smoke: 128, laptop: 500}
       evaluate_train: {paper: 54000}
     arms:
       GD:

@@ -6,22 +6,24 @@ description: >-
 notes:
   - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
   - The time to the target is its first crossing among 30 evaluations. A run may fall below the target again.
+  - laptop: The target was lowered from 81%, which ASGD does not reliably reach within this budget.
   - laptop: Scaled down to a network with one hidden layer of 64 units, and 6 epochs of 8,000 Fashion-MNIST images.
     paper: This study reproduces no single paper. This scale trains LeNet-5 on all of Fashion-MNIST for 30 epochs.
 seeds: {smoke: 1, laptop: 3, paper: 5}
 settings:
   let:
     epochs: {smoke: 0.2, laptop: 6, paper: 30}
-    target: {smoke: 0.1, laptop: 0.81, paper: 0.89}
+    target: {smoke: 0.1, laptop: 0.78, paper: 0.89}
   problem: {smoke: Digits, laptop: "FashionMNIST(network='mlp', limit=10000, validation=0.2)", paper: FashionMNIST}
   budget.epochs: "{{ epochs }}"
+  evaluate_every: {smoke: 128}
   evaluate_train: 0
   cluster.bandwidth: 1.25e9
 labels: {accuracy: test accuracy, shape: schedule}
 measures:
   time:
     value: time_to('accuracy', target)
-    label: {default: time to 81% accuracy, paper: time to 89% accuracy}
+    label: {default: time to 78% accuracy, paper: time to 89% accuracy}
     unit: s
 parts:
   main:
@@ -63,6 +65,7 @@ claims:
     than: {arm: SGD}
     factor: 0.5
   - claim: For both methods, warm-up with cosine decay ends at a higher accuracy than a constant learning rate
+    headline: true
     measure: accuracy
     of: {shape: Warm-up + cosine}
     is: higher

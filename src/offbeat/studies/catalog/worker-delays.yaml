@@ -6,7 +6,7 @@ description: >-
   by the same number of updates.
 notes:
   - Learning rates are tuned without added delays and then kept, so that only the delays change. They follow a cosine schedule.
-  - Times are simulated, except in the part on real processes, which sleep to match the same compute times.
+  - Times are simulated, except in the part on real processes, which sleep to match the same compute times. On a busy machine they take longer, and the delays are less unequal.
   - laptop: Scaled down to a network with one hidden layer of 64 units, and 4 epochs of 9,000 Fashion-MNIST images.
     paper: LeNet-5 on Fashion-MNIST for 6 epochs, with momentum 0.9.
 seeds: {smoke: 1, default: 5}
