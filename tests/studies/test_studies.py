@@ -170,7 +170,7 @@ def test_varied_settings_cannot_be_overridden(write):
 def test_data_directory_applies_only_to_problems_with_files(write):
     text = STUDY.replace("optimizer.lr: 0.001", "problem: MNIST, problem.hidden: null")
     study = load_study(write(text), overrides={"problem.data_dir": "nowhere"})
-    with pytest.raises(StudyError, match=r"train-images.*nowhere"):
+    with pytest.raises(StudyError, match=r"nowhere.*train-images"):
         check_study(study, load_data=True)
 
 
