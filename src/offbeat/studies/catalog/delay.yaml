@@ -8,7 +8,7 @@ notes:
       test images. Batch sizes are smaller to leave enough steps: 32 by default, and 4 at delays 32
       and 256. Small learning rates score low because the runs are short, not because they are unstable.
     paper: SGDM trains for 30 epochs and Adam for 20. The warm-up length is our choice.
-  - A diverged run counts as 10% accuracy. A largest stable learning rate of 0 means that none on the grid was stable.
+  - A diverged run counts as 10% accuracy. A largest stable learning rate of 0 means that none on the grid reached 50%.
 settings:
   problem:
     smoke: Digits
@@ -38,13 +38,13 @@ parts:
         optimizer: Adam
         let: {samples: {smoke: 320, laptop: 16000, paper: 1200000}, unstable_lr: 0.0032}
     over:
-      delay: {smoke: [8], laptop: [0, 1, 4, 8, 16], paper: [0, 1, 2, 4, 6, 8, 16, 32, 128, 256]}
+      delay: {smoke: [8], laptop: [0, 8], paper: [0, 1, 2, 4, 6, 8, 16, 32, 128, 256]}
       optimizer.lr: &learning_rates
         smoke: [0.001]
         laptop: [0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1]
         paper: [0.00001, 0.000032, 0.0001, 0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1, 0.32]
     exclude:
-      laptop: [{arm: SGDM, lr: 0.00032}, {arm: SGDM, delay: 16}, {arm: Adam, delay: [1, 4]}]
+      laptop: [{arm: SGDM, lr: 0.00032}]
     measures:
       stable_lr: {value: "largest('lr', 'accuracy > 0.5')", label: largest stable learning rate}
       stable_ratio:
@@ -82,7 +82,7 @@ parts:
     arms: *optimizers
     over:
       delay: {smoke: [8], laptop: [0, 8], paper: [0, 1, 2, 4, 6, 8, 16]}
-      problem.batch_size: {smoke: [32], laptop: [32, 64, 256], paper: [64, 128, 256, 512, 1024, 2048, 4096]}
+      problem.batch_size: {smoke: [32], laptop: [32, 256], paper: [64, 128, 256, 512, 1024, 2048, 4096]}
       optimizer.lr: *learning_rates
     exclude:
       laptop: [{arm: SGDM, lr: 0.00032}]
@@ -109,6 +109,7 @@ claims:
     is: lower
     than: 0.5
   - claim: At delay 256, tuned Adam is more accurate than tuned momentum SGD
+    headline: true
     measure: accuracy
     of: {part: long, arm: Adam, delay: max}
     is: higher
@@ -152,7 +153,7 @@ figures:
     y: lr
     value: accuracy
     limits: [0, 100]
-    published: {source: *jain, file: delay.csv, of: {laptop: {delay: [0, 8]}, smoke: {delay: 8}}}
+    published: {source: *jain, file: delay.csv, of: {laptop: {delay: [0, 8]}, smoke: {delay: 8, arm: Adam, lr: 0.001}}}
   long: {title: Long delays with tuned learning rates, kind: bar, of: {part: long}, x: delay, y: accuracy}
   warmup:
     title: Warm-up to an unstable learning rate
@@ -167,12 +168,12 @@ published:
     note: Stable learning rates are read from the published heat maps at batch size 64.
     rows:
       - {label: "Largest stable learning rate, SGDM, no delay", value: "0.032", measure: stable_lr, of: {arm: SGDM, delay: 0, lr: max}}
-      - {label: "Largest stable learning rate, SGDM, delay 1", value: "0.032", measure: stable_lr, of: {arm: SGDM, delay: 1, lr: max}}
-      - {label: "Largest stable learning rate, SGDM, delay 4", value: "0.01", measure: stable_lr, of: {arm: SGDM, delay: 4, lr: max}}
+      - paper: {label: "Largest stable learning rate, SGDM, delay 1", value: "0.032", measure: stable_lr, of: {arm: SGDM, delay: 1, lr: max}}
+      - paper: {label: "Largest stable learning rate, SGDM, delay 4", value: "0.01", measure: stable_lr, of: {arm: SGDM, delay: 4, lr: max}}
       - {label: "Largest stable learning rate, SGDM, delay 8", value: "0.0032", measure: stable_lr, of: {arm: SGDM, delay: 8, lr: max}}
       - {label: "Largest stable learning rate, Adam, no delay", value: "0.032", measure: stable_lr, of: {arm: Adam, delay: 0, lr: max}}
       - {label: "Largest stable learning rate, Adam, delay 8", value: "0.001", measure: stable_lr, of: {arm: Adam, delay: 8, lr: max}}
-      - {label: "Largest stable learning rate, Adam, delay 16", value: "0.001", measure: stable_lr, of: {arm: Adam, delay: 16, lr: max}}
+      - paper: {label: "Largest stable learning rate, Adam, delay 16", value: "0.001", measure: stable_lr, of: {arm: Adam, delay: 16, lr: max}}
       - {label: "Accuracy of tuned Adam, delay 32", value: 98.21%, measure: accuracy, of: {part: long, arm: Adam, delay: 32}}
       - {label: "Accuracy of tuned Adam, delay 256", value: 97.94%, measure: accuracy, of: {part: long, arm: Adam, delay: 256}}
       - {label: Mean staleness of 257 workers, value: "256", measure: staleness_mean, of: {part: staleness, workers: 257}}

@@ -69,7 +69,7 @@ parts:
         reuse: {part: baseline, arm: AdamW}
         tune: {optimizer.lr: {smoke: null, default: [0.02, 0.04, 0.08]}}
     over: &batch_sizes
-      problem.batch_size: {smoke: [128], laptop: [64, 256, 1024], paper: [64, 128, 256, 512, 1024, 2048, 4096, 8192]}
+      problem.batch_size: {smoke: [128], laptop: [64, 1024], paper: [64, 128, 256, 512, 1024, 2048, 4096, 8192]}
     tune: {by: accuracy, extend: {default: 3, paper: 8}}
     measures: &drop
       drop: {value: "ref('accuracy', batch_size='min') - accuracy", label: accuracy lost from the smallest batch size, unit: "%"}
@@ -86,6 +86,7 @@ claims:
     is: higher
     than: {arm: SGDM}
   - claim: Tuned LARS and LAMB lose less than two points of accuracy from the smallest to the largest batch size
+    headline: true
     measure: drop
     of: {part: growth, arm: [LARS, LAMB], batch_size: max}
     is: lower
@@ -115,13 +116,13 @@ published:
     rows:
       - {label: SGDM baseline, value: 56.6% (validation), of: {part: baseline, arm: SGDM}}
       - {label: AdamW baseline, value: 49.9% (validation), of: {part: baseline, arm: AdamW}}
-      - {label: "SGDM, batch size 256", value: 43.75%, of: {part: fixed, arm: SGDM, batch_size: 256}}
+      - paper: {label: "SGDM, batch size 256", value: 43.75%, of: {part: fixed, arm: SGDM, batch_size: 256}}
       - {label: "SGDM, batch size 1024", value: 34.53%, of: {part: fixed, arm: SGDM, batch_size: 1024}}
-      - {label: "AdamW, batch size 256", value: 48.30%, of: {part: fixed, arm: AdamW, batch_size: 256}}
+      - paper: {label: "AdamW, batch size 256", value: 48.30%, of: {part: fixed, arm: AdamW, batch_size: 256}}
       - {label: "AdamW, batch size 1024", value: 46.27%, of: {part: fixed, arm: AdamW, batch_size: 1024}}
-      - {label: "LARS, batch size 256", value: 44.36%, of: {part: fixed, arm: LARS, batch_size: 256}}
+      - paper: {label: "LARS, batch size 256", value: 44.36%, of: {part: fixed, arm: LARS, batch_size: 256}}
       - {label: "LARS, batch size 1024", value: 41.85%, of: {part: fixed, arm: LARS, batch_size: 1024}}
       - paper: {label: "LARS, batch size 8192", value: 30.88%, of: {part: fixed, arm: LARS, batch_size: 8192}}
-      - {label: "LAMB, batch size 256", value: 45.67%, of: {part: fixed, arm: LAMB, batch_size: 256}}
+      - paper: {label: "LAMB, batch size 256", value: 45.67%, of: {part: fixed, arm: LAMB, batch_size: 256}}
       - {label: "LAMB, batch size 1024", value: 45.09%, of: {part: fixed, arm: LAMB, batch_size: 1024}}
       - paper: {label: "LAMB, batch size 8192", value: 40.64%, of: {part: fixed, arm: LAMB, batch_size: 8192}}

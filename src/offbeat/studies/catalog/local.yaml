@@ -53,7 +53,7 @@ parts:
       problem.batch_size: {default: 32, paper: 64}
       method: LocalSGD
     over:
-      workers: {smoke: [2], default: [2, 4, 8]}
+      workers: {smoke: [2], laptop: [2, 8], paper: [2, 4, 8]}
       method.local_steps: {smoke: [2], laptop: [4, 16, 64], paper: [4, 8, 16, 32, 64]}
     tune:
       over: &learning_rates {optimizer.lr: {smoke: null, default: [0.05, 0.1, 0.2]}}
@@ -107,6 +107,7 @@ claims:
     is: lower
     than: {arm: Local SGD}
   - claim: SlowMo and DiLoCo are more accurate than Local SGD
+    headline: true
     measure: accuracy
     of: {part: methods, arm: [SlowMo, DiLoCo]}
     is: higher
@@ -127,8 +128,8 @@ published:
       - {label: One worker, value: 51.53%, of: {part: baseline, arm: SGDM}}
       - {label: "2 workers, 4 local steps", value: 51.93%, of: {part: grid, workers: 2, local_steps: 4}}
       - {label: "2 workers, 64 local steps", value: 52.53%, of: {part: grid, workers: 2, local_steps: 64}}
-      - {label: "4 workers, 4 local steps", value: 51.10%, of: {part: grid, workers: 4, local_steps: 4}}
-      - {label: "4 workers, 64 local steps", value: 51.48%, of: {part: grid, workers: 4, local_steps: 64}}
+      - paper: {label: "4 workers, 4 local steps", value: 51.10%, of: {part: grid, workers: 4, local_steps: 4}}
+      - paper: {label: "4 workers, 64 local steps", value: 51.48%, of: {part: grid, workers: 4, local_steps: 64}}
       - {label: "8 workers, 4 local steps", value: 50.55%, of: {part: grid, workers: 8, local_steps: 4}}
       - {label: "8 workers, 64 local steps", value: 51.47%, of: {part: grid, workers: 8, local_steps: 64}}
   - source: Wang et al., SlowMo, ICLR 2020
