@@ -51,7 +51,7 @@ class ImageFolder(Classification):
             them. Without test, val is the test split; without either, 20% is held out.
         size: height and width of the model's input, in pixels. LeNets require 28 or 32.
         network: model architecture.
-        width: channels in the first ResNet stage (default: 16). Only valid for ResNets.
+        width: channels in the first layer of a ResNet (default: 16) or course-lenet (default: 64).
         augment: randomly crop and horizontally flip training images.
         batch_size: batch size per worker.
         validation: fraction of the training data held out for validation, unless both val and
