@@ -80,7 +80,7 @@ claims:
 figures:
   stragglers:
     title: Time and accuracy as one worker slows down
-    caption: The three synchronous methods nearly coincide, as do the two asynchronous ones.
+    caption: In time per epoch, the three synchronous methods nearly coincide, as do the two asynchronous ones.
     x: slowdown
     y: [epoch_time, early_time, accuracy]
     log: [x, epoch_time, early_time]
