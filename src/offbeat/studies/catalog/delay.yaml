@@ -6,9 +6,10 @@ notes:
   - laptop: >-
       Scaled down to 16,000 samples per run, about 1% of the published training, and the first 1,000
       test images. Batch sizes are smaller to leave enough steps: 32 by default, and 4 at delays 32
-      and 256. Small learning rates score low because the runs are short, not because they are unstable.
+      and 256. In runs this short, a small learning rate can miss 50% without being unstable.
     paper: SGDM trains for 30 epochs and Adam for 20. The warm-up length is our choice.
   - A diverged run counts as 10% accuracy. A largest stable learning rate of 0 means that none on the grid reached 50%.
+  - The largest stable learning rate is taken over the whole grid, whichever learning rate is listed beside it.
 settings:
   problem:
     smoke: Digits
