@@ -188,7 +188,7 @@ class _Decoder:
         found: Any = self._types.get(name)
         if found is None:
             module, _, qualname = _of(str, name).partition(":")
-            found = sys.modules.get(MOVED.get(module, module))
+            found = sys.modules.get(MOVED.get(module) or module)
             for part in qualname.split("."):
                 # Not getattr, which a module may answer by importing.
                 found = vars(found).get(part) if hasattr(found, "__dict__") else None

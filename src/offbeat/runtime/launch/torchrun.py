@@ -228,8 +228,9 @@ def from_process_group(timeout: float) -> Rank | None:
         return None
     with awaited(rank, "the ranks of the job"):
         store = distributed_c10d._get_default_store()
-        if hasattr(store, "clone"):  # Keeps the process group's timeout; missing in torch 2.6.
-            store = store.clone()
+        # A clone leaves the process group's timeout unchanged; torch 2.6 has none.
+        if clone := getattr(store, "clone", None):
+            store = clone()
         store.set_timeout(timedelta(seconds=timeout))
         return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
 

@@ -62,7 +62,7 @@ class Departures:
         elif isinstance(word, Left):
             self._part(rank)
             self._host.drain()
-        elif isinstance(word, Answered) and not self._channel.over:
+        elif not self._channel.over:  # Answered
             for node in self._host.scheduler.nodes.values():
                 if not node.is_server:
                     self._host.scheduler.lose(node.rank, rank)
