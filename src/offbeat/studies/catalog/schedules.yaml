@@ -6,7 +6,7 @@ description: >-
 notes:
   - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
   - The time to the target is its first crossing among 30 evaluations. A run may fall below the target again.
-  - laptop: The target was lowered from 81%, which ASGD does not reliably reach within this budget.
+  - laptop: The target set in advance is 81%, which ASGD does not reliably reach. Tuning and the other claims use 78%, chosen afterwards, so they are exploratory.
   - laptop: Scaled down to a network with one hidden layer of 64 units, and 6 epochs of 8,000 Fashion-MNIST images.
     paper: This study reproduces no single paper. This scale trains LeNet-5 on all of Fashion-MNIST for 30 epochs.
 seeds: {smoke: 1, laptop: 3, paper: 5}
@@ -21,6 +21,8 @@ settings:
   cluster.bandwidth: 1.25e9
 labels: {accuracy: test accuracy, shape: schedule}
 measures:
+  planned_time:
+    laptop: {value: "time_to('accuracy', 0.81)", label: time to 81% accuracy, unit: s}
   time:
     value: time_to('accuracy', target)
     label: {default: time to 78% accuracy, paper: time to 89% accuracy}
@@ -43,6 +45,12 @@ parts:
       by: time
       extend: {smoke: 0, default: 2}
 claims:
+  - laptop:
+      claim: ASGD reaches 81%, the target set in advance, sooner with step or cosine decay than with a constant learning rate
+      measure: planned_time
+      of: {arm: ASGD, shape: [Step, Cosine]}
+      is: lower
+      than: {shape: Constant}
   - claim: ASGD reaches the target sooner with step or cosine decay than with a constant learning rate
     measure: time
     of: {arm: ASGD, shape: [Step, Cosine]}
