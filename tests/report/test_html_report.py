@@ -176,7 +176,8 @@ def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
     for axis in ("seconds", "samples", "epoch", "bytes"):
         page.locator(f".group:first-child input[value={axis}]").check(force=True)
         line = traces(page, "[data-group='0'] [data-curve=accuracy]")[0]
-        assert line["x"] == pytest.approx([getattr(row, axis) for row in rows])
+        x = [value or 0 for value in line["x"]]  # A log axis omits 0.
+        assert x == pytest.approx([getattr(row, axis) for row in rows])
         assert line["y"] == pytest.approx([row.accuracy for row in rows])
     # Only that problem's runs share the axis; the other has no accuracy, and shows its loss.
     names = {t["name"] for t in traces(page, "[data-group='0'] [data-curve=accuracy]")}
@@ -582,3 +583,10 @@ def test_bad_input_is_one_line(runs, argv, told, tmp_path, monkeypatch, capsys):
     (line,) = capsys.readouterr().err.splitlines()
     assert told in line
     assert {path.name for path in tmp_path.iterdir()} == {"empty", "run", "damaged"}
+
+
+def test_curves_on_a_log_axis_start_at_their_first_positive_time(opened, runs, tmp_path):
+    slow = run_of(AllReduceSGD(), cluster=Cluster(workers=4, slow={0: 50.0}))
+    page = opened(path=write_report({"fast": runs["async"], "slow": slow}, tmp_path / "log.html"))
+    lines = {line["name"]: line["x"] for line in traces(page, "[data-curve=accuracy]")}
+    assert lines["slow"][:2] == [None, pytest.approx(slow.metrics[1].seconds)]

@@ -121,6 +121,7 @@ class Progress {
     const columns = this.columns[k];
     const stroke = isDark() ? run.dark : run.light;
     const y = Array.from(columns[name], (v) => (Number.isNaN(v) || v < least ? null : v));
+    const logX = this.range(against).type === "log";
     const format = percent ? ".2%" : ".4g";
     const unit = against === "seconds" ? " s" : against === "bytes" ? "B" : "";
     const number = against === "seconds" ? ".3f" : against === "bytes" ? ".3s" : ",.2~f";
@@ -134,7 +135,8 @@ class Progress {
       ...common,
       type: "scatter",
       mode: columns.seconds.length < 4 ? "lines+markers" : "lines",
-      x: Array.from(columns[against]),
+      // On a log axis, a point at 0 would extend the next value flat to the left edge.
+      x: Array.from(columns[against], (v) => (logX && v <= 0 ? null : v)),
       y,
       line: { color: stroke, width: 2, dash: run.dash },
       hovertemplate: `%{y:${format}} at %{x:${number}}${unit}`,
