@@ -104,4 +104,4 @@ def test_character_text_keeps_the_vocabulary_of_saved_models(tmp_path):
     path = tmp_path / "book.txt"
     path.write_bytes(("\ufeff" + "ab\0\r\n" * 400).encode())
     model = offbeat.problems.CharacterText(text=str(path), length=4).model()
-    assert model(torch.zeros(1, 4, dtype=torch.int64)).shape[-1] == 6
+    assert model(torch.zeros(1, 4, dtype=torch.int64)).shape == (1, 6, 4)

@@ -180,7 +180,7 @@ def test_sixteen_simulated_workers_learn_as_much_as_serial_sgd():
 
 
 def test_a_runtime_that_shares_nothing_refuses(tmp_path: Path):
-    with pytest.raises(ValueError, match=r"^Hogwild changes one vector .* cannot be replayed$"):
+    with pytest.raises(ValueError, match=r"^Hogwild updates shared .* cannot be replayed$"):
         replay_run(digits(Hogwild(), 2), tmp_path)
 
 

@@ -179,7 +179,7 @@ def test_the_choice_leaves_vmap_to_others_and_vmap_refuses():
     assert choose_evaluator(bag(), 8) == "pool"
     assert choose_evaluator(nn.Embedding(5, 2, sparse=True), 8) == "pool"
     assert choose_evaluator(nn.Embedding(5, 2), 8) == "vmap"
-    with pytest.raises(ValueError, match="vmap cannot batch sparse gradients; choose serial or"):
+    with pytest.raises(ValueError, match="vmap cannot batch sparse gradients; use serial, pool"):
         offbeat.simulate(SGD(), PROBLEM, cluster=Cluster(workers=4), evaluator="vmap")
 
 
@@ -201,8 +201,8 @@ def test_a_hidden_sparse_gradient_under_vmap_is_one_line():
     evaluator.ask(job)
     with pytest.raises(offbeat.runtime.training.gradient_backends.EvaluatorError) as caught:
         evaluator.answer(job)
-    assert "cannot be computed together" in str(caught.value)
-    assert "choose --evaluator serial" in str(caught.value)
+    assert "cannot be batched with vmap" in str(caught.value)
+    assert "use --evaluator serial" in str(caught.value)
     assert len(str(caught.value)) < 320
     assert "\n" not in str(caught.value)
 
