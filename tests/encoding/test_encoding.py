@@ -91,6 +91,8 @@ def same(a: Any, b: Any) -> bool:
         return same(list(a.items()), list(b.items()))
     if isinstance(a, list | tuple):
         return len(a) == len(b) and all(map(same, a, b))
+    if isinstance(a, set | frozenset):  # Not ==, which fails for NaN.
+        return len(a) == len(b) and all(any(same(x, y) for x in a) for y in b)
     if is_dataclass(a):
         return all(same(getattr(a, f.name), getattr(b, f.name)) for f in fields(a))
     if isinstance(a, deque):

@@ -17,7 +17,8 @@ def test_notebook_definitions_work_in_child_processes(tmp_path):
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, timeout=180
     )
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    notice = "offbeat: importing __main__.Swap, __main__.Regression, named by run/experiment.yaml\n"
+    assert (done.returncode, done.stderr) == (0, notice), done.stderr
     found = json.loads(done.stdout)
 
     for mode in ("run", "replayed", "resumed", "compared"):

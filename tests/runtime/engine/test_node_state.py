@@ -1,5 +1,6 @@
 """Capture: a run that is stopped between rounds goes on to the bit, and what cannot is refused."""
 
+import dataclasses
 import functools
 import itertools
 import re
@@ -113,6 +114,12 @@ def delayed(parameters, lr: float) -> Delayed:
     return Delayed(inner, NormalDelay(mean=1, std=1))
 
 
+def combined(parameters, lr: float):
+    first, *rest = parameters
+    parts = [torch.optim.SGD([first], lr=lr, momentum=0.9), torch.optim.Adam(rest, lr=lr)]
+    return offbeat.optim.Combined(parts)
+
+
 OPTIMIZERS = {
     name: made
     for module in (torch.optim, offbeat.optim)
@@ -121,7 +128,7 @@ OPTIMIZERS = {
     and issubclass(made, torch.optim.Optimizer)
     and made is not torch.optim.Optimizer
     and name not in UNUSABLE
-} | {"Delayed": delayed}
+} | {"Delayed": delayed, "Combined": combined}
 OF_MATRICES = ("Muon", "LARS", "LAMB", "NormalizedMomentumLARS")
 
 
@@ -132,6 +139,8 @@ def test_every_optimizer_goes_on_to_the_bit(name: str):
     experiment = small_experiment(AllReduceSGD(), workers=2, optimizer=made, schedule=Half())
     if name in OF_MATRICES:  # It takes no vectors, or takes them otherwise.
         experiment = matrix_experiment(made)
+    if name == "Combined":  # It needs several parameters.
+        experiment = dataclasses.replace(experiment, problem=offbeat.problems.Digits(batch_size=1))
     assert_resumes(experiment, stops=(3,), end=6)
 
 
