@@ -142,12 +142,16 @@ def clocked(simulated: Run, measured: Run) -> Run:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    asked = options.parser(__doc__).parse_args(arguments)
+    parser = options.parser(__doc__)
+    parser.add_argument(
+        "--seeds", type=options.rounds, default=5, help="number of seeds (default: 5)"
+    )
+    asked = parser.parse_args(arguments)
     if (reason := skip_reason()) is not None:
         raise SystemExit(f"hosts.py: {reason}")
     began = time.monotonic()
     workers = 3 if asked.quick else 4
-    seeds = range(1) if asked.quick else range(9)
+    seeds = range(1 if asked.quick else asked.seeds)
     with ExitStack() as stack:
         network = stack.enter_context(Network(hosts=workers, rate=RATE))
         waiting = latency(network.hosts)

@@ -6,8 +6,7 @@ counts is the difference, the price of communication, and ratios are of these. W
 while a core was slow, or the two far from each other, does not count (`common/blocks.py`).
 
 Steps of the same program differ from process to process, for as long as each lives, which is why
-they are compared within one; and from hour to hour. So every contestant is started several times,
-and has its turns each time.
+they are compared within one.
 """
 
 from __future__ import annotations
@@ -18,7 +17,6 @@ import random
 import statistics
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from itertools import chain
 from typing import Any
 
 from baselines import decent, floor, gloo
@@ -37,8 +35,6 @@ METHODS: dict[str, Method] = {
     "StochasticGradientPush": StochasticGradientPush(),
 }
 TOPOLOGIES = ("ring", "complete")
-LIVES = 2
-"""How often every contestant is started."""
 BLOCKS = {"mlp": 5, "lenet5": 15}
 """Of a turn, each of some steps of the contestant and some alone."""
 STEPS = {"mlp": 5, "lenet5": 20}
@@ -63,22 +59,18 @@ def _measure(network: str, rounds: int, quick: bool) -> Part:
     part = Part(name=f"steps of {network}", title=title)
     steps = 3 if quick else STEPS[network]
     shuffled = random.Random(0)
-    lives: dict[str, list[Life]] = {}
-    for _ in range(1 if quick else LIVES):
-        with ExitStack() as stack:
-            contest = _start(problem, stack)
-            for name in contest:
-                lives.setdefault(name, []).append([])
-            for _ in range(rounds):
-                for name in shuffled.sample(list(contest), len(contest)):
-                    if not quick:
-                        contest[name].burst(SETTLING_STEPS[network])
-                    blocks = 1 if quick else BLOCKS[network]
-                    lives[name][-1] += take(contest[name], blocks, steps)
-    part.rounds = {ALONE: [block.alone for block in quiet(chain(*lives.values()))]}
-    for name in lives:
-        part.rounds[name] = [block.added for block in quiet(lives[name])]
-    part.notes.append(counted(chain(*lives.values())))
+    with ExitStack() as stack:
+        contest = _start(problem, stack)
+        lives: dict[str, Life] = {name: [] for name in contest}
+        for _ in range(rounds):
+            for name in shuffled.sample(list(contest), len(contest)):
+                if not quick:
+                    contest[name].burst(SETTLING_STEPS[network])
+                lives[name] += take(contest[name], 1 if quick else BLOCKS[network], steps)
+    part.rounds = {ALONE: [block.alone for block in quiet(lives.values())]}
+    for name, life in lives.items():
+        part.rounds[name] = [block.added for block in quiet([life])]
+    part.notes.append(counted(lives.values()))
     if not any(name.startswith("decent-dp") for name in lives):
         part.notes.append("decent-dp is not installed: skipped")
     _compare(part)

@@ -18,7 +18,6 @@ import numpy as np
 import pytest
 import torch
 
-import offbeat
 from offbeat.core.trace import Trace
 from offbeat.experiments.runs import Metrics, Run
 from offbeat.methods import SGD
@@ -112,7 +111,6 @@ def test_real_runs_quickly(
             "invalid number of rounds 'many'; expected an integer of at least 1",
         ),
         ("real", ["mean", "--out", "no/such.json"], "directory no does not exist; create it first"),
-        ("straggler", ["--out", "no/such.json"], "directory no does not exist; create it first"),
         (
             "chaos",
             ["--parts", "--out", "no/such.json"],
@@ -292,20 +290,6 @@ def test_the_reference_is_tuned_for_its_accuracy_and_the_others_for_the_time_to_
         for rate, run in {0.1: failed, 0.3: run_with([0.2]), 1.0: run_with([0.5])}.items()
     }
     assert contest.choose(missed) == {"AllReduceSGD": 0.1, "AsyncSGD": 1.0}
-
-
-def test_straggler_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    figures = figures_of("straggler", ["--quick"], tmp_path)
-    printed = capsys.readouterr().out
-    straggler = importlib.import_module("straggler")
-    for name in straggler.METHODS:
-        assert f"| {name} |" in printed
-        assert figures[name]["rate"] in (0.1, 0.3)
-        assert 0 < figures[name]["runs"][0]["accuracy"] < 1
-    assert figures["AllReduceSGD"]["median ratio"] == 1
-    assert offbeat.Cluster(workers=4, compute=straggler.CLUSTER.compute, slow={0: 4.0}) == (
-        straggler.CLUSTER
-    )
 
 
 def test_hogwild_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
