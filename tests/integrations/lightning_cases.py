@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 from offbeat.integrations.lightning import OffbeatStrategy
 from offbeat.methods import AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
+from tests.support.loop_ranks import exclude_imports_from_wrapper_search
 
 INPUTS = torch.randn(48, 6, generator=torch.Generator().manual_seed(0))
 
@@ -206,6 +207,7 @@ def example(out):
 
 if __name__ == "__main__":
     out = Path(sys.argv[1])
+    exclude_imports_from_wrapper_search()
     with pytest.raises(ValueError, match="does not support clip_norm; pass arguments of"):
         OffbeatStrategy(LocalSGD(), clip_norm=1.0)
     matches_ddp()

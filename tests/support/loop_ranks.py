@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import multiprocessing
 import os
 import signal
@@ -10,7 +11,9 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 
+from offbeat.runtime.loop.model import ddp
 from offbeat.system.forks import server_of_forks
 from offbeat.util.errors import RunError
 
@@ -68,12 +71,22 @@ def _rank(
     # What a rank starts itself is forked, as in any other program.
     multiprocessing.set_start_method("fork", force=True)
     torch.set_num_threads(1)
+    exclude_imports_from_wrapper_search()
     try:
         job(*args)
     except RunError as error:
         # multiprocessing prints the traceback of others.
         print(f"RunError: {error}", flush=True)
         sys.exit(1)
+
+
+def exclude_imports_from_wrapper_search() -> None:
+    """Freeze the heap, and make `distribute` look for DDP wrappers only among newer objects.
+
+    Searching all of PyTorch takes much longer than a test's block, and jobs open hundreds of them.
+    """
+    gc.freeze()
+    ddp.gc = SimpleNamespace(**vars(gc) | {"get_freeze_count": lambda: 0, "unfreeze": lambda: None})
 
 
 def rank_and_size() -> tuple[int, int]:

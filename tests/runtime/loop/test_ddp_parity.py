@@ -1,6 +1,7 @@
 """Scripts that work under DDP give the same result under AllReduceSGD."""
 
 import contextlib
+import gc
 import io
 from unittest import mock
 
@@ -114,6 +115,19 @@ def ddp_wrappers_are_disabled(rank):
             assert torch.equal(flat(model), flat(expected)), (method, how)
             backward(wrapper, rank, 0)
             assert is_same_on_all_ranks(model[0].weight.grad), "DDP works again after the block"
+
+
+@case
+def a_wrapper_that_the_garbage_collector_has_frozen_is_disabled(rank):
+    wrapper = DDP(model := mlp())
+    gc.freeze()
+    with (
+        mock.patch("offbeat.runtime.loop.model.ddp.gc", gc),
+        distribute(model, sgd(model), methods.LocalSGD(local_steps=4)),
+    ):
+        backward(wrapper, rank, 0)
+        assert not is_same_on_all_ranks(model[0].weight.grad)
+    assert gc.get_freeze_count() > 0
 
 
 class Experts(nn.ModuleList):
