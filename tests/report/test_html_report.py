@@ -195,20 +195,13 @@ def test_a_loss_that_is_no_number_breaks_the_line(shown, runs):
     assert diverged[0]["y"][-1] is None
 
 
-def test_runs_are_hidden_by_the_legend(opened):
-    page = opened()
-    page.locator(".legend button[title=async]").click()
-    shown = traces(page, "[data-group='0'] [data-curve=accuracy]")
-    assert [t["visible"] for t in shown if t["name"] == "async"] == [False]
-
-
 def opacities(page):
     return page.evaluate(
         "document.querySelector('[data-curve=accuracy]').data.map(t => [t.name, t.opacity])"
     )
 
 
-def test_the_run_pointed_at_in_the_legend_stands_out(opened):
+def test_the_legend_highlights_and_hides_runs(opened):
     page = opened()
     chip = page.locator("[data-group='0'] .legend button").first
     chip.hover()
@@ -224,6 +217,10 @@ def test_the_run_pointed_at_in_the_legend_stands_out(opened):
     # A hidden run leaves the others as they were.
     page.keyboard.press("Enter")
     assert {share for _, share in opacities(page)} == {1}
+    page.keyboard.press("Enter")
+    page.locator(".legend button[title=async]").click()
+    shown = traces(page, "[data-group='0'] [data-curve=accuracy]")
+    assert [t["visible"] for t in shown if t["name"] == "async"] == [False]
 
 
 @pytest.fixture(scope="module")
@@ -252,11 +249,8 @@ def test_long_names_keep_to_their_places(opened, long_names, width):
     assert chooser["x"] + chooser["width"] <= width
     # The label is one line, not a letter a line.
     assert page.locator(".chooser span").bounding_box()["height"] < 30
-
-
-def test_a_wide_screen_shows_the_whole_table(opened, long_names):
-    scroller = opened(path=long_names).locator(".runs .scroller")
-    assert scroller.evaluate("box => box.scrollWidth <= box.clientWidth")
+    if width == 1440:
+        assert page.locator(".runs .scroller").evaluate("box => box.scrollWidth <= box.clientWidth")
 
 
 def window(page):
@@ -283,7 +277,7 @@ def test_the_timeline_shows_each_event_and_zooms(opened, runs):
     expect(hint).to_contain_text("10.00 ms to 20.00 ms")
 
 
-def test_the_chosen_run_is_shown_with_its_faults(opened, runs):
+def test_the_chosen_run_is_shown_with_its_faults_and_staleness(opened):
     page = opened()
     group = page.locator("[data-group='0']")
     group.locator("select").select_option(index=1)
@@ -291,6 +285,12 @@ def test_the_chosen_run_is_shown_with_its_faults(opened, runs):
     assert faults == ["worker 3: join at 0.050 s", "worker 1: crash at 0.100 s"]
     marked = next(t for t in traces(page, "[data-plot=timeline]") if t["name"] == "faults")
     assert sorted(zip(marked["x"], marked["y"], strict=True)) == [(0.05, 3), (0.1, 1)]
+    hint, chooser = group.locator(".staleness .hint"), group.locator("select")
+    said = "Averaging with neighbors does not count as an optimizer step."
+    chooser.select_option(label=HOSTILE)
+    assert hint.inner_text() == f"Staleness was 0 throughout. {said}"
+    chooser.select_option(label="diverged")
+    assert hint.inner_text() == "Staleness was 0 throughout."
 
 
 def test_staleness_is_counted_by_worker(shown, runs):
@@ -300,17 +300,6 @@ def test_staleness_is_counted_by_worker(shown, runs):
     total = sum(int(count.replace(",", "")) for _, count in bars)
     assert total == len(runs["async"].staleness)
     assert [row[0][2] for row in by_node] == [f"worker {k}" for k in range(4)]
-
-
-def test_averagings_are_said_not_to_be_counted(opened):
-    page = opened()
-    hint = page.locator("[data-group='0'] .staleness .hint")
-    chooser = page.locator("[data-group='0'] select")
-    said = "Averaging with neighbors does not count as an optimizer step."
-    chooser.select_option(label=HOSTILE)
-    assert hint.inner_text() == f"Staleness was 0 throughout. {said}"
-    chooser.select_option(label="diverged")
-    assert hint.inner_text() == "Staleness was 0 throughout."
 
 
 def test_the_copy_button_holds_the_command(opened, runs, tmp_path):
