@@ -1,5 +1,6 @@
 """The scripts of benchmarks/: what they import is there, and quick modes run."""
 
+import functools
 import importlib
 import json
 import math
@@ -12,6 +13,7 @@ import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -292,7 +294,12 @@ def test_the_reference_is_tuned_for_its_accuracy_and_the_others_for_the_time_to_
     assert contest.choose(missed) == {"AllReduceSGD": 0.1, "AsyncSGD": 1.0}
 
 
-def test_hogwild_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_hogwild_runs_quickly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    # Measure the latency once. On a busy machine its two threads spin for whole time slices.
+    cores = importlib.import_module("common.cores")
+    monkeypatch.setattr(cores, "transfer", functools.cache(cores.transfer))
     figures = figures_of("hogwild", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     assert list(figures) == ["speed", "limit", "delays", "density"]
@@ -431,8 +438,13 @@ def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.Captu
     assert all(f"{what}: " in printed for what in whats)
 
 
-def test_simulator_runs_quickly(capsys: pytest.CaptureFixture[str]):
+def test_simulator_runs_quickly(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
     simulator = importlib.import_module("simulator")
+    # Both affect only timings. Collections scan all that earlier tests left, and threads spin.
+    monkeypatch.setattr(simulator, "gc", SimpleNamespace(collect=lambda: None))
+    monkeypatch.setattr(simulator, "cores_here", lambda: 1)
     simulator.main(["--quick"])
     printed = capsys.readouterr().out
     ratios = dict(re.findall(r"^(.+?) +([\d.]+)  not judged$", printed, re.MULTILINE))

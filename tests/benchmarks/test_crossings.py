@@ -124,6 +124,7 @@ def test_schemes_change_places_where_the_closed_forms_do(crossings):
     for pair in itertools.combinations(crossings.SCHEMES, 2):
         if pair in expected:
             around = expected[pair] / 1.01, expected[pair] * 1.01
-            assert crossings.crossing(*pair, crossings.simulated, *around) is not None, pair
+            one, other = ([crossings.simulated(scheme, b) for b in around] for scheme in pair)
+            assert (one[0] - other[0]) * (one[1] - other[1]) < 0, pair
         else:
             assert crossings.crossing(*pair, crossings.simulated) is None, pair
