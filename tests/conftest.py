@@ -5,6 +5,8 @@ import os
 # Tests run side by side, and threads of torch and NumPy that wait for each other keep a core busy.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+import contextlib
+import fcntl
 import gc
 import http.server
 import importlib
@@ -38,9 +40,26 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("offbeat")
 
 
-def pytest_collection_finish():
-    """What has been imported stays, and is not looked through for garbage again and again."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Imports create little garbage, so do not search them for it, now or later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one xdist worker compile a module and its imports. The others then load its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as file:
+        with contextlib.suppress(OSError):  # Some file systems have no locks.
+            fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
 
 
 # What processes import that tests start: each takes seconds for it unless it is forked with it.
