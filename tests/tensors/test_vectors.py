@@ -65,8 +65,8 @@ def test_a_small_step_of_sgd_has_the_bits_of_torchs(size, fused, momentum, decay
     if momentum:
         optimizer.state[parameter]["momentum_buffer"] = velocity.clone()
     optimizer.step()
-    kept = velocity if momentum else None
-    assert vectors.descend(x, gradient, kept, optimizer.param_groups[0]) == (size <= 1 << 18)
+    kept = [velocity] if momentum else None
+    assert vectors.descend([x], [gradient], kept, optimizer.param_groups[0]) == (size <= 1 << 18)
     if size <= 1 << 18:
         assert same(x, parameter.detach())
         if momentum:
@@ -135,10 +135,11 @@ def test_one_number_that_is_not_finite_is_found(way, dtype, odd):
     values[0] = torch.finfo(dtype).max
     values[1] = torch.finfo(dtype).max
     assert vectors.are_finite(values)
-    for at in (0, 500, 1002):
+    for at in (0, 250, 500, 999, 1002):
         wrong = values.clone()
         wrong[at] = odd
         assert not vectors.are_finite(wrong)
+        assert not vectors.are_surely_finite([values, wrong.view(17, 59)])
         assert not vectors.are_finite(torch.stack([values, wrong], 1)[:, 1])
 
 
@@ -155,6 +156,10 @@ def test_a_compiled_function_refuses_what_it_cannot_read():
     assert not compiled.join([x], torch.ones(3))
     assert not compiled.join([x], torch.ones(5))
     assert not compiled.mean([x], x)
+    assert not compiled.join([x.view(2, 2).T], torch.ones(4))
+    for second in (None, torch.ones(3), torch.ones(8)[::2], x.double(), x.to_sparse()):
+        assert not compiled.descend([x, x], [x, second], None, 1, 0, 0, 0, False, 1)
+        assert not compiled.descend([x, x], [x, x], [x, second], 1, 1, 0, 0, False, 1)
     assert same(x, torch.ones(4))
 
 
@@ -167,6 +172,6 @@ def test_tensors_without_storage_are_left_to_torch(offset):
     assert torch.equal(vectors.mean_of([x, 3 * x]).a, 2 * plain)
     assert torch.equal(vectors.join([x, x], 2 * len(x)).a, plain.repeat(2))
     assert vectors.are_finite(x)
-    assert not vectors.descend(plain, x, None, torch.optim.SGD([plain]).param_groups[0])
+    assert not vectors.descend([plain], [x], None, torch.optim.SGD([plain]).param_groups[0])
     vectors.mix(x, 2, x.clone())
     assert torch.equal(x.a, 3 * plain)

@@ -1,8 +1,8 @@
 /* Arithmetic on vectors, for `vectors.py`.
  *
- * Every function but `are_finite` says whether it has done what was asked. It leaves to torch what
- * is no contiguous float32 tensor on the CPU, what does not fit together, and what is large where
- * torch has several threads for it.
+ * Every function says whether it has done what was asked. It leaves to torch what is no contiguous
+ * float32 tensor on the CPU, what does not fit together, and, except for `are_finite`, what is large
+ * where torch has several threads for it.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -91,11 +91,15 @@ static int look_directly(PyObject *tensor, Vector *vector) {
         return 0;
     }
     /* A low address may be an offset into null storage. */
-    if (t.device_type != DL_CPU || t.code != DL_FLOAT || t.bits != 32 || t.ndim != 1 ||
-        (t.strides != NULL && t.strides[0] != 1) || (uint64_t)(uintptr_t)t.data >> 40 == 0)
+    if (t.device_type != DL_CPU || t.code != DL_FLOAT || t.bits != 32 ||
+        (uint64_t)(uintptr_t)t.data >> 40 == 0)
         return 0;
+    int64_t count = 1;
+    for (int32_t d = t.ndim - 1; d >= 0; count *= t.shape[d--])
+        if (t.strides != NULL && t.shape[d] != 1 && t.strides[d] != count)
+            return 0;
     vector->numbers = (float *)(t.data + t.byte_offset);
-    vector->size = (Py_ssize_t)t.shape[0] * 4;
+    vector->size = (Py_ssize_t)count * 4;
     return 1;
 }
 
@@ -232,10 +236,17 @@ FUSED static void descend_all(float *x, const float *gradient, float *velocity, 
     }
 }
 
+/* Look at item `i` of a list of `n` small tensors. */
+static int look_in(PyObject *list, Py_ssize_t n, Py_ssize_t i, Vector *vector) {
+    return PyList_Check(list) && PyList_GET_SIZE(list) == n &&
+           PyList_GET_ITEM(list, i) != Py_None && look(PyList_GET_ITEM(list, i), vector) &&
+           vector->size <= SMALL;
+}
+
 static PyObject *descend(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
     Vector x, gradient, velocity = {NULL, 0};
     if (!takes(count, 9,
-               "(x, gradient, velocity, lr, momentum, dampening, decay, nesterov, width)"))
+               "(xs, gradients, velocities, lr, momentum, dampening, decay, nesterov, width)"))
         return NULL;
     Descent d = {
         .lr = (float)PyFloat_AsDouble(args[3]),
@@ -245,15 +256,23 @@ static PyObject *descend(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
         .nesterov = PyObject_IsTrue(args[7]),
     };
     Py_ssize_t width = PyLong_AsSsize_t(args[8]);
-    if (PyErr_Occurred() || !FUSES || !look(args[0], &x) || !look(args[1], &gradient) ||
-        x.size != gradient.size || x.size > SMALL || width < 1)
+    if (PyErr_Occurred() || !FUSES || width < 1 || !PyList_Check(args[0]))
         return say(0);
-    if (args[2] != Py_None && (!look(args[2], &velocity) || velocity.size != x.size))
-        return say(0);
-    Py_ssize_t numbers = x.size / 4, whole = numbers - numbers % width;
-    descend_all(x.numbers, gradient.numbers, velocity.numbers, d, whole, 0);
-    descend_all(x.numbers + whole, gradient.numbers + whole,
-                velocity.numbers == NULL ? NULL : velocity.numbers + whole, d, numbers - whole, 1);
+    /* The first pass only checks, so that all tensors are updated or none. */
+    for (int updates = 0; updates < 2; updates++)
+        for (Py_ssize_t i = 0, n = PyList_GET_SIZE(args[0]); i < n; i++) {
+            if (!look_in(args[0], n, i, &x) || !look_in(args[1], n, i, &gradient) ||
+                x.size != gradient.size ||
+                (args[2] != Py_None &&
+                 (!look_in(args[2], n, i, &velocity) || velocity.size != x.size)))
+                return say(0);
+            if (!updates)
+                continue;
+            Py_ssize_t numbers = x.size / 4, whole = numbers - numbers % width;
+            float *tail = velocity.numbers == NULL ? NULL : velocity.numbers + whole;
+            descend_all(x.numbers, gradient.numbers, velocity.numbers, d, whole, 0);
+            descend_all(x.numbers + whole, gradient.numbers + whole, tail, d, numbers - whole, 1);
+        }
     return say(1);
 }
 
@@ -333,38 +352,38 @@ static PyObject *join(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
     return say(fit && done == out.size);
 }
 
-/* An exponent of ones: infinite, or no number. */
-static const uint32_t SINGLE = UINT32_C(0x7F800000);
-static const uint64_t DOUBLE = UINT64_C(0x7FF0000000000000);
+/* Whether the exponent is all ones, as in an infinity or a NaN. */
+static inline uint32_t is_special(uint32_t bits) { return (bits & 0x7F800000) == 0x7F800000; }
+
+/* Four streams keep more reads from memory in flight than one. An early exit would prevent
+ * vectorization. */
+static int has_special(const uint32_t *bits, Py_ssize_t count) {
+    uint32_t any = 0;
+    Py_ssize_t quarter = count / 4;
+    for (Py_ssize_t i = 0; i < quarter; i++)
+        for (int stream = 0; stream < 4; stream++)
+            any |= is_special(bits[stream * quarter + i]);
+    for (Py_ssize_t i = 4 * quarter; i < count; i++)
+        any |= is_special(bits[i]);
+    return any != 0;
+}
 
 static PyObject *are_finite(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
-    if (!takes(count, 3, "(address, count, width)"))
-        return NULL;
-    const void *address = PyLong_AsVoidPtr(args[0]);
-    Py_ssize_t size = PyLong_AsSsize_t(args[1]);
-    long width = PyLong_AsLong(args[2]);
-    if (PyErr_Occurred())
-        return NULL;
-    if (width != 4 && width != 8) {
-        PyErr_Format(PyExc_ValueError, "numbers of %ld bytes", width);
-        return NULL;
+    int finite = 1;
+    for (Py_ssize_t i = 0; finite && i < count; i++) {
+        Vector x;
+        if (!look(args[i], &x)) {
+            /* `is_contiguous` raises for compressed sparse layouts. */
+            if (PyErr_ExceptionMatches(PyExc_RuntimeError))
+                PyErr_Clear();
+            return say(0);
+        }
+        PyThreadState *state = x.size > SMALL ? PyEval_SaveThread() : NULL;
+        finite = !has_special((const uint32_t *)x.numbers, x.size / 4);
+        if (state != NULL)
+            PyEval_RestoreThread(state);
     }
-    uint64_t found = 0;
-    Py_BEGIN_ALLOW_THREADS
-    /* Without a way out of the loops a compiler makes vectors of them. */
-    if (width == 4) {
-        const uint32_t *numbers = address;
-        uint32_t any = 0;
-        for (Py_ssize_t i = 0; i < size; i++)
-            any |= (numbers[i] & SINGLE) == SINGLE;
-        found = any;
-    } else {
-        const uint64_t *numbers = address;
-        for (Py_ssize_t i = 0; i < size; i++)
-            found |= (numbers[i] & DOUBLE) == DOUBLE;
-    }
-    Py_END_ALLOW_THREADS
-    return PyBool_FromLong(found == 0);
+    return say(finite);
 }
 
 static PyMethodDef functions[] = {

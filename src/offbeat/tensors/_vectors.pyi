@@ -9,9 +9,9 @@ def mix(x: Tensor, scale: float, add: Tensor, /) -> bool:
     """x <- scale * x + add, rounded once; of small ones only."""
 
 def descend(
-    x: Tensor,
-    gradient: Tensor,
-    velocity: Tensor | None,
+    xs: list[Tensor],
+    gradients: list[Tensor | None],
+    velocities: list[Tensor | None] | None,
     lr: float,
     momentum: float,
     dampening: float,
@@ -28,5 +28,5 @@ def mean(terms: Sequence[Tensor], out: Tensor, /) -> bool:
 def join(pieces: Sequence[Tensor], out: Tensor, /) -> bool:
     """Copy them to `out`, one after the other."""
 
-def are_finite(address: int, count: int, width: int, /) -> bool:
-    """Of so many numbers of so many bytes."""
+def are_finite(*tensors: Tensor) -> bool:
+    """False if an element is not finite, or if a tensor is left to torch."""

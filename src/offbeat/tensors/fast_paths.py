@@ -90,7 +90,7 @@ def bare_step(optimizer: Optimizer) -> Callable[[], object]:
     if type(optimizer) is Delayed:
         optimizer._step_wrapped = bare_step(optimizer.optimizer)
     kind = type(optimizer)
-    bare, captured = _bare(optimizer), kind.step
+    bare, captured = unwrapped_step(optimizer), kind.step
     if bare is None:
         return optimizer.step
 
@@ -103,10 +103,13 @@ def bare_step(optimizer: Optimizer) -> Callable[[], object]:
     return step
 
 
-def direct_sgd(optimizer: Optimizer) -> Callable[[Tensor], bool] | None:
-    """Return a function that steps SGD's only tensor along a gradient, without setting `.grad`.
+def direct_sgd(
+    optimizer: Optimizer, ignored_hooks: int = 0
+) -> Callable[[list[Tensor | None]], bool] | None:
+    """Return a function that steps SGD's only group, given a gradient for each parameter.
 
-    The function returns False if the step needs the regular path. Call this after `bare_step`.
+    The function returns False if the step needs the regular path. It leaves version counters as
+    they are.
     """
     captured, beneath = SGD.step, getattr(SGD, "_init_group", None)
     is_plain = type(optimizer) is SGD and _is_own(SGD, captured) and _is_torchs(beneath)
@@ -115,21 +118,20 @@ def direct_sgd(optimizer: Optimizer) -> Callable[[Tensor], bool] | None:
     ):
         return None
 
-    def step(gradient: Tensor) -> bool:
+    def step(gradients: list[Tensor | None]) -> bool:
         if SGD.step is not captured or getattr(SGD, "_init_group", None) is not beneath:
             return False
-        group = optimizer.param_groups[0]
-        if "step" in optimizer.__dict__ or has_step_hooks(optimizer) or group["maximize"]:
+        if "step" in optimizer.__dict__ or has_step_hooks(optimizer, ignored_hooks):
             return False
-        x, velocity = group["params"][0], None
-        if group["momentum"] and (velocity := optimizer.state[x].get("momentum_buffer")) is None:
-            return False
-        return descend(x, gradient, velocity, group)
+        group, state, velocities = optimizer.param_groups[0], optimizer.state, None
+        if group["momentum"]:
+            velocities = [state.get(x, {}).get("momentum_buffer") for x in group["params"]]
+        return not group["maximize"] and descend(group["params"], gradients, velocities, group)
 
     return step
 
 
-def _bare(optimizer: Optimizer) -> Callable[[], object] | None:
+def unwrapped_step(optimizer: Optimizer) -> Callable[[], object] | None:
     """What torch wraps in hooks; None of what it does not."""
     step: Any = type(optimizer).step
     if not _is_own(type(optimizer), step):
@@ -145,7 +147,8 @@ def _bare(optimizer: Optimizer) -> Callable[[], object] | None:
 def _is_simple(group: Mapping[str, Any]) -> bool:
     """Whether SGD steps tensors one by one, or all at once by one call."""
     kinds = {(parameter.device, parameter.dtype) for parameter in group["params"]}
-    alike = len(kinds) == 1 if group["fused"] else group["foreach"] is False
+    alike = len(kinds) == 1 if group["fused"] else not group["foreach"]
+    alike = alike and all(type(parameter) is nn.Parameter for parameter in group["params"])
     return alike and not group["differentiable"] and not isinstance(group["lr"], Tensor)
 
 

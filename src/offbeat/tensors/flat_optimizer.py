@@ -86,7 +86,7 @@ class ParameterOptimizer:
             isinstance(gradient, Tensor)
             and self._is_one
             and self._direct
-            and self._direct(gradient)
+            and self._direct([gradient])
         ):
             self.has_stepped = True
             return

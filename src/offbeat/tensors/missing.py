@@ -9,7 +9,6 @@ and the mark survives parameter servers, checkpoints and recordings.
 from __future__ import annotations
 
 import ctypes
-import sys
 from collections.abc import Sequence
 
 import torch
@@ -19,25 +18,28 @@ from .mixed_precision import MixedPrecisionOptimizer
 from .parameters import Dense, Layout
 
 MISSING = -0.0
-_BYTES = {size: (1 << 8 * size - 1).to_bytes(size, sys.byteorder) for size in (2, 4, 8)}
-"""The representation of -0.0, by element size."""
+_UNSIGNED = {2: ctypes.c_uint16, 4: ctypes.c_uint32, 8: ctypes.c_uint64}
+"""The integer type that reads an element's bits, by element size."""
 
 
 def is_marked(values: Tensor) -> Tensor:
     return values.eq(0) & values.real.signbit()
 
 
+def _marked_at(addresses: Sequence[int], size: int) -> list[int]:
+    """Return the indices of the non-null addresses that hold -0.0 in `size` bytes."""
+    if size not in _UNSIGNED:
+        return []
+    read, mark = _UNSIGNED[size].from_address, 1 << 8 * size - 1
+    return [index for index, at in enumerate(addresses) if at and read(at).value == mark]
+
+
 def missing_tensors(tensors: Sequence[Tensor]) -> list[int]:
     """Return the indices of the dense tensors that are entirely marked as missing."""
     # The first element rules out nearly all. On a CPU, reading it directly avoids an operator call.
     if tensors[0].is_cpu:
-        size = tensors[0].itemsize
-        mark, read = _BYTES.get(size), ctypes.string_at
-        candidates = [
-            index
-            for index, tensor in enumerate(tensors)
-            if tensor.numel() and (address := tensor.data_ptr()) and read(address, size) == mark
-        ]
+        addresses = [tensor.numel() and tensor.data_ptr() for tensor in tensors]
+        candidates = _marked_at(addresses, tensors[0].itemsize)
     else:
         firsts = [t[(0,) * t.dim()] if t.numel() else t.new_ones(()) for t in tensors]
         candidates = is_marked(torch.stack(firsts).cpu()).nonzero().view(-1).tolist()
@@ -49,15 +51,9 @@ def missing_parameters(gradient: Dense, layout: Layout) -> list[int]:
     if not isinstance(gradient, Tensor):
         return missing_tensors(gradient.tensors)
     if gradient.is_cpu and gradient.is_contiguous() and gradient.numel() == layout.size:
-        address, size = gradient.data_ptr(), gradient.itemsize
-        mark, read = _BYTES.get(size), ctypes.string_at
-        return [
-            index
-            for index, span in enumerate(layout.spans)
-            if span.start < span.stop
-            and read(address + span.start * size, size) == mark
-            and is_marked(gradient[span]).all()
-        ]
+        first, size, spans = gradient.data_ptr(), gradient.itemsize, layout.spans
+        addresses = [first + span.start * size if span.start < span.stop else 0 for span in spans]
+        return [i for i in _marked_at(addresses, size) if is_marked(gradient[spans[i]]).all()]
     return missing_tensors(layout.views(gradient))
 
 

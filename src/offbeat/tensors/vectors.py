@@ -31,7 +31,6 @@ SMALL = 1 << 16
 LARGE = 16 << 20
 """The size in bytes from which a copy of a model is worth avoiding, or freeing between uses."""
 _COLUMNS = 1 << 14
-_FLOATS = (torch.float32, torch.float64)
 
 
 def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
@@ -86,20 +85,25 @@ def mix(x: Tensor, scale: float, add: Tensor) -> None:
         torch.add(add, x, alpha=scale, out=x)
 
 
-def descend(x: Tensor, gradient: Tensor, velocity: Tensor | None, group: Mapping[str, Any]) -> bool:
-    """A step of `torch.optim.SGD` on x by a group's settings; False if it is left to torch.
+def descend(
+    xs: list[Tensor],
+    gradients: list[Tensor | None],
+    velocities: list[Tensor | None] | None,
+    group: Mapping[str, Any],
+) -> bool:
+    """Take a step of `torch.optim.SGD` on all tensors, or change nothing and return False.
 
     Args:
-        velocity: what momentum has kept of earlier gradients; None without momentum.
+        velocities: the momentum buffers; None without momentum.
         group: its rate is a number, and it does not maximize.
     """
     width = _widths.get(bool(group["fused"]))
     if _vectors is None or width is None:
         return False
     return _vectors.descend(
-        x,
-        gradient,
-        velocity,
+        xs,
+        gradients,
+        velocities,
         group["lr"],
         group["momentum"],
         group["dampening"],
@@ -163,19 +167,15 @@ def join(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Ten
 
 def are_finite(values: Tensor) -> bool:
     """Whether none is infinite or no number."""
-    dense = values.is_cpu and values.layout is torch.strided and values.is_contiguous()
-    if _vectors is not None and dense and values.dtype in _FLOATS and _has_storage(values):
-        return _vectors.are_finite(values.data_ptr(), values.numel(), values.itemsize)
+    if are_surely_finite((values,)):
+        return True
     # One pass is enough where the sum is finite; that of large numbers may overflow.
     return math.isfinite(values.sum().item()) or bool(values.isfinite().all())
 
 
-def _has_storage(tensor: Tensor) -> bool:
-    """Return whether `data_ptr()` points to memory, which it does not for wrappers like DTensor."""
-    try:
-        return tensor.data_ptr() > tensor.storage_offset() * tensor.itemsize
-    except RuntimeError:
-        return False
+def are_surely_finite(tensors: Sequence[Tensor]) -> bool:
+    """Check many tensors in one call. If this returns False, `are_finite` has to decide."""
+    return _vectors is not None and _vectors.are_finite(*tensors)
 
 
 def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
@@ -194,9 +194,8 @@ def _descend_alike(width: int, *, fused: bool) -> bool:
         torch.linspace(first, 2, 64 * 15).view(64, 15) for first in (0.1, -3, -1)
     ]
     own_x, own_gradient, own_velocity = ours = [values.clone() for values in theirs]
-    rows = zip(own_x, own_gradient, own_velocity, strict=True)
-    if _vectors is None or not all(
-        _vectors.descend(*row, 1 / 3, 0.9, 0.3, 0.1, False, width) for row in rows
+    if _vectors is None or not _vectors.descend(
+        [*own_x], [*own_gradient], [*own_velocity], 1 / 3, 0.9, 0.3, 0.1, False, width
     ):
         return False
     if fused:

@@ -360,6 +360,35 @@ def test_hooks_and_the_profiler_see_each_step_that_they_are_there_for():
     assert counts["Optimizer.step#DistributedOptimizer.step"] == 1
 
 
+@pytest.mark.parametrize("fused", [None, True])
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"momentum": 0.9, "dampening": 0.3}, {"momentum": 0.9, "nesterov": True}],
+)
+def test_sgd_changes_values_and_version_counters_as_in_a_plain_loop(settings, fused):
+    def train(model, optimizer):
+        changed = []
+        for step in range(4):
+            model(inputs(step)).square().mean().backward()
+            if step == 2:
+                next(model.parameters()).grad = None
+            versions = [p._version for p in model.parameters()]
+            optimizer.param_groups[0]["lr"] *= 0.7
+            optimizer.step()
+            optimizer.zero_grad()
+            changed += [p._version != v for p, v in zip(model.parameters(), versions, strict=True)]
+        return changed, [p.tolist() for p in model.parameters()]
+
+    model, plain = small(), small()
+    plain.load_state_dict(model.state_dict())
+    user, own = (
+        torch.optim.SGD(m.parameters(), lr=0.1, weight_decay=0.1, fused=fused, **settings)
+        for m in (model, plain)
+    )
+    with distribute(model, user, method=SGD()) as optimizer:
+        assert train(model, optimizer) == train(plain, own)
+
+
 def test_a_scheduler_may_have_come_before():
     model = small()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

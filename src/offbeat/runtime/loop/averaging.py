@@ -45,6 +45,8 @@ class BackwardAverager(ABC):
         self._applies, self._communicating = applies, communicating
         self.is_averaged = False
         """Whether `.grad` holds the mean."""
+        self.sample: Tensor | None = None
+        """The sum of the last parameter's gradient before it was averaged."""
         self._automatic = self._paused = self._wrapper_paused = False
         self._hooks: list[RemovableHandle] = []
         self._versions: dict[Tensor, int] | None = None
@@ -62,6 +64,7 @@ class BackwardAverager(ABC):
         self._versions = None
         self._register_hooks()
         tensors = self._trained.gradients()
+        self.sample = tensors[-1].sum()
         self._begin()
         with self._communicating():
             missing = self.reduce(tensors, has_data=True)

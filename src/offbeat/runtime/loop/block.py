@@ -355,7 +355,7 @@ class Block:
         """Take a step with the gradients in `.grad`. Returns False if it is skipped."""
         for optimizer in self._optimizers:
             vars(optimizer)["_opt_called"] = True  # Schedulers warn if they are stepped first.
-        if getattr(self._front, "found_inf", None) is None:  # Otherwise a GradScaler has checked.
+        if vars(self._front).get("found_inf") is None:  # Otherwise a GradScaler has checked.
             self._require_finite_gradients()
         if self._discarded.begin_step():
             return False
@@ -369,12 +369,12 @@ class Block:
 
     def _require_finite_gradients(self) -> None:
         """Raise before anything changes, so that the loop can still skip the step or save."""
-        own = self._discarded.sample if self._averager.is_averaged else None
+        own = self._averager.sample if self._averager.is_averaged else None
         self._check.require_finite(self.completed_steps + 1, own)
 
     def _is_skipped(self) -> bool:
         """Return whether a GradScaler has found an overflow, here or where it matters."""
-        found: Tensor | float | None = getattr(self._front, "found_inf", None)
+        found: Tensor | float | None = vars(self._front).get("found_inf")
         return found is not None and self._gradients.are_skipped(overflow=bool(found))
 
     def _take_step(self, loss: Any, *, is_averaged: bool, has_data: bool = True) -> None:

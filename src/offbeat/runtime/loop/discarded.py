@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from ...tensors.vectors import are_finite
+from ...tensors.vectors import are_finite, are_surely_finite
 from ...util.errors import Diverged
 from .model.dtensors import local
 from .trained_parameters import Trained
@@ -26,8 +26,8 @@ def _values(tensor: Tensor) -> Tensor:
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
-def all_finite(tensors: Iterable[Tensor]) -> bool:
-    return all(map(are_finite, map(_values, tensors)))
+def all_finite(tensors: Sequence[Tensor]) -> bool:
+    return are_surely_finite(tensors) or all(map(are_finite, map(_values, tensors)))
 
 
 class GradientCheck:
@@ -77,8 +77,6 @@ class DiscardedSteps:
         self._passes, self._passes_per_step = 0, 1
         self._was_counted = False
         self._hook: RemovableHandle | None = None
-        self.sample: Tensor | None = None
-        """The sum of the last parameter's gradient, before any averaging."""
 
     def watch(self) -> None:
         if parameter := [p for p in self._parameters if p.requires_grad][-1:]:
@@ -108,5 +106,3 @@ class DiscardedSteps:
 
     def _count(self, parameter: Tensor) -> None:
         self._passes += 1
-        if parameter.grad is not None:
-            self.sample = _values(parameter.grad).detach().sum()

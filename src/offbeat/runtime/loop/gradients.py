@@ -96,7 +96,7 @@ class UserGradients:
             self._trained,
             cast(LoopNode, self._host.scheduler.nodes[self._channel.rank]),
         )
-        scale: Tensor | None = getattr(self._stepped, "grad_scale", None)
+        scale: Tensor | None = vars(self._stepped).get("grad_scale")
         if scale is not None:
             factor = scale.double().reciprocal().float()  # Rounded as GradScaler does.
             for parameter in trained.parameters:

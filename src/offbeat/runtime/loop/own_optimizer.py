@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ...tensors.flat_optimizer import _only_reads
+from ...tensors.fast_paths import direct_sgd, unwrapped_step
+from ...tensors.flat_optimizer import ELEMENTWISE, _only_reads
 from ...tensors.optimizer_state import ExternalOptimizer, OptimizerState
 from ...tensors.parameters import COPIED, Dense, PiecewiseVector, joined
 from ...util.errors import CaptureError
@@ -59,6 +60,11 @@ def modes(optimizer: Optimizer) -> list[dict[str, bool]]:
     ]
 
 
+def _is_intercepted(optimizer: Optimizer) -> bool:
+    """Return whether a hook other than the guard's, or a replacement of `step`, sees the steps."""
+    return has_step_hooks(optimizer, ignored=1) or has_replaced_step(optimizer)
+
+
 class OwnOptimizer(ExternalOptimizer):
     """Presents the user's optimizer to a method as the inner optimizer of the vector `x`."""
 
@@ -74,6 +80,10 @@ class OwnOptimizer(ExternalOptimizer):
         """Another rank's hyperparameters, for steps that this rank takes without data."""
         self._restored: OptimizerState | None = None
         self._scale = 1.0
+        self._class_step = type(optimizer).step
+        self._unwrapped = unwrapped_step(optimizer) if type(optimizer) in ELEMENTWISE else None
+        """PyTorch's step without its wrappers. It replaces no hyperparameter and no `.data`."""
+        self._direct = direct_sgd(optimizer, ignored_hooks=1)
 
     # Stepping
 
@@ -116,8 +126,24 @@ class OwnOptimizer(ExternalOptimizer):
         return buffer, self._layout.views(buffer)
 
     def _step_inner(self, scale: float) -> None:
-        with self._trained.binding.updating(self._vector), self._settings(scale), self._guard:
-            self.inner.step()
+        inner, binding = self.inner, self._trained.binding
+        is_plain = type(inner).step is self._class_step and not _is_intercepted(inner)
+        if self._unwrapped and is_plain and scale == 1.0 and not (self._adopted or binding.copied):
+            binding.alias(self._vector)
+            if not self._step_directly():
+                self._unwrapped()
+            return
+        with binding.updating(self._vector), self._settings(scale), self._guard:
+            inner.step()
+
+    def _step_directly(self) -> bool:
+        """Take a step of SGD on small tensors in C, if possible."""
+        group = self.inner.param_groups[0]
+        if self._direct is None or not self._direct([p.grad for p in group["params"]]):
+            return False
+        if not group["fused"]:  # As PyTorch does, so that backward refuses an outdated graph.
+            torch.autograd.graph.increment_version(group["params"])
+        return True
 
     @contextlib.contextmanager
     def _settings(self, scale: float) -> Generator[None]:
@@ -148,11 +174,8 @@ class OwnOptimizer(ExternalOptimizer):
     def only_reads(self) -> bool:
         if self._vector.nbytes <= COPIED:
             return True  # It gets a copy.
-        return _only_reads(self.inner) and not any(
-            has_step_hooks(member, ignored=1)  # One is the guard's.
-            or has_replaced_step(member)
-            for member in (self.inner, *members(self.inner))
-        )
+        stepped = (self.inner, *members(self.inner))
+        return _only_reads(self.inner) and not any(map(_is_intercepted, stepped))
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
         for index, (changed, group) in enumerate(

@@ -71,7 +71,8 @@ class Trained:
         self._require_held(optimizer)
         self.parameters = [parameter for _, parameter in self.named]
         sparse = [member for member in nested(optimizer) if isinstance(member, SparseAdam)]
-        self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        in_sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        self._sparse = {index for index, p in enumerate(self.parameters) if p in in_sparse}
         shards = {name: local(parameter) for name, parameter in self.named}
         require_separate([(name, nn.Parameter(shard)) for name, shard in shards.items()])
         self.layout = Layout(tuple(shards), tuple(tuple(s.shape) for s in shards.values()))
@@ -132,10 +133,10 @@ class Trained:
         for index, (parameter, tensor) in enumerate(zip(self.parameters, tensors, strict=True)):
             if index in missing:
                 parameter.grad = None
-            elif tensor is not parameter.grad:
+            elif tensor is not (own := parameter.grad):
                 if index in self.binding.copied:
                     tensor = like(parameter, tensor.to(parameter.dtype))
-                is_sparse = self._is_sparse(index) or parameter in self._sparse
+                is_sparse = index in self._sparse or (own is not None and own.is_sparse)
                 parameter.grad = to_sparse(tensor) if is_sparse else tensor
 
     def _is_sparse(self, index: int) -> bool:

@@ -76,11 +76,11 @@ class Binding:
         """
         self._in_place = in_place and vector.data_ptr() % ALIGNMENT == 0 and vector.is_contiguous()
         if self._in_place:
-            self._alias(vector)
+            self.alias(vector)
         elif self._aliased:
             if self._scratch is None:
                 self._scratch = vector.new_empty(vector.shape)
-            self._alias(self._scratch.copy_(vector))
+            self.alias(self._scratch.copy_(vector))
         if self.copied:
             self._copy(self._layout.views(vector))
         self._loaded = vector
@@ -97,7 +97,7 @@ class Binding:
             assert self._scratch is not None
             x.add_(self._scratch.sub_(self._loaded))
         self._add_writes(x, self.copied)
-        self._alias(x)
+        self.alias(x)
         self._loaded = None
 
     def reclaim(self) -> None:
@@ -117,7 +117,7 @@ class Binding:
 
         A parameter with less precision is updated in its own dtype, and `x` keeps the residual.
         """
-        self._alias(x)
+        self.alias(x)
         pairs = [(local(self._parameters[index]), self._view(x, index)) for index in self.copied]
         for value, view in pairs:
             value.copy_(view)
@@ -192,7 +192,8 @@ class Binding:
                 "the distribute() block; do that before distribute()"
             )
 
-    def _alias(self, vector: Tensor) -> None:
+    def alias(self, vector: Tensor) -> None:
+        """Point all parameters that are not in `copied` at the memory of a vector (d,)."""
         held, previous = self._held, self._previous
         if held is not None and held.vector is vector and not self._is_rebound():
             return
