@@ -1,7 +1,7 @@
 /* Arithmetic on vectors, for `vectors.py`.
  *
  * Every function says whether it has done what was asked. It leaves to torch what is no contiguous
- * float32 tensor on the CPU, what does not fit together, and, except for `are_finite`, what is large
+ * float32 tensor on the CPU, what does not fit together, and, except for `all_finite`, what is large
  * where torch has several threads for it.
  */
 #define PY_SSIZE_T_CLEAN
@@ -368,7 +368,7 @@ static int has_special(const uint32_t *bits, Py_ssize_t count) {
     return any != 0;
 }
 
-static PyObject *are_finite(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+static PyObject *all_finite(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
     int finite = 1;
     for (Py_ssize_t i = 0; finite && i < count; i++) {
         Vector x;
@@ -387,7 +387,7 @@ static PyObject *are_finite(PyObject *Py_UNUSED(module), PyObject *const *args, 
 }
 
 static PyMethodDef functions[] = {
-    {"are_finite", (PyCFunction)(void (*)(void))are_finite, METH_FASTCALL, NULL},
+    {"all_finite", (PyCFunction)(void (*)(void))all_finite, METH_FASTCALL, NULL},
     {"scale", (PyCFunction)(void (*)(void))scale, METH_FASTCALL, NULL},
     {"mean", (PyCFunction)(void (*)(void))mean, METH_FASTCALL, NULL},
     {"mix", (PyCFunction)(void (*)(void))mix, METH_FASTCALL, NULL},

@@ -28,5 +28,5 @@ def mean(terms: Sequence[Tensor], out: Tensor, /) -> bool:
 def join(pieces: Sequence[Tensor], out: Tensor, /) -> bool:
     """Copy them to `out`, one after the other."""
 
-def are_finite(*tensors: Tensor) -> bool:
+def all_finite(*tensors: Tensor) -> bool:
     """False if an element is not finite, or if a tensor is left to torch."""

@@ -23,6 +23,8 @@ try:
     from . import _vectors
 except ImportError:  # Installed without a C compiler.
     _vectors = None
+if not hasattr(_vectors, "all_finite"):  # An editable install that has not been rebuilt.
+    _vectors = None
 
 BLOCK = 1 << 19
 """Numbers that are added and divided while they are in the cache."""
@@ -175,7 +177,7 @@ def are_finite(values: Tensor) -> bool:
 
 def are_surely_finite(tensors: Sequence[Tensor]) -> bool:
     """Check many tensors in one call. If this returns False, `are_finite` has to decide."""
-    return _vectors is not None and _vectors.are_finite(*tensors)
+    return _vectors is not None and _vectors.all_finite(*tensors)
 
 
 def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
