@@ -67,6 +67,7 @@ _INTERCEPTORS = [
     _find(f"torch._C:{name}", lambda: True)
     for name in ("_len_torch_dispatch_stack", "_are_functorch_transforms_active", "_is_tracing")
 ]
+is_profiling = _find("torch.autograd:_profiler_enabled", lambda: True)
 _has_storage = _find("torch._C:_has_storage", lambda _: False)
 
 

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from ...core.method import Method
 from ...core.node import Node
 from ...methods.elastic import min_workers_of
-from ...util.torch_private import reset_hooks
+from ...util.torch_private import has_step_hooks, is_profiling, reset_hooks
 from ..launch.rendezvous import Rendezvous
 from ..launch.separate import as_one_job
 from ..launch.store import find_store
@@ -139,12 +139,22 @@ class DistributedOptimizer(Optimizer):
             ValueError: If a parameter was moved or converted, or the job cannot honor a change to
                 the parameters.
         """
+        # With cold caches, PyTorch's wrapper takes as long as the rest of a small model's step.
+        if not (has_step_hooks(self) or is_profiling()):
+            return self._step(closure)
+        return self._observed_step() if closure is None else self._observed_step(closure)
+
+    step.hooked = True  # pyright: ignore[reportFunctionMemberAccess]  # PyTorch must not wrap it.
+
+    def _step(self, closure: Callable[[], Any] | None = None) -> Any:
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
         self.step_was_skipped = not self._current("step()").step(loss)
         return loss
+
+    _observed_step = Optimizer.profile_hook_step(_step)
 
     def _current(self, what: str) -> Block | Replicas:
         """Return the open block, after restarting it if the optimizer has new parameters."""
