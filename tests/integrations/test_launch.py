@@ -235,6 +235,8 @@ def test_the_help_omits_empty_defaults(capsys):
     [
         ("--method DiLoCo", "required: SCRIPT"),
         ("GPT --method DiLoCo", "--method is required before the script"),
+        ("--metod DiLoCo GPT", "unknown option --metod; did you mean --method"),
+        ("--method DiLoCo --nproc-per-nod=2 GPT", "did you mean --nproc-per-node"),
         ("--method DiLoCo nowhere.py", "script nowhere.py does not exist"),
         ("--method DiLoCo -m nowhere.train", "module nowhere.train does not exist"),
         ("--method DiLoCo(min_workers=1) GPT", "min_workers is not supported"),

@@ -27,7 +27,7 @@ from ...runtime.loop.options import require_offloadable
 from ...system.platforms import require_linux
 from ...util.errors import RunError
 from ...util.notices import say
-from ..errors import UsageError, one_line
+from ..errors import UsageError, nearest, one_line
 from ..launch import credentials
 from ..parsers import command_parser
 from ..spec import spec_of
@@ -82,7 +82,12 @@ def _with_own_options(parser: Any) -> Any:
 def launch(options: Sequence[str]) -> int:
     """Run `offbeat launch`. Without torchrun options, the script replaces this process."""
     parser = _Parser(parents=[torchrun.get_args_parser()], add_help=False, allow_abbrev=False)
-    parsed = _with_own_options(parser).parse_args(options)
+    parsed, unknown = _with_own_options(parser).parse_known_args(options)
+    if unknown:
+        option = unknown[0].partition("=")[0]
+        known = {name.replace("_", "-") for name in parser._option_string_actions}
+        hint = nearest(option, sorted(known), "; see `offbeat launch --help`")
+        raise UsageError(f"unknown option {option}{hint}")
     script, arguments = parsed.training_script, parsed.training_script_args
     known_paths = set(sys.path)
     settings = _settings(parsed)
