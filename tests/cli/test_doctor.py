@@ -1,9 +1,12 @@
 """`offbeat doctor`."""
 
+import tomllib
 from dataclasses import dataclass
 from itertools import count
+from pathlib import Path
 
 from offbeat.cli import main
+from offbeat.cli.commands.doctor import EXTENSIONS
 from offbeat.methods import LocalSGD
 
 RUNS = count()
@@ -32,3 +35,8 @@ def test_doctor_prints_versions_even_without_the_device(capsys):
     printed = capsys.readouterr()
     assert printed.out.startswith("offbeat")
     assert "device 'cuda:99' cannot be used" in printed.err
+
+
+def test_doctor_looks_for_every_extension_of_the_package():
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
+    assert set(EXTENSIONS) == {ext["name"] for ext in project["tool"]["setuptools"]["ext-modules"]}

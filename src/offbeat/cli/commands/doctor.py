@@ -18,7 +18,11 @@ from ..errors import UsageError, one_line
 from ..parsers import command_parser, parsed_options
 
 PACKAGES = ("torch", "numpy", "numba", "transformers", "accelerate", "lightning", "ray")
-EXTENSIONS = ("offbeat.tensors._vectors", "offbeat.transport.shm._queues")
+EXTENSIONS = (
+    "offbeat.tensors._conv_pool",
+    "offbeat.tensors._vectors",
+    "offbeat.transport.shm._queues",
+)
 
 
 def doctor(options: Sequence[str]) -> int:
