@@ -16,6 +16,7 @@ from ...tensors.fast_paths import direct_sgd, unwrapped_step
 from ...tensors.flat_optimizer import ELEMENTWISE, _only_reads
 from ...tensors.optimizer_state import ExternalOptimizer, OptimizerState
 from ...tensors.parameters import COPIED, Dense, PiecewiseVector, joined
+from ...tensors.vectors import LARGE
 from ...util.errors import CaptureError
 from ...util.torch_private import has_step_hooks
 from .guard import Guard
@@ -81,7 +82,9 @@ class OwnOptimizer(ExternalOptimizer):
         self._restored: OptimizerState | None = None
         self._scale = 1.0
         self._class_step = type(optimizer).step
-        self._unwrapped = unwrapped_step(optimizer) if type(optimizer) in ELEMENTWISE else None
+        # A large model gains nothing from this, and was measured to fragment the heap more.
+        may_unwrap = type(optimizer) in ELEMENTWISE and self._vector.nbytes < LARGE
+        self._unwrapped = unwrapped_step(optimizer) if may_unwrap else None
         """PyTorch's step without its wrappers. It replaces no hyperparameter and no `.data`."""
         self._direct = direct_sgd(optimizer, ignored_hooks=1)
 
