@@ -24,6 +24,7 @@ from offbeat.runtime.launch.private_store import PrivateStore
 from offbeat.runtime.launch.store import serve_store
 from offbeat.runtime.loop import nodes
 from offbeat.runtime.loop.elastic import log, member
+from offbeat.runtime.loop.elastic.handover import Handover
 from offbeat.runtime.loop.gradient_log import replay_loop
 from offbeat.runtime.recording.verdicts import incarnations
 from offbeat.system.forks import server_of_forks
@@ -412,6 +413,28 @@ def train_through_faults(out, method):
 def test_results_match_without_faults_and_survive_overflows_nans_and_a_bad_link(launcher):
     method = DiLoCo(min_workers=3)
     launcher.expect(0, *(launcher.start(r, method, train_through_faults) for r in range(3)))
+
+
+def test_an_older_state_of_a_peer_replaces_only_non_finite_objects():
+    _, inner = build()
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
+    objects = {"scheduler": scheduler, "poisoned": nn.Linear(2, 1), "finite": nn.Linear(2, 1)}
+    host = types.SimpleNamespace(channel=None, host=None, listeners=[])
+    handover = Handover(host, None, inner, None)
+    for name, stateful in objects.items():
+        handover.register(name, stateful)
+    peer = nn.Linear(2, 1).state_dict()
+    handover._received = {"scheduler": scheduler.state_dict(), "poisoned": peer, "finite": peer}
+    handover._groups = [{"lr": group["lr"]} for group in inner.param_groups]
+    inner.step()
+    scheduler.step()
+    objects["poisoned"].bias.data.fill_(torch.nan)
+    handover.repair_objects()
+    assert torch.equal(objects["poisoned"].bias, peer["bias"])
+    assert not torch.equal(objects["finite"].bias, peer["bias"])
+    assert scheduler.last_epoch == 1
+    assert [group["lr"] for group in inner.param_groups] == scheduler.get_last_lr()
+    assert not handover.load_objects()
 
 
 def test_a_missing_store_or_a_bad_address_is_explained(port, monkeypatch, capsys):

@@ -243,7 +243,7 @@ class ElasticBlock(Block):
         )
         self._skips = max(0, steps - own - 1)
         for self.completed_steps in range(steps, own + 1):
-            handover.forget_objects()
+            handover.repair_objects()
             handover.publish_objects()
             self._settings.follow()
             self._take_step(None, is_averaged=False, has_data=False)

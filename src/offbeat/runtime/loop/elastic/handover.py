@@ -20,6 +20,7 @@ from ....encoding import EncodingError, decode, decode_apart, encode, encode_apa
 from ....encoding.slices import read_slice, slices, write_slice
 from ....util.errors import RunError
 from ...worker.elastic import Hello
+from ..discarded import all_finite
 from ..hyperparameters import Settings
 from ..model.dtensors import is_dtensor, local
 from ..protocol.broadcast import overwrite
@@ -226,8 +227,19 @@ class Handover:
             self._load(name, self._objects[name], received[name])
         return bool(received)
 
-    def forget_objects(self) -> None:
-        self._received = None
+    def repair_objects(self) -> None:
+        """Load what was received only into objects with non-finite tensors, and drop the rest.
+
+        This is for a peer's state that is older than this rank's, which would rewind a scheduler.
+        """
+        self._groups = []
+        self._received = {
+            name: state
+            for name, state in (self._received or {}).items()
+            if name in self._objects
+            and not all_finite(encode_apart(_state_of(self._objects[name]), 0, encodable)[1])
+        }
+        self.load_objects()
 
     def _load(self, name: str, stateful: Stateful, state: Any) -> None:
         stateful.load_state_dict(_require_sendable(name, state))
