@@ -67,7 +67,7 @@ def test_the_page_has_every_method_in_the_registry_s_order():
     assert list(ROWS) == list(METHODS)
     assert [name for name in METHODS if f"`{name}`" not in PAGE] == []
     missed = [name for name, (_, samples) in ROWS.items() if samples is None]
-    assert missed == ["SGD", "DispatchedAsyncSGD"]
+    assert missed == ["SGD", "SparseAsyncSGD"]
     assert len(VARIANTS) == 11
 
 
