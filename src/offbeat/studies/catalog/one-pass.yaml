@@ -103,8 +103,8 @@ claims:
     is: higher
     than: {arm: Averaged ASGD}
 figures:
-  one-pass: {title: Test loss by number of passes, kind: bar, x: passes, y: [loss], panels: [model]}
-  averaging: {title: What averaging contributes, kind: bar, of: {part: averaging}, x: model, y: [loss]}
+  one-pass: {title: Test loss by number of passes, kind: bar, x: passes, y: [loss], panels: [model], log: y}
+  averaging: {title: What averaging contributes, kind: bar, of: {part: averaging}, x: model, y: [loss], log: y}
 published:
   - source: You and Xu 2014, abstract
     note: A speech model on which one averaged pass about matched several passes of ASGD. Its settings are not available.
