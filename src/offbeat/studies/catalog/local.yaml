@@ -13,6 +13,7 @@ notes:
       and 1,000 test images) and a LeNet with 8 channels instead of 64, without augmentation. Chance is
       10%, so compare trends with the published numbers, not levels.
     paper: The published network, augmentation and 150 epochs. The search ranges are our choice.
+seeds: {smoke: 1, quick: 3, laptop: 6, paper: 3}
 first_seed: {quick: 0, laptop: 100}
 settings:
   let:

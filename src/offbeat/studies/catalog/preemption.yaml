@@ -17,7 +17,7 @@ notes:
       10 ms, a slow restart 50 ms, checkpoints are 10 steps apart, and links carry 1 Gbit/s.
     default: >-
       The ten events fall within two hours. We assume 3 s per gradient, two minutes for a slow restart, a checkpoint every
-      100 steps, and messages the size of ResNet-50 on 10 Gbit/s links.
+      100 steps, and messages the size of ResNet-50 on 10 Gbit/s links. Saving such a checkpoint would take under 0.1% of the time.
   - quick: A one-hidden-layer network on 10,000 Fashion-MNIST images.
     laptop: A one-hidden-layer network on Fashion-MNIST.
     paper: A convolutional network on all of Fashion-MNIST. This does not reproduce a published experiment.
