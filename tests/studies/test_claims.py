@@ -108,6 +108,9 @@ def test_sentence_counts_runs_without_a_value():
     sentence = finding([[1, 1, inf], [2, DIVERGED, DIVERGED]]).sentence
     assert "1 [1 of 3 not reached]" in sentence
     assert "2 [2 of 3 diverged]" in sentence
+    unstable, stable = [1, 1] + [DIVERGED] * 4, [2] * 6
+    assert "median difference (90% interval -1 or more)" in finding([unstable, stable]).sentence
+    assert "median difference (90% interval 1 or less)" in finding([stable, unstable]).sentence
 
 
 def test_sentence_explains_a_missing_verdict():

@@ -195,8 +195,11 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
     else:
         values = (effect.estimate, effect.lower, effect.upper)
         center, lower, upper = (_difference(value, unit) for value in values)
-        known = "" if math.isnan(effect.estimate) else f" {center}"
-        text = f"{name}{known} (90% interval {lower} to {upper})"
+        known = f" {center}" if math.isfinite(effect.estimate) else ""
+        span = f"{lower} to {upper}"
+        if math.isinf(effect.lower) or math.isinf(effect.upper):
+            span = f"{upper} or less" if math.isinf(effect.lower) else f"{lower} or more"
+        text = f"{name}{known} (90% interval {span})"
     if verdict is not Verdict.INCONCLUSIVE:
         return Check(verdict, evidence, text, slack)
     needed = max(effect.seeds_to_separate(limit) for limit in (low, high) if math.isfinite(limit))
