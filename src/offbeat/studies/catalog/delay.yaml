@@ -48,16 +48,17 @@ parts:
       delay: {smoke: [8], laptop: [0, 8], paper: [0, 1, 2, 4, 6, 8, 16, 32, 128, 256]}
       optimizer.lr: &learning_rates
         smoke: [0.001]
-        laptop: [0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1]
+        quick: [0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1]
+        laptop: [0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1, 0.32]
         paper: [0.00001, 0.000032, 0.0001, 0.00032, 0.001, 0.0032, 0.01, 0.032, 0.1, 0.32]
     exclude:
       quick: [{arm: SGDM, lr: 0.00032}]
       laptop:
         - {delay: 0, lr: [0.00032, 0.001]}
-        - {delay: 8, lr: [0.032, 0.1]}
+        - {delay: 8, lr: [0.032, 0.1, 0.32]}
         - {arm: SGDM, lr: 0.00032}
         - {arm: SGDM, delay: 0, lr: 0.0032}
-        - {arm: Adam, delay: 8, lr: 0.01}
+        - {arm: Adam, lr: 0.32}
     measures:
       stable_lr: {value: "largest('lr', 'accuracy > 0.5', nan)", label: largest stable learning rate}
       best_accuracy: {value: "max(across('accuracy', 'lr'))", label: best accuracy of any learning rate, unit: "%"}
@@ -195,6 +196,7 @@ figures:
     x: epoch
     y: accuracy
     panels: arm
+    limits: [0, 100]
 published:
   - source: *jain
     note: >-
