@@ -8,7 +8,8 @@ notes:
   - Learning rates are tuned without added delays and then kept, so that only the delays change. They follow a cosine schedule.
   - >-
     The part on remedies trains ten times longer, because these methods take one step per gradient of the slowest worker. It tunes
-    every point. Its target is the final accuracy of ASGD on the same seed, less one point.
+    every point. Its target is the final accuracy of ASGD on the same seed, less one point. Synchronous SGD's schedule and
+    evaluations are spread over a much longer time, which delays its time to that target.
   - Times are simulated, except in the part on real processes, which sleep to match the same compute times. On a busy machine they take longer, and the delays are less unequal.
   - laptop: Scaled down to a network with one hidden layer of 64 units, and 4 epochs of 9,000 Fashion-MNIST images.
     paper: LeNet-5 on Fashion-MNIST for 6 epochs, with momentum 0.9.
@@ -154,7 +155,7 @@ figures:
   worker-delays: {title: Accuracy and staleness by delay pattern, kind: bar, x: delays, y: [accuracy, mean_staleness]}
   convex: {title: Distance to the least-squares optimum, kind: bar, of: {part: convex}, x: delays, y: [distance_to_optimum]}
   stale: {title: The same staleness for every gradient, of: {part: stale}, x: delay, y: [accuracy, parameter_norm]}
-  remedies: {title: Accuracy over time with shards by label, kind: curve, of: {part: remedies}, x: seconds, y: accuracy, panels: delays, log: x}
+  remedies: {title: Accuracy over time with shards by label, kind: curve, of: {part: remedies}, x: seconds, y: accuracy, panels: delays, log: x, limits: {laptop: [60, 87]}}
 published:
   - source: EPFL CS-439 course project
     note: >-
