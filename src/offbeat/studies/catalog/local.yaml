@@ -64,7 +64,7 @@ parts:
       workers: {smoke: [2], laptop: [2, 8], paper: [2, 4, 8]}
       method.local_steps: {smoke: [2], laptop: [4, 16, 64], paper: [4, 8, 16, 32, 64]}
     tune:
-      over: &learning_rates {optimizer.lr: {smoke: null, laptop: [0.025, 0.05], quick: [0.05, 0.1, 0.2], paper: [0.05, 0.1, 0.2]}}
+      over: &learning_rates {optimizer.lr: {smoke: null, laptop: [0.0125, 0.025], quick: [0.05, 0.1, 0.2], paper: [0.05, 0.1, 0.2]}}
       by: accuracy
       seeds: {smoke: 1, quick: 1, default: 3}
       at: {local_steps: {smoke: 2, default: 16}}
