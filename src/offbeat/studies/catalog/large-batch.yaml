@@ -58,7 +58,8 @@ parts:
       SGDM:
         optimizer: *sgdm
         reuse: {part: baseline, arm: SGDM}
-        tune: {optimizer.lr: {smoke: null, default: [0.05, 0.1, 0.2]}}
+        # In longer runs, accuracy has a second peak at a small learning rate.
+        tune: {optimizer.lr: {smoke: null, quick: [0.05, 0.1, 0.2], default: [0.0125, 0.025, 0.05, 0.1, 0.2]}}
       AdamW:
         optimizer: *adamw
         reuse: {part: baseline, arm: AdamW}
