@@ -64,6 +64,27 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
 
 
+def test_a_run_that_stops_at_its_target_has_reached_it(write, tmp_path):
+    text = """
+question: Q
+settings: {method: AsyncSGD, workers: 8, optimizer.lr: 0.2, problem.hidden: 8, evaluate_every: 256}
+parts:
+  main:
+    settings: {budget.samples: 8192, budget.train_loss: 2.2}
+    measures:
+      time: time_to('train_loss', 2.2)
+      crossing: time_to('train_loss', 2.2, hold=1)
+claims:
+  - {claim: It is reached, measure: time, is: lower, than: 9}
+"""
+    for computed in (3, 0):
+        assert run_study(write(text), tmp_path / "out").computed == computed
+        table = pd.read_csv(tmp_path / "out/results.csv")
+        assert (table.train_loss > 2.2).any()  # Gradients in flight moved a final model back.
+        assert table.time.tolist() == table.crossing.tolist()
+        assert (table.time < table.seconds).all()
+
+
 def test_tuned_values_are_reused_scaled_and_plotted(write, tmp_path):
     (tmp_path / "paper.csv").write_text("workers,boost,accuracy\n4,1,0.9\n4,2,0.8\n")
     (tmp_path / "own_probe.py").write_text("def size(run, k):\n  return {'d': k * len(run.vector)}")

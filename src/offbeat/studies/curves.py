@@ -43,7 +43,7 @@ def column(record: Record, metric: str) -> NDArray[np.float64]:
 def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) -> float:
     """Return `metric` where `when` first reaches a value, interpolating between evaluations.
 
-    It must stay there for `hold` evaluations, or until the run ends.
+    It must stay there for `hold` evaluations, or until the run ends or meets its budget's target.
     If it never does, a cost such as seconds is infinite and any other metric is NaN.
     """
     never = math.inf if metric in _COSTS else math.nan
@@ -52,11 +52,15 @@ def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) ->
     if record.status == "diverged":
         return after_failure(record, metric) if when in _COSTS else never
     x, y = column(record, when), column(record, metric)
+    end = np.count_nonzero(~np.isnan(x[: record.until_target]))
     x, y = x[~np.isnan(x)], y[~np.isnan(x)]
     if hold < 1:
         raise ValueError(f"hold is {hold!r}; it must be at least 1")
     sign = 1 if when in _COSTS or higher_is_better(when) else -1
-    reached = np.array(sustained((sign * x).tolist(), hold)) >= sign * reaches
+    # After the target, steps in progress finish, which can move the metric back across it.
+    scores = (sign * x).tolist()
+    held = sustained(scores[:end], hold) + sustained(scores[end:], hold)
+    reached = np.array(held) >= sign * reaches
     if not reached.any():
         return never if len(x) else math.nan
     k = int(reached.argmax())

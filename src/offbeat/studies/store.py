@@ -18,8 +18,10 @@ from typing import Any
 
 import yaml
 
+from ..experiments.experiment import Experiment
 from ..experiments.inputs import say_unverified
 from ..experiments.labels import label
+from ..experiments.metrics import Metrics
 from ..grid.early_stopping import is_stopped
 from ..grid.executor import Execution, Executor
 from ..grid.storage import CELLS, RESULT, drop_partial, read_result
@@ -87,6 +89,8 @@ class Store:
         """Return the cells' records, running those that are missing, corrupt or failed."""
         tasks = [self._task(cell) for cell in cells]
         results = dict(self.executor.run_trials(tasks) if tuning else self.executor.run(tasks))
+        for task, record in results.items():
+            record.until_target = _until_target(task.config, record)
         # Equal cells share one record, in which probes are cached.
         return [
             record if is_stopped(record.error) else self.records.setdefault(cell.key, record)
@@ -154,6 +158,14 @@ def save_record(record: Record, folder: Path) -> None:
         path.write_text(json.dumps(record.model_dump(), default=float), encoding="utf-8")
 
 
+def _until_target(config: object, record: Record) -> int | None:
+    if isinstance(config, Experiment):
+        for count, row in enumerate(record.history, 1):
+            if config.budget.target_reached(Metrics.from_dict(row)):
+                return count
+    return None
+
+
 def _read_pairs(path: Path) -> dict[str, str]:
     lines = path.read_bytes().decode("latin-1").split() if path.exists() else []
     return {key: value for key, _, value in (line.partition("=") for line in lines)}
@@ -181,7 +193,7 @@ class _CellTask(TrialTask[Record]):
             record = Record.model_validate(saved)
         except ValueError:
             return None
-        complete = saved.keys() == Record.model_fields.keys()
+        complete = saved.keys() == Record().model_dump().keys()
         return record if complete and record.status != "failed" else None
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Record:

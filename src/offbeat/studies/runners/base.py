@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from jsonargparse import ArgumentError, ArgumentParser
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from ...experiments.experiment import Experiment
 from ...experiments.inputs import Inputs, inputs_of
@@ -26,6 +26,8 @@ class Record(BaseModel):
         error: Why the run failed. Starts with "diverged" if training diverged.
         probes: Cached measurements of the final model.
         cpu_seconds: CPU time of the process that ran the cell, excluding its children.
+        until_target: The number of evaluations that it took to meet `budget.accuracy` or
+            `budget.train_loss`. It is derived from the settings instead of saved.
     """
 
     history: list[dict[str, float]] = []
@@ -33,6 +35,7 @@ class Record(BaseModel):
     error: str | None = None
     probes: dict[str, Any] = {}
     cpu_seconds: float = 0
+    until_target: int | None = Field(default=None, exclude=True)
 
     @property
     def status(self) -> str:
