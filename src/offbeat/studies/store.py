@@ -89,8 +89,8 @@ class Store:
         """Return the cells' records, running those that are missing, corrupt or failed."""
         tasks = [self._task(cell) for cell in cells]
         results = dict(self.executor.run_trials(tasks) if tuning else self.executor.run(tasks))
-        for task, record in results.items():
-            record.until_target = _until_target(task.config, record)
+        for task in tasks:
+            results[task].until_target = _until_target(task.config, results[task])
         # Equal cells share one record, in which probes are cached.
         return [
             record if is_stopped(record.error) else self.records.setdefault(cell.key, record)
