@@ -129,6 +129,17 @@ def test_edges_and_added_seeds_qualify_the_verdict(write, tmp_path):
     for _ in range(2):
         more = run_study(load_study(write(text), seeds=4), tmp_path / "out")
         assert "seeds were added after a first look at 3" in more.answer
+    assert " --num_seeds=4`" in (tmp_path / "out/report.md").read_text("utf-8")
+
+
+def test_trials_that_all_miss_the_target_rank_by_loss(write, tmp_path):
+    tune = """{over: {optimizer.lr: [0.01, 0.1]}, by: time, extend: 1}"""
+    measures = """{time: "time_to('accuracy', 1)"}"""
+    text = STUDY.partition("parts:")[0] + f"parts: {{a: {{tune: {tune}, measures: {measures}}}}}"
+    (search,) = run_study(load_study(write(text), seeds=1), tmp_path / "out").searches
+    assert [values["optimizer.lr"] for values, _ in search.trials] == [0.01, 0.1, 1.0]
+    assert search.best[0] == {"optimizer.lr": 1.0}
+    assert search.warning == "every trial diverged or missed the target"
 
 
 def test_a_setting_that_diverges_is_not_selected_for_its_other_seeds():

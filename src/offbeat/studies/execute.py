@@ -13,6 +13,7 @@ from ..util.progress import count_runs
 from .adapting.own_problem import for_own_problem
 from .cells import Cell, Planner
 from .claims import Finding, decide
+from .curves import tail
 from .effects import MIN_SEEDS
 from .grid import describe, points
 from .loading import load_study
@@ -121,7 +122,9 @@ def _run_part(planner: Planner, store: Store, data: Measurements, name: str) -> 
         for search, values in trials:
             runs = [next(finished) for _ in search.seeds]
             measured = [float(data.value(run, search.tuning.by)) for run in runs]
-            scores.append(search.record(values, measured, sum(bool(r.record.error) for r in runs)))
+            losses = [tail(run.record, "loss", 1) for run in runs]
+            failed = sum(bool(run.record.error) for run in runs)
+            scores.append(search.record(values, measured, failed, losses))
         return scores
 
     found = searches(planner, name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ..experiments.metrics import higher_is_better
@@ -49,14 +49,21 @@ class Search(tuner.Search):
         """Why the selected values may not be the best, if there is a reason."""
         best = min((score for _, score in self.scores), default=None)
         if best and (best.failed or best.missed):
-            return "every trial diverged or missed the target" + " on some seed" * bool(best.costs)
+            some = " on some seed" * (best.missed < self.tuning.seeds)
+            return f"every trial diverged or missed the target{some}"
         return f"{' and '.join(edges)} at the edge of the grid" if (edges := self.edges) else ""
 
-    def record(self, values: Settings, measured: Sequence[float], failed: int) -> Score:
-        """Add a trial, given its measure on each seed and the number of unfinished runs."""
+    def record(
+        self, values: Settings, measured: Sequence[float], failed: int, losses: Sequence[float] = ()
+    ) -> Score:
+        """Add a trial, given its measure on each seed and the number of unfinished runs.
+
+        The final `losses` rank the trials that miss their target on every seed.
+        """
         self.trials.append((values, sum(measured) / len(measured)))
         goal = self.tuning.goal or ("max" if higher_is_better(self.tuning.by) else "min")
-        return Score.of([-value if goal == "max" else value for value in measured], failed)
+        score = Score.of([-value if goal == "max" else value for value in measured], failed)
+        return replace(score, costs=score.costs or Score.of(losses, failed).costs or (math.inf,))
 
 
 def searches(planner: Planner, name: str) -> list[Search]:

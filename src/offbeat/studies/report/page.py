@@ -52,6 +52,8 @@ def write_report(result: StudyResult) -> None:
     overrides = [f"--{name}={value}" for name, value in study.overrides.items()]
     overrides += [f"--set={name}={value}" for name, value in study.variables.items()]
     options = ["--scale", study.scale, *(f"--part={name}" for name in study.selected), *overrides]
+    if not any(part.seeds for part in study.parts.values()):
+        options.append(f"--num_seeds={study.seeds}")
     source = study.name if built_in else study.path.name
     with located(study, "published"):
         published = [published_table(result, table) for table in study.published]
@@ -60,7 +62,7 @@ def write_report(result: StudyResult) -> None:
         tables["tuning"] = tuning_table(result)
     others = {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
     if result.findings:
-        others["verdicts"] = verdict_table(result)
+        others["verdicts"] = verdict_table(result, shlex.join(overrides))
     Exhibits(charts, tables | others).save(result.directory)
     context = {
         "study": study,

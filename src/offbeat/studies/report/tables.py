@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from ...experiments.labels import label
 from ...report.exhibits.model import Table
 from ..formatting import number, summarize
@@ -10,11 +12,15 @@ from ..results import StudyResult, reported_measures
 from ..schema import Published
 
 
-def verdict_table(result: StudyResult) -> Table:
+def verdict_table(result: StudyResult, overrides: str) -> Table:
     """Return each claim with its verdict and the effect in its weakest comparison."""
-    rows = [[finding.claim, finding.label, finding.weakest.interval] for finding in result.findings]
+    rows = [
+        [finding.claim, finding.label, f"{finding.weakest.evidence}; {finding.weakest.interval}"]
+        for finding in result.findings
+    ]
     caveats = dict.fromkeys(text for finding in result.findings for text in finding.caveats)
-    note = f"Caveats: {'; '.join(caveats)}." if caveats else ""
+    notes = [f"Run with {overrides}."] * bool(overrides) + result.study.changes
+    note = " ".join(notes + [f"Caveats: {'; '.join(caveats)}."] * bool(caveats))
     return Table(result.study.question, ["Claim", "Verdict", "Effect"], rows, note)
 
 
@@ -56,12 +62,13 @@ def tuning_table(result: StudyResult) -> Table:
     for search in result.searches:
         values, score = search.best
         measure = result.study.measure(search.part, search.tuning.by)
+        shown = number(score, measure.unit) if math.isfinite(score) else "not reached"
         rows.append(
             [
                 search.part,
                 describe(result.study, search.point),
                 ", ".join(f"{name}={label(value)}" for name, value in values.items()),
-                f"{measure.label.removeprefix('test ')} {number(score, measure.unit)}",
+                f"{measure.label.removeprefix('test ')} {shown}",
                 str(len(search.trials)),
                 search.warning,
             ]
