@@ -609,7 +609,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
         ([*SIMULATE, "--cluster.faults", "[{kind: crash, rank: 1}]"], "cluster.faults requires at"),
         (
             [*SIMULATE, "--problem.batch_size", "51"],
-            "worker 0 holds 50 samples, fewer than batch_size 51: use smaller minibatches",
+            "worker 0 holds 50 samples, fewer than batch_size 51: use a smaller problem.batch_size",
         ),
         (
             ["simulate", *GRAPH, "[[0,1],[2,3]]", *SMALL],

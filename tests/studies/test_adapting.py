@@ -1,6 +1,7 @@
 """Running a study with other variables, fewer parts and the user's own problem."""
 
 import re
+from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -11,7 +12,8 @@ from offbeat.experiments.runs import load_run
 from offbeat.problems import Split, Supervised
 from offbeat.studies import StudyError, estimate_cost, for_own_problem, load_study, run_study
 from offbeat.studies.cells import Planner
-from offbeat.studies.runners.base import Speed
+from offbeat.studies.measures import Measurements, Observation
+from offbeat.studies.runners.base import Record, Speed
 from offbeat.studies.validation import example_cells
 
 STUDY = """
@@ -93,6 +95,19 @@ def test_a_part_runs_with_its_prerequisites_and_claims(path):
     assert study.changes[-1] == "1 of 3 claims cannot be tested, including the main one."
 
 
+def test_an_added_limit_names_the_one_that_remains(path):
+    (change,) = load_study(path, overrides={"budget.samples": 5000}).changes
+    assert "--budget.epochs null" in change
+    assert not load_study(path, overrides={"budget.samples": 5000, "budget.epochs": None}).changes
+
+
+def test_time_per_epoch_survives_a_budget_that_rounds_down():
+    study = load_study("stragglers", variables={"epochs": 4})
+    cell = example_cells(Planner(study), "main")[0]
+    record = Record(history=[{"epoch": 0, "seconds": 0}, {"epoch": 3.5, "seconds": 7}])
+    assert Measurements(study).value(Observation(cell, record, Path()), "epoch_time") == 2
+
+
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -100,6 +115,9 @@ def test_a_part_runs_with_its_prerequisites_and_claims(path):
         ("--set epochs", "expected NAME=VALUE"),
         ("--set epochs=ten", "must be a number"),
         ("--set lr=1", "the study varies it"),
+        ("--epochs 2", "use --set epochs=2"),
+        ("--set optimizer.momentum=0.9", "use --optimizer.momentum 0.9"),
+        ("--num_seeds 0", "the number of seeds is 0"),
         ("--set epochs=1 --budget.epochs 2", "conflicts with epochs=1"),
         ("--part mian", "unknown part 'mian'"),
         ("--problem Digits --part sparse", "l1_norm"),

@@ -193,7 +193,7 @@ class Batches:
         if batch_size > len(shard_indices):
             raise ValueError(
                 f"worker {rank} holds {len(shard_indices)} samples, fewer than batch_size "
-                f"{batch_size}: use smaller minibatches, fewer workers or more samples"
+                f"{batch_size}: use a smaller problem.batch_size, fewer workers or more samples"
             )
         if rank < 0:
             raise ValueError(f"rank must not be negative, not {rank}")
@@ -254,7 +254,7 @@ class StreamBatches:
         if length < batch_size * workers:
             raise ValueError(
                 f"the stream has {length} training samples, fewer than batch_size {batch_size} "
-                f"for each of {workers} workers: use smaller minibatches or fewer workers"
+                f"for each of {workers} workers: use a smaller problem.batch_size or fewer workers"
             )
         self._length = length
         self._batch_size = batch_size

@@ -16,7 +16,7 @@ from ..util.text import DataError, read_text
 from .adapting.parts import with_parts
 from .adapting.variables import with_variables
 from .runners.training import given_objects
-from .schema import CATALOG, SCALES, Settings, Study, StudyError, StudyFile, unknown
+from .schema import CATALOG, MAX_SEEDS, SCALES, Settings, Study, StudyError, StudyFile, unknown
 
 _OMITTED = object()
 _BASIC_SCALES = ("smoke", "laptop", "paper")
@@ -60,6 +60,8 @@ def load_study(
 def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None) -> Study:
     if scale not in SCALES:
         raise unknown("scale", scale, SCALES)
+    if isinstance(seeds, int) and not 1 <= seeds <= MAX_SEEDS:
+        raise StudyError(f"the number of seeds is {seeds}; it must be from 1 to {MAX_SEEDS:,}")
     path = CATALOG / f"{source}.yaml" if source in study_names() else Path(source)
     if not path.suffix and not path.is_file():
         raise unknown("study", str(source), study_names())

@@ -88,8 +88,8 @@ def _add_options(parser: Any) -> Any:
         "--scale",
         choices=SCALES,
         default="laptop",
-        help="smoke takes seconds and gives no verdict, quick takes minutes, laptop up to an hour, "
-        "and paper uses the original settings, which can take days.",
+        help="smoke takes seconds and gives no verdict, quick takes minutes, laptop mostly under "
+        "an hour, and paper uses the original settings, which can take days.",
     )
     add("--out", type=str, help="Output directory, resumed if it exists. Default: runs/NAME-SCALE.")
     add_execution_options(parser)
@@ -113,7 +113,8 @@ def _add_options(parser: Any) -> Any:
     add(
         "--check",
         action="store_true",
-        help="Validate the study, count its runs and estimate their time and memory, then exit.",
+        help="Validate the study, count its runs and estimate their time and memory, then exit. "
+        "Timing a large model can take minutes.",
     )
     add("--print", action="store_true", help="Print the study file, to copy and edit.")
     return parser
@@ -138,8 +139,9 @@ def _print_cost(chosen: Study, execution: dict[str, Any]) -> None:
     if not math.isnan(memory := max(cost.memory for cost in costs.values())):
         print(f"memory: about {memory / 1e9:.1f} GB per job")
     print(
-        "Runs that stop at a target take less. Grid extensions, measures of the final model and "
-        "the memory of real worker processes are not included."
+        "The time can be off by a factor of two. Saved runs and those that stop at a target take "
+        "less. Grid extensions, measures of the final model and the memory of real worker "
+        "processes are not included."
     )
 
 

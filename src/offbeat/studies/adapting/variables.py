@@ -9,9 +9,11 @@ from typing import Any
 
 from ..cells import canonical, mapping_in
 from ..grid import short
+from ..runners import runner_named
 from ..schema import Settings, Study, StudyError, unknown
 
 _VARIABLE = re.compile(r"\{\{\s*(\w+)\s*\}\}")
+_LIMITS = {"budget.samples", "budget.epochs", "budget.seconds"}
 
 
 def labelled_layers(study: Study, part: str) -> Iterator[Settings]:
@@ -39,11 +41,16 @@ def with_variables(study: Study, values: Settings) -> Study:
         StudyError: If the study lacks a variable or varies it, or a value has the wrong type.
     """
     known, overrides = constants(study), {canonical(k): v for k, v in study.overrides.items()}
+    for name in overrides.keys() & known.keys():
+        if not _is_setting(study, name):
+            raise StudyError(f"{name} is a variable; use --set {name}={overrides[name]}")
     for name in values.keys() - known.keys():
         if name in _varied(study):
             raise StudyError(
                 f"{name} cannot be set because the study varies it; edit a copy (see --print)"
             )
+        if _is_setting(study, name):
+            raise StudyError(f"{name} is a setting, not a variable; use --{name} {values[name]}")
         raise unknown("variable", name, known)
     chosen = {name: _like(name, value, known[name]) for name, value in values.items()}
     for layer in _shared_layers(study):
@@ -56,7 +63,23 @@ def with_variables(study: Study, values: Settings) -> Study:
                 value = _like(name, given, known[name])
                 if chosen.setdefault(name, value) != value:
                     raise StudyError(f"--{key} {given} conflicts with {name}={chosen[name]}")
-    return study.model_copy(update={"variables": chosen})
+    changes = study.changes + _other_limits(study)
+    return study.model_copy(update={"variables": chosen, "changes": changes})
+
+
+def _is_setting(study: Study, name: str) -> bool:
+    return any(runner_named(part.runner).accepts(name) for part in study.parts.values())
+
+
+def _other_limits(study: Study) -> list[str]:
+    """Name the study's limits that can end a run before a limit that the user added."""
+    own = {key for layer in _shared_layers(study) for key in _LIMITS if layer.get(key)}
+    added = _LIMITS & study.overrides.keys() - own
+    return [
+        f"Runs also stop at the study's {key}; --{key} null removes that limit."
+        for key in sorted(own - study.overrides.keys())
+        if added
+    ]
 
 
 def _shared_layers(study: Study) -> list[Settings]:

@@ -19,6 +19,8 @@ first_seed: {quick: 0, laptop: 100}
 settings:
   let:
     epochs: {smoke: 0.2, quick: 6, laptop: 12, paper: 30}
+    target: {quick: 0.78}
+    planned_target: {quick: 0.81}
   problem:
     smoke: Digits
     quick: FashionMNIST(network='mlp', limit=10000, validation=0.2)
@@ -31,8 +33,8 @@ settings:
 labels: {accuracy: test accuracy, loss: test loss, shape: schedule}
 measures:
   quick:
-    planned_time: {value: "time_to('accuracy', 0.81, hold=1)", label: time to 81% accuracy, unit: s}
-    time: {value: "time_to('accuracy', 0.78, hold=1)", label: time to 78% accuracy, unit: s}
+    planned_time: {value: "time_to('accuracy', planned_target, hold=1)", label: time to the planned target, unit: s}
+    time: {value: "time_to('accuracy', target, hold=1)", label: time to the target accuracy, unit: s}
   default:
     final_loss: {value: "tail('loss', 3)", label: test loss}
     time: {value: "time_to('loss', 1.02 * ref('final_loss', shape='Constant'))", label: time to the method's target, unit: s}
@@ -60,7 +62,7 @@ parts:
       extend: {smoke: 0, quick: 2, default: 3}
 claims:
   - quick:
-      claim: ASGD reaches 81%, the target set in advance, sooner with step or cosine decay than with a constant learning rate
+      claim: ASGD reaches the target set in advance sooner with step or cosine decay than with a constant learning rate
       measure: planned_time
       of: {arm: ASGD, shape: [Step, Cosine]}
       is: lower

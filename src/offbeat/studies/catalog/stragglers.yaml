@@ -1,7 +1,7 @@
 question: What does one slow worker cost synchronous and asynchronous training?
 description: >-
   One of 16 simulated workers is 1 to 100 times slower than the rest. Every method computes the same
-  number of gradients. D-PSGD and AD-PSGD use a ring. Learning rates are tuned without a straggler.
+  number of gradients, which synchronous methods round down to whole rounds. D-PSGD and AD-PSGD use a ring. Learning rates are tuned without a straggler.
 notes:
   - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
   - Shards are IID, so little is lost when the slow worker's data is rarely used.
@@ -14,7 +14,7 @@ notes:
 seeds: {smoke: 1, quick: 5, laptop: 15, paper: 5}
 first_seed: {quick: 0, laptop: 100}
 settings:
-  let: {epochs: {smoke: 0.6, laptop: 40, paper: 160}}
+  let: {epochs: {smoke: 0.6, laptop: 40, paper: 160}, target: {quick: 0.95}, early_target: {quick: 0.9}}
   problem: {default: Digits, paper: "CIFAR10(network='resnet20-bn', batch_size=128, augment=True)"}
   workers: {smoke: 4, default: 16}
   budget.epochs: "{{ epochs }}"
@@ -25,15 +25,16 @@ settings:
 labels: {accuracy: test accuracy}
 measures:
   # The end of a run is left out: it waits for the straggler's last gradient.
-  epoch_time: {value: "at('seconds', 'epoch', 0.9 * epochs) / (0.9 * epochs)", label: time per epoch, unit: s}
+  timed_epochs: min(0.9 * epochs, epoch)
+  epoch_time: {value: "at('seconds', 'epoch', timed_epochs) / timed_epochs", label: time per epoch, unit: s}
   time:
-    quick: {value: "time_to('accuracy', 0.95, hold=1)", label: time to 95% accuracy, unit: s}
+    quick: {value: "time_to('accuracy', target, hold=1)", label: time to the target accuracy, unit: s}
     default:
       value: time_to('accuracy', ref('accuracy', arm='All-reduce', slowdown='min') - 0.03)
       label: time to the target accuracy
       unit: s
   early_time:
-    quick: {value: "time_to('accuracy', 0.9, hold=1)", label: time to 90% accuracy, unit: s}
+    quick: {value: "time_to('accuracy', early_target, hold=1)", label: time to the early target, unit: s}
   speedup: {value: "ref('epoch_time', arm='All-reduce') / epoch_time", unit: ×}
 parts:
   main:
