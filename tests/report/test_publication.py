@@ -114,6 +114,7 @@ def test_a_long_table_continues_on_further_pages():
 
 
 def test_markup_is_escaped():
+    assert latex_text("-1.5 (-2 to 1e-3) ResNet-20") == "$-$1.5 ($-$2 to 1e-3) ResNet-20"
     assert latex_text("[a_b] & {c} #1 \\x ~^ --y") == (
         r"{[}a\_b{]} \& \{c\} \#1 \textbackslash{}x \textasciitilde{}\textasciicircum{} -{}-y"
     )

@@ -90,9 +90,10 @@ class Finding:
         needed = [check.seeds_needed for check in self.checks if check.seeds_needed]
         if self.verdict is Verdict.INCONCLUSIVE and needed:
             if max(needed) <= MAX_SEEDS:
-                text += f" About {float(f'{max(needed):.2g}'):g} seeds would decide."
+                rounded = float(f"{max(needed):.2g}")
+                text += f" If the estimate is right, about {rounded:g} seeds would decide."
             else:
-                text += f" Even {MAX_SEEDS:,} seeds may not decide."
+                text += f" If the estimate is right, even {MAX_SEEDS:,} seeds would not decide."
         more = f"; and {len(self.caveats) - 3} more" * (len(self.caveats) > 3)
         return f"{text} Caveats: {'; '.join(self.caveats[:3])}{more}." if self.caveats else text
 
@@ -184,10 +185,12 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
     if seeds < MIN_SEEDS:
         return Check(verdict, evidence, f"a verdict needs {MIN_SEEDS} seeds", slack)
     if np.isnan(effect.differences).all():
-        why = "the problem lacks this metric, or no seed reached the target on either side"
+        why = "no seed reached the target on either side"
+        if len(effect.differences):
+            why = "values are missing on every seed, as when runs miss their target"
         return Check(verdict, evidence, why, slack)
     name = "change" if claim.along else "difference"
-    name += "" if claim.factor == 1 else f" from {claim.factor:g} times the second"
+    name += "" if claim.factor == 1 else f" (first minus {claim.factor:g} times second)"
     name = name if effect.statistic == "mean" else f"{effect.statistic} {name}"
     if math.isinf(effect.lower) and math.isinf(effect.upper):
         same = effect.lower == effect.upper

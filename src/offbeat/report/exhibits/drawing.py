@@ -156,6 +156,9 @@ def _scale(axes: Axes, chart: Chart, panel: Panel) -> None:
         if chart.discrete and len(positions) <= 10:
             axes.set_xticks(positions, [label(x) for x in positions])
             axes.xaxis.set_minor_locator(ticker.NullLocator())
+    alike = (each for each in chart.panels if each.y == panel.y)
+    if all(math.isnan(m.mean) for each in alike for series in each.series for m in series.marks):
+        axes.set_yticks([])
     axes.spines[["top", "right"]].set_visible(False)
     axes.set_axisbelow(True)
     axes.grid(axis="y", alpha=0.3)

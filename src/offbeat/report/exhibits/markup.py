@@ -42,7 +42,8 @@ _WRAPPED = 30
 
 def latex_text(text: str) -> str:
     """Escape text for LaTeX."""
-    return re.sub("-(?=-)", "-{}", " ".join(text.split()).translate(_LATEX))
+    text = re.sub(r"(?<![^\s(=])-(?=\d)", "\u2212", " ".join(text.split()))
+    return re.sub("-(?=-)", "-{}", text.translate(_LATEX))
 
 
 def latex_table(table: Table) -> str:
