@@ -8,24 +8,29 @@ clear its `cpu_seconds`.
 import argparse
 from pathlib import Path
 
-from reproductions import asynchronous, cifar, delayed, figures, plain_loop, relaysum
+from reproductions import asynchronous, cifar, delayed, figures, plain_lamb, plain_loop, relaysum
 from reproductions.tables import fill
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = {"delayed": delayed, "cifar": cifar, "relaysum": relaysum, "asynchronous": asynchronous}
+CHECKS = {
+    "plain-loop": plain_loop.compare,
+    "plain-lamb": plain_lamb.compare,
+    "last-batch": plain_lamb.with_last_batch,
+}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("result", choices=[*RESULTS, "figures", "plain-loop"])
+    parser.add_argument("result", choices=[*RESULTS, "figures", *CHECKS])
     parser.add_argument("--tables", type=Path, default=ROOT / "docs" / "studies" / "results")
     parser.add_argument("--out", type=Path, default=Path("runs"), help="for checkpoints")
     arguments = parser.parse_args()
     name = arguments.result
     if name == "figures":
         figures.draw(arguments.tables, arguments.tables.parent / "images")
-    elif name == "plain-loop":
-        plain_loop.compare()
+    elif name in CHECKS:
+        CHECKS[name]()
     else:
         folder = arguments.out / f"reproduce-{name}"
         fill(arguments.tables / f"{name}.csv", RESULTS[name].run, folder)
