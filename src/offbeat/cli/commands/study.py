@@ -139,9 +139,9 @@ def _print_cost(chosen: Study, execution: dict[str, Any]) -> None:
     if not math.isnan(memory := max(cost.memory for cost in costs.values())):
         print(f"memory: about {memory / 1e9:.1f} GB per job")
     print(
-        "The time can be off by a factor of two. Saved runs and those that stop at a target take "
-        "less. Grid extensions, measures of the final model and the memory of real worker "
-        "processes are not included."
+        "The time can be off by a factor of two or three. Saved runs and those that stop at a "
+        "target take less. Grid extensions, measures of the final model and the memory of real "
+        "worker processes are not included."
     )
 
 

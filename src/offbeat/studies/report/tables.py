@@ -62,7 +62,7 @@ def tuning_table(result: StudyResult) -> Table:
     for search in result.searches:
         values, score = search.best
         measure = result.study.measure(search.part, search.tuning.by)
-        shown = number(score, measure.unit) if math.isfinite(score) else "not reached"
+        shown = number(score, measure.unit) if math.isfinite(score) else "n/a"
         rows.append(
             [
                 search.part,
