@@ -1,7 +1,9 @@
 """`offbeat plan`"""
 
+import html
 import json
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 import offbeat.planning
 from offbeat.cli import main
 from offbeat.planning import model_settings
+from offbeat.planning.loss import steps_factor
 from offbeat.textio.csv_output import read_rows
 
 GOSGD = f"{Path(__file__).parents[2]}/examples/gosgd.py:GoSGD"
@@ -36,10 +39,12 @@ def test_it_prints_and_saves_a_ranking(capsys):
     assert list(step_seconds().values()) == pytest.approx([1 + 1 / 16, 1 + 1 / 3], rel=0.01)
     printed = capsys.readouterr().out
     assert printed.splitlines()[-1] == (
-        "offbeat compare AllReduceSGD DiLoCo --script train.py --workers 2 "
-        "--cluster.bandwidth 32Gbit/s --cluster.latency 0ms --step_seconds 1"
+        'offbeat compare AllReduceSGD DiLoCo --script "train.py $ARGS" --workers 2 '
+        "--cluster.bandwidth 32Gbit/s --cluster.latency 0ms --cluster.network measured "
+        "--step_seconds 1"
     )
-    for text in (printed, Path("out/report.html").read_text()):
+    page = Path("out/report.html").read_text()
+    for text in (printed, html.unescape(page)):
         for expected in (
             printed.splitlines()[-1],
             "distribute(model, optimizer, method=offbeat.methods.DiLoCo())",
@@ -50,7 +55,15 @@ def test_it_prints_and_saves_a_ranking(capsys):
             "Hogwild cannot run",
         ):
             assert expected in text
-    assert '"fill":"tonexty"' in Path("out/report.html").read_text()  # The band of the estimate.
+    figures = re.findall(r"previousElementSibling, (.*?)\)</script>", page)
+    to_loss, utilization = (json.loads(figure)["data"] for figure in figures)
+    diloco, ddp = read_rows(Path("out/plan.csv"))
+    seconds = [float(diloco["seconds_to_loss"]), float(ddp["seconds_to_loss"])]
+    span = [
+        steps_factor(float(diloco[f"loss_gap_{end}"]), 1e9) * 17 / 16 for end in ("low", "high")
+    ]
+    assert [trace["y"][2] for trace in to_loss] == pytest.approx([*span, *seconds], rel=0.01)
+    assert [trace["line"] for trace in to_loss[2:]] == [trace["line"] for trace in utilization]
     assert len(read_rows(Path("out/map.csv"))) == 2 * 15
 
 
@@ -90,6 +103,14 @@ def test_invalid_input(options, message, capsys):
     assert plan(options) == 2
     assert message in capsys.readouterr().err
     assert not Path("out").exists()
+
+
+def test_progress_is_printed_without_a_terminal(monkeypatch, capsys):
+    monkeypatch.setattr("offbeat.util.progress.LOG_SECONDS", 0)
+    proxy = "--problem Digits --tune none --budget.samples 200 --map false --utilization null"
+    assert plan(f"AllReduceSGD {SIZED} {proxy}") == 0
+    lines = capsys.readouterr().err.splitlines()
+    assert lines == ["[1/2] AllReduceSGD", "[2/2] AllReduceSGD, trained"]
 
 
 def test_too_many_steps_are_refused():

@@ -93,14 +93,14 @@ def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
     style = style_of(index)
     common = {"name": escape(series.label, quote=False), "meta": index, "legendgroup": str(index)}
     x = _plain(mark.x for mark in marks)
-    y, error = np.array([[mark.mean, mark.deviation] for mark in marks]).T
+    y, low, high = np.array([[mark.mean, *mark.band] for mark in marks]).T
     traces: list[Spec] = []
-    if error.any():
+    if (low < high).any():
         edge = common | {"x": x, "mode": "lines", "line": {"width": 0}}
         edge |= {"showlegend": False, "hoverinfo": "skip"}
-        lower = np.maximum(y - error, y / 10) if panel.has_log_y else y - error
+        lower = np.maximum(low, y / 10) if panel.has_log_y else low
         fill = {"fill": "tonexty", "fillcolor": f"{style.color}2E"}
-        traces += [edge | {"y": _plain(lower)}, edge | fill | {"y": _plain(y + error)}]
+        traces += [edge | {"y": _plain(lower)}, edge | fill | {"y": _plain(high)}]
     dash = ",".join(f"{2 * length:g}px" for length in style.dashes) or "solid"
     mode = "lines" if chart.kind == "curve" and len(marks) > 3 else "lines+markers"
     line = {"color": style.color, "dash": dash, "width": 2}

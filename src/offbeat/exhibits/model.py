@@ -65,6 +65,11 @@ class Mark:
         return self._finite.deviation if math.isfinite(self._finite.deviation) else 0
 
     @property
+    def band(self) -> tuple[float, float]:
+        """The lower and upper edge of the band in an interactive chart."""
+        return self.mean - self.deviation, self.mean + self.deviation
+
+    @property
     def is_partial(self) -> bool:
         """Whether only some seeds have a value. A figure must show that, since it biases `mean`."""
         return 0 < len(self._finite.values) < len(self.values)

@@ -73,7 +73,7 @@ def plan(options: Sequence[str]) -> int:
     total *= 2 if proxy else 1
     try:
         with claimed_output(parsed.out, "plan") as directory:
-            with counting("plan", total, "method") as advance:
+            with counting("plan", total, "method", log=True) as advance:
                 result = planning.plan(
                     methods or None,
                     cluster=cluster,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -58,31 +59,33 @@ def _cell(cell: MapCell, styles: Mapping[str, Any], titles: Mapping[str, str]) -
     }
 
 
-class _Band(Mark):
-    """A mark whose band reaches from the first of two values to the second."""
+@dataclass(frozen=True)
+class _Estimate(Mark):
+    """An expected value with a range, which need not be symmetric."""
+
+    span: tuple[float, float] = (0, 0)
 
     @property
-    def deviation(self) -> float:
-        return (self.values[1] - self.values[0]) / 2
+    def band(self) -> tuple[float, float]:
+        return self.span
 
 
 def _time_to_loss(plan: Plan) -> Chart | None:
     """Plot DDP and its best alternative, if that has a loss estimate."""
-    if (row := plan.alternative) is None or (loss := row.loss) is None:
+    if plan.alternative is None or plan.alternative.loss is None:
         return None
 
-    def series(name: str, of: Row, factors: Sequence[float], kind: type[Mark] = Mark) -> Series:
-        marks = [
-            kind(text.bandwidth(cell.bandwidth), [own.step_seconds * factor for factor in factors])
-            for cell in plan.cells
-            if cell.straggler == 1 and (own := cell.predictions.get(of.name))
-        ]
-        return Series(name, marks)
+    def marks(row: Row) -> Iterator[Mark]:
+        if row.loss and (row.is_baseline or row is plan.alternative):
+            for cell in plan.cells:
+                if cell.straggler == 1 and (own := cell.predictions.get(row.name)):
+                    factors = row.loss.steps_factor, *row.loss.steps_range
+                    mean, low, high = (own.step_seconds * factor for factor in factors)
+                    yield _Estimate(text.bandwidth(cell.bandwidth), [mean], span=(low, high))
 
-    lines = [series(each.title, each, [1]) for each in plan.rows if each.is_baseline]
-    lines.append(series(f"{row.title}, expected", row, [loss.steps_factor]))
-    lines.append(series(f"{row.title}, range and its middle", row, loss.steps_range, _Band))
-    panel = Panel(y="seconds to the same loss, per DDP step", series=lines, log=True)
+    # The other methods have empty series, so that each keeps its color of the other figures.
+    series = [Series(row.title, [*marks(row)]) for row in plan.rows]
+    panel = Panel(y="seconds per DDP step", series=series, log=True)
     return Chart(x="bandwidth of the slowest link", panels=[panel])
 
 

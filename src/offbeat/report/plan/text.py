@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from ...experiments.description import has_staleness
 from ...methods.elastic import min_workers_of
 from ...planning import Plan, Row, Suggestion
 from ...planning.clusters import mean_seconds, parameter_count, worker_seconds
+from ...planning.links import network_of
 from ...planning.results import TIE
 
 MAX_LOCAL_WORKERS = 16
@@ -170,14 +172,16 @@ def measurement(plan: Plan) -> list[tuple[str, str]]:
     if row is None or (method := row.deployment.script_method) is None:
         return []
     workers = min(cluster.workers, MAX_LOCAL_WORKERS)
-    command = f"offbeat compare AllReduceSGD {method} --script train.py --workers {workers}"
+    command = f'offbeat compare AllReduceSGD {method} --script "train.py $ARGS" --workers {workers}'
     if cluster.uniform and workers == cluster.workers and math.isfinite(cluster.bandwidth):
         links = bandwidth(cluster.bandwidth), duration(cluster.latency)
         command += " --cluster.bandwidth {} --cluster.latency {}".format(
             *(value.replace(" ", "") for value in links)
         )
+        if cluster.network != network_of(replace(cluster, network=None)):
+            command += f" --cluster.network {cluster.network}"
         command += f" --step_seconds {mean_seconds(cluster.compute):g}"
-    sentence = "To measure the cost in loss, run a short version of your DDP script on one machine:"
+    sentence = "To measure the cost in loss, set ARGS to your script's arguments for a short run:"
     return [(sentence, command)]
 
 
