@@ -21,7 +21,7 @@ from common import options
 
 import offbeat
 from offbeat.methods import LocalSGD
-from offbeat.planning.scripts.jobs import final_value
+from offbeat.planning.scripts.jobs import smoothed
 from offbeat.runtime.loop.monitoring.monitor import Monitor
 
 SCRIPT = Path(__file__).parents[1] / "examples" / "gpt_ddp.py"
@@ -43,7 +43,8 @@ def losses(method: str, text: Path, steps: int, folder: Path) -> list[float]:
     with torch.no_grad():
         train, held_out = data.tensor_split([len(data) * 9 // 10])
         parts = train.unfold(0, LENGTH + 1, 9 * LENGTH), held_out.unfold(0, LENGTH + 1, LENGTH)
-        return [final_value(offbeat.load_run(folder)), *(model(part).item() for part in parts)]
+        recorded = smoothed(offbeat.load_run(folder).metrics)[-1].loss
+        return [recorded, *(model(part).item() for part in parts)]
 
 
 def overhead(steps: int, folder: Path) -> tuple[float, float]:

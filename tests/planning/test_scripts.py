@@ -1,6 +1,7 @@
 """`offbeat compare --script`. Most cases replace the launch with a job's synthetic record."""
 
 import math
+import re
 import shlex
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from offbeat.cli.spec import spec_of
 from offbeat.experiments.runs import run_directories
 from offbeat.experiments.scripts import script_run
 from offbeat.planning.scripts.jobs import Jobs, ScriptFailed
+from offbeat.report.html import write_report
 from tests.support.runtime import History, Report, Step, Totals
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
@@ -41,6 +43,10 @@ def launches(tmp_path, monkeypatch):
             start = 1.1
         count = 50 if "--short" in jobs.command and is_later else 100
         losses = [max(end, start - step / 20) for step in range(count)]
+        if "--noisy" in jobs.command and is_later:  # Two dips, and the last tenth's mean is 1.25.
+            losses = [*losses, *[1.0] * 60, *[1.2] * 20, *[1.4] * 10, *[1.1] * 10]
+        elif "--noisy" in jobs.command:
+            losses += [end] * 100
         steps = [Step(n, (n + 1) / 100, 0.01, 0.0, x, rate, 0, 0) for n, x in enumerate(losses)]
         sgd = torch.optim.SGD(torch.nn.Linear(1000, 1000, bias=False).parameters(), rate)
         resumed = "--resume" in jobs.command and is_later
@@ -49,7 +55,7 @@ def launches(tmp_path, monkeypatch):
         history = History(folder / "run", run, None, is_synchronous=True)
         for worker in range(jobs.workers):
             fields = {"samples": [], "is_waiting": False, "is_last": True}
-            history.add(worker, Report(totals=Totals(count), steps=steps, **fields))
+            history.add(worker, Report(totals=Totals(len(steps)), steps=steps, **fields))
         history.update(math.inf, ())
         run.stop = "finished"
         history.save()
@@ -103,6 +109,28 @@ def test_only_methods_that_do_not_depend_on_timing_get_the_plans_times(launches,
     assert "There is one seed" in output
     assert compare(options.replace("4", "2")) == 2
     assert "--workers differs from that of the jobs" in capsys.readouterr().err
+
+
+def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeypatch, capsys):
+    monkeypatch.setattr("offbeat.report.html.write_report", write_report)
+    options = "--workers 2 --script 'train.py --noisy' --cluster.bandwidth 1Gbit/s"
+    assert compare(f"AllReduceSGD DiLoCo {options}") == 0
+    table = pd.read_csv("out/summary.csv")
+    assert table["training_loss"].tolist() == pytest.approx([1, 1.25])
+    assert table["loss_gap"].tolist() == pytest.approx([0, 0.25])
+    assert "The target is loss 1.25." in capsys.readouterr().out
+    page = Path("out/report.html").read_text()
+    ranking = page.partition('<table class="ranking')[2].partition("</table>")[0]
+    titles = re.findall(r'<button type="button">(.*?)<', ranking)[1:]
+    row = ranking.partition('data-value="DiLoCo (predicted)"')[2]
+    cells = dict(zip(titles, map(float, re.findall(r'data-value="(.*?)"', row)), strict=False))
+    assert (cells["training loss"], cells["loss gap"]) == pytest.approx((1.25, 0.25))
+    assert cells["seconds to 1.25"] == pytest.approx(table["seconds_to_target"][1])
+    assert cells["steps of all workers to 1.25"] == 2 * 70
+    assert "predicted time (s" in page
+    for wrong in ("(real)", "loop, wall time", "wall-clock", ">samples<"):
+        assert wrong not in page
+    assert offbeat.load_run("out/jobs/DiLoCo,seed=0/run").metrics[-1].loss == pytest.approx(1.1)
 
 
 def test_only_asynchronous_methods_share_batches_and_such_jobs_are_kept_apart(launches, capsys):

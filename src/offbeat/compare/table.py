@@ -154,6 +154,9 @@ class ResultsTable:
             stale = run.staleness
             return len(stale) > 0 and has_staleness(run.description.family, stale.max())
 
+        def has_samples(run: Run) -> bool:
+            return not run.description.is_script
+
         def is_timed(run: Run) -> bool:
             # A replay follows the order of events, not their times.
             return run.seconds > 0 and run.mode != "replay" and len(run.trace.gradients) > 0
@@ -161,8 +164,8 @@ class ResultsTable:
         return {
             "lr": Column("learning rate", list(map(_rate, self.entries))),
             "seconds": column("seconds", "seconds", "{:,.3f}".format),
-            "samples": column("samples", "samples", "{:,.0f}".format),
-            "steps": column("steps", "steps", "{:,.0f}".format),
+            "samples": column("samples", "samples", "{:,.0f}".format, has_samples),
+            "steps": column(metric_label("steps", self.split), "steps", "{:,.0f}".format),
             "sent": column("sent (MB)", "bytes", _megabytes),
             "staleness_mean": column("staleness mean", "staleness_mean", "{:.1f}".format, is_stale),
             "staleness_max": column("staleness max", "staleness_max", "{:.0f}".format, is_stale),
@@ -195,9 +198,10 @@ class ResultsTable:
             base, own = (self.summary(e, "seconds_to_target").mean for e in (self.baseline, entry))
             return (f"{base / own:.2f}\u00d7", base / own) if base > 0 < own else _BLANK
 
+        unit = metric_label("samples", self.split)
         return {
             "seconds_to_target": self._column(f"seconds to {self.goal.threshold}", seconds),
-            "samples_to_target": self._column(f"samples to {self.goal.threshold}", samples),
+            "samples_to_target": self._column(f"{unit} to {self.goal.threshold}", samples),
             "speedup": self._column("speedup", speedup),
         }
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 from ..exhibits.look import Look
 from ..exhibits.model import Chart, Mark, Panel, Series
 from ..exhibits.summary import Summary
-from .description import Description
+from .description import SCRIPT_SPLIT, Description
 from .metrics import Metrics, higher_is_better
 
 if TYPE_CHECKING:
@@ -23,6 +23,9 @@ FRACTIONS = ("accuracy", "train_accuracy")
 
 MONITORED = ("worker_loss", "learning_rate", "compute_seconds", "wait_seconds", "staleness")
 """Diagnostics that every run of a script records. They are shown only on request."""
+
+COMPUTED = ("simulated", "predicted")
+"""The modes of runs whose times were not measured."""
 
 _ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
 _NAMES = {
@@ -72,6 +75,8 @@ def metric_label(metric: str, split: str = "") -> str:
     """Return a metric's name in words, with the data split that it is measured on."""
     if metric.startswith("train_"):
         return f"training {metric_label(metric.removeprefix('train_'))}"
+    if split == SCRIPT_SPLIT and metric in ("samples", "steps"):  # Its batch size is unknown.
+        return "steps of all workers"
     name = _NAMES.get(metric, metric.replace("_", " "))
     return f"{split} {name}" if split and metric in _ON_SPLIT else name
 
@@ -130,7 +135,7 @@ def curve_chart(
         )
         panels.append(panel)
     ends = [end for run in runs if not run.error for r in run.metrics[-1:] if (end := r.get(x)) > 0]
-    kinds = {"simulated" if run.mode == "simulated" else "wall-clock" for run in runs}
+    kinds = {run.mode if run.mode in COMPUTED else "wall-clock" for run in runs}
     label = f"{' or '.join(sorted(kinds))} time (s)" if x == "seconds" else metric_label(x, split)
     log = x in AXES and max(ends, default=0) >= _LOG_X * min(ends, default=1)
     return Chart(kind="curve", x=label, panels=panels, log=log)

@@ -110,10 +110,11 @@ def compare_script(
             say(f"interrupted: rerun the command with --out {directory} to resume")
             return INTERRUPTED
         comparison.require_equal_steps(results)
+        comparison.add_gaps(results)
         measured = results
         if given.intersection(_CLUSTER):
             results = comparison.retimed(measured, cluster, parsed.step_seconds)
-        goal = goal.resolve([run for result in results for run in result.runs])
+        goal = comparison.resolved(goal, results)
         rows = _rows(results, goal, [each.partition("=")[0] for each in parsed.metric])
         write_rows(directory / "summary.csv", rows[0], (row.values() for row in rows))
         _print(rows, _notes(results, parsed.script, goal))
@@ -152,7 +153,7 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
             "method": result.label,
             "learning_rate": result.mean(lambda run: run.description.learning_rate),
             "training_loss": result.mean(final_value),
-            "loss_gap": result.mean(final_value) - results[0].mean(final_value),
+            "loss_gap": result.mean(lambda run: run.metrics[-1].get("loss_gap")),
             **{name: result.mean(lambda r, name=name: final_value(r, name)) for name in metrics},
             "step_seconds": result.mean(step_seconds),
             "seconds_to_target": result.mean(seconds_to_target),

@@ -32,7 +32,7 @@ def replay(options: Sequence[str]) -> int:
         mode = json.loads((directory / "run.json").read_text(encoding="utf-8"))["mode"]
     except (OSError, ValueError, KeyError, TypeError):
         raise UsageError(f"{directory / 'run.json'} is corrupt: the run mode is missing") from None
-    if mode == "loop":
+    if mode in ("loop", "predicted"):
         raise UsageError(NO_MODEL.format(directory))
     if mode != "processes":
         raise UsageError(

@@ -9,6 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import get_args
 
+import numpy as np
+
 from ...cluster import Cluster
 from ...cluster.description import DType
 from ...compare.search import RateSearch, tuning_seeds
@@ -124,6 +126,27 @@ def require_equal_steps(results: Sequence[Result]) -> None:
         )
 
 
+def add_gaps(results: Sequence[Result]) -> None:
+    """Record each run's loss minus that of the first method at the same seed and step."""
+    note = "the loss is the mean over the last tenth of the steps so far"
+    for result in results:
+        for run, first in zip(result.runs, results[0].runs, strict=False):
+            steps, losses = zip(*((row.steps, row.loss) for row in first.metrics), strict=True)
+            for k, row in enumerate(run.metrics):
+                gap = row.loss - float(np.interp(row.steps, steps, losses))
+                run.metrics[k] = replace(row, extra={**row.extra, "loss_gap": gap})
+            run.notes.append(f"{note}, and the gap is to {results[0].label} at the same step")
+
+
+def resolved(goal: Target, results: Sequence[Result]) -> Target:
+    """Fill in a missing target with the worst final value of the runs that improved."""
+    ends: list[Run] = []
+    for run in (run for result in results for run in result.runs):
+        rows = [row for row in run.metrics if not math.isnan(row.get(goal.metric))]
+        ends.append(_copy(run, metrics=rows[:1] + rows[-1:]))
+    return goal.resolve(ends)
+
+
 def depends_on_timing(method: Method) -> bool:
     """Return whether a method would take other steps on a cluster with other speeds."""
     if isinstance(inner := getattr(method, "inner", None), Method):
@@ -181,4 +204,4 @@ def _retimed(run: Run, step_seconds: float) -> Run:
     ]
     note = "times are those that `offbeat plan` predicts for the cluster"
     changes = {"metrics": rows, "seconds": rows[-1].seconds, "notes": [*run.notes, note]}
-    return _copy(run, trace=Trace(), **changes)
+    return _copy(run, mode="predicted", trace=Trace(), **changes)

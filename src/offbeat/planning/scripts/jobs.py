@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import math
 import os
 import re
 import shlex
 import shutil
-import statistics
 import subprocess
 import sys
 import zlib
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from ...experiments.runs import Run, load_run
+import numpy as np
+
+from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED
 from ...util.files import whole
 from ...util.formats import stamp, take_format
@@ -27,23 +27,27 @@ from ...util.labels import file_name
 from .workspace import anchored, working_copy
 
 MANIFEST = "script.json"
-FINAL_SHARE = 0.1
-"""A final loss is the mean over this share of the last steps, since each batch's loss is noisy."""
 
 
 class ScriptFailed(ValueError):
     """The script ended with an error, or did not train from the start."""
 
 
+def smoothed(rows: Sequence[Metrics]) -> list[Metrics]:
+    """Replace each noisy loss with the mean over the last tenth of the steps up to its row.
+
+    A window of fixed length would lag most behind the method that reaches a target first.
+    """
+    losses, weights = [row.loss for row in rows], np.diff([0, *(row.steps for row in rows)])
+    windows = (slice(k - k // 10, k + 1) for k in range(len(rows)))
+    means = (float(np.average(losses[window], weights=weights[window])) for window in windows)
+    return [replace(row, loss=mean) for row, mean in zip(rows, means, strict=True)]
+
+
 def final_value(run: Run, metric: str = "loss") -> float:
-    """Return the final training loss, or the last value that the script printed for a metric."""
-    if metric != "loss":
-        values = (row.get(metric) for row in reversed(run.metrics))
-        return next((value for value in values if not math.isnan(value)), math.nan)
-    count = math.ceil(FINAL_SHARE * len(run.metrics))
-    steps = [0, *(row.steps for row in run.metrics)][-count - 1 :]
-    weights = [after - before for before, after in itertools.pairwise(steps)]
-    return statistics.fmean([row.loss for row in run.metrics[-count:]], weights)
+    """Return the last loss, or the last value that the script printed for a metric."""
+    values = (row.get(metric) for row in reversed(run.metrics))
+    return next((value for value in values if metric == "loss" or not math.isnan(value)), math.nan)
 
 
 @dataclass(kw_only=True)
@@ -98,7 +102,7 @@ class Jobs:
             )
 
     def run(self, method: str, rate: float | None, seed: int) -> Run:
-        """Return the record of one job, after running it if necessary.
+        """Return the record of one job with a smoothed loss, after running it if necessary.
 
         Raises:
             ScriptFailed: If it has no usable result.
@@ -117,6 +121,7 @@ class Jobs:
                 "train from scratch, with checkpoints in {out}, such as --checkpoint {out}/model.pt"
             )
         (folder / "finished").touch()
+        run.metrics = smoothed(run.metrics)
         self.finished.append(run)
         return run
 

@@ -119,6 +119,7 @@ def _group_view(ranking: Ranking) -> dict[str, Any]:
                 "series": series,
                 "mode": MODES.get(entry.run.mode, entry.run.mode),
                 "real": entry.run.mode != "simulated",
+                "predicted": entry.run.mode == "predicted",
                 "error": entry.run.error,
                 "faults": [fault["text"] for fault in fault_list(entry.run)],
                 "settings": settings_text(entry),

@@ -14,7 +14,6 @@ from ...experiments.curves import AXES, MONITORED, curve_chart, metric_label, re
 from ...experiments.runs import Run
 from ..runs.ranking import Ranking
 
-AXIS_LABELS = {"seconds": "time", "samples": "samples", "epoch": "epochs", "bytes": "bytes sent"}
 DIAGNOSTICS = (
     "train_accuracy",
     "consensus",
@@ -37,7 +36,11 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
         (n for n in names if n not in AXES), key=lambda n: (n != main, n in DIAGNOSTICS)
     )
     return {
-        "axes": {name: text for name, text in AXIS_LABELS.items() if name in names},
+        "axes": {
+            name: "time" if name == "seconds" else metric_label(name, ranking.table.split)
+            for name in AXES
+            if name in names and name != "steps"
+        },
         "curves": [
             {
                 "name": name,

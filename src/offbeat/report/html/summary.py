@@ -18,6 +18,7 @@ MODES = {
     "simulated": "simulated, virtual time",
     "processes": "real processes, wall time",
     "loop": "custom training loop, wall time",
+    "predicted": "custom training loop, predicted time",
     "replay": "replay of a real run, wall time",
 }
 STOPS = {

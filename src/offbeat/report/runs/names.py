@@ -14,7 +14,7 @@ from ...util.labels import label
 UNNAMED = ("evaluator", "threads", "device", "fuse_conv")
 """Settings that say how a run was computed, not what it is."""
 
-MARKS = {"processes": "real", "loop": "real", "replay": "replay"}
+MARKS = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """What a name adds by mode."""
 
 TOLD = 4

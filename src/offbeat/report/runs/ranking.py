@@ -16,7 +16,7 @@ from ...compare.table import ResultsTable, duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
 from ...exhibits.look import Labels, renaming
 from ...experiments.config_diff import differing, settings, within
-from ...experiments.curves import main_metric, metric_label, recorded
+from ...experiments.curves import COMPUTED, main_metric, metric_label, recorded
 from ...experiments.runs import Run
 from .names import problem_key
 from .sources import Named, Sources, compared_runs, named_runs
@@ -92,7 +92,7 @@ class Ranking:
             return f"No method reached {goal} in all of its runs."
         if times.mean == 0:
             return f"The initial model already meets {goal}."
-        unit = "simulated seconds" if best.runs[0].mode == "simulated" else "seconds"
+        unit = f"{mode} seconds" if (mode := best.runs[0].mode) in COMPUTED else "seconds"
         text = f"{best.label} reaches {goal} in {duration(times)} {unit}"
         if best is baseline:
             return f"{text}." if len(self.groups) == 1 else f"{text}; no other method is faster."
