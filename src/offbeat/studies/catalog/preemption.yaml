@@ -113,8 +113,8 @@ parts:
       Asynchronous server: {method: AsyncSGD}
       AD-PSGD: {method: ADPSGD}
     measures:
-      throughput: {value: busy_workers / 6, label: throughput without faults, unit: "%"}
-      kept: {value: "ref('throughput', part='main') / throughput", label: share of it kept with faults, unit: "%"}
+      throughput: {value: busy_workers / 6, label: fault-free throughput, unit: "%"}
+      kept: {value: "ref('throughput', part='main') / throughput", label: throughput kept, unit: "%"}
       added_loss: {value: "ref('final_loss', part='main') - final_loss", label: test loss added by faults}
 claims:
   - claim: Elastic all-reduce has over 20% more throughput than slow restarts
