@@ -115,6 +115,7 @@ def test_time_per_epoch_survives_a_budget_that_rounds_down():
         ("--set epochs", "expected NAME=VALUE"),
         ("--set epochs=ten", "must be a number"),
         ("--set lr=1", "the study varies it"),
+        ("--set partition=IID", "the study varies it"),
         ("--epochs 2", "use --set epochs=2"),
         ("--set optimizer.momentum=0.9", "use --optimizer.momentum 0.9"),
         ("--num_seeds 0", "the number of seeds is 0"),
@@ -174,6 +175,14 @@ def test_variables_that_describe_the_data_follow_the_problem():
         )
     )
     assert study.variables == {"epochs": 1, "train_size": 54}
+
+
+def test_regularization_evaluates_as_often_on_any_data_and_budget():
+    for epochs, size in ((30, 1000), (8, 450), (2, 60_000)):
+        study = load_study("regularization", variables={"epochs": epochs, "train_size": size})
+        for cell in example_cells(Planner(study), "real"):
+            samples = cell.settings["budget.epochs"] * size
+            assert samples / cell.settings["evaluate_every"] == 60
 
 
 def test_check_estimates_without_training(path, tmp_path, capsys, monkeypatch):

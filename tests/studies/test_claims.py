@@ -118,8 +118,7 @@ def test_sentence_explains_a_missing_verdict():
     assert "no seed reached the target" in finding([[inf] * 3] * 2).sentence
     assert "needs 3 seeds" in finding([[1], [2]]).sentence
     assert finding([[1, 1, 1], [2, 2, inf]]).sentence.endswith(
-        "Runs missed the target: train longer or choose an easier target. If the estimate is "
-        "right, about 5 seeds would decide."
+        "for an interval. Runs missed the target: train longer or choose an easier target."
     )
     same = [[1, 2, 3], [1.1, 1.9, 3]]
     assert finding(same).sentence.endswith("even 1,000 seeds would not decide.")

@@ -124,7 +124,7 @@ def saved_exhibits(
         raise ValueError(f"{directory} cannot be combined with other results; export it alone")
     if marker == ".study":
         raise ValueError(
-            f"the study in {directory} is unfinished or from version 0.2.0; run it again first"
+            f"the study in {directory} has no figures; repeat its command to finish it"
         )
     refuse(for_runs)
     if marker == SWEEP:

@@ -226,9 +226,10 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
     name = "change" if claim.along else "difference"
     name += "" if claim.factor == 1 else f" (first minus {claim.factor:g} times second)"
     name = name if effect.statistic == "mean" else f"{effect.statistic} {name}"
+    if (effect.lower, effect.upper) == (-math.inf, math.inf):
+        return Check(verdict, evidence, "too many runs lack a value for an interval", slack)
     if math.isinf(effect.lower) and math.isinf(effect.upper):
-        same = effect.lower == effect.upper
-        text = "every seed agrees" if same else "too many runs lack a value for an interval"
+        text = "every seed agrees"
     else:
         values = (effect.estimate, effect.lower, effect.upper)
         center, lower, upper = (_difference(value, unit) for value in values)

@@ -45,7 +45,8 @@ def with_variables(study: Study, values: Settings) -> Study:
         if not _is_setting(study, name):
             raise StudyError(f"{name} is a variable; use --set {name}={overrides[name]}")
     for name in values.keys() - known.keys():
-        if name in _varied(study):
+        layers = (layer for part in study.parts for layer in labelled_layers(study, part))
+        if name in _varied(study) or any(name in layer for layer in layers):
             raise StudyError(
                 f"{name} cannot be set because the study varies it; edit a copy (see --print)"
             )

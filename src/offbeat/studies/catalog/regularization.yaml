@@ -22,6 +22,9 @@ notes:
     {% if has('diagonal', 'linear') %}The synthetic task was sized in a pilot on other seeds, so that GD, SGD and ASGD
     all fit the training data.{% endif %}
   - At equal training loss, the train-test gap in loss is the test loss minus a constant.
+  - >-
+    Values at the target are interpolated between two evaluations, which smooths the noise of single steps. They are less
+    accurate if a run reaches the target within its first few evaluations, so avoid far more epochs than the target needs.
   - laptop: >-
       {% if built_in and has('real') %}The real data is 1,000 MNIST training images (2,000 for testing), and the
       network has one hidden layer of 64 units.{% endif %}
@@ -89,17 +92,17 @@ parts:
     title: "{{ problem('Real data') }}, at training loss {{ target }}"
     seeds: {smoke: 1, quick: 5, default: 30}
     settings:
-      let: {target: {smoke: 2.3, default: 0.05}, epochs: {smoke: 0.2, default: 30}}
+      let: {target: {smoke: 2.3, default: 0.05}, epochs: {smoke: 0.2, default: 30}, train_size: {paper: 54000, default: 1000}}
       problem: {smoke: Digits, laptop: "MNIST(network='mlp', limit=2000, validation=0.5)", paper: MNIST}
       problem.batch_size: 16
       budget.epochs: "{{ epochs }}"
-      evaluate_every: {smoke: 128, laptop: 500}
+      evaluate_every: {smoke: 128, laptop: "{{ max(16, int(epochs * train_size / 60)) }}"}
       evaluate_train: {paper: 54000}
     arms:
       GD:
         full_batch: true
         budget.epochs: {default: "{{ 10 * epochs }}", paper: "{{ 100 * epochs }}"}
-        evaluate_every: {laptop: 5000}
+        evaluate_every: {laptop: "{{ max(16, int(epochs * train_size / 6)) }}"}
         tune: {optimizer.lr: {smoke: [0.5], default: [0.1, 0.2, 0.4]}}
       SGD: {tune: {optimizer.lr: {smoke: [0.1], default: [0.05, 0.1, 0.2]}}}
       ASGD (8 workers): {method: AsyncSGD, workers: 8}
