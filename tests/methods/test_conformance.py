@@ -293,6 +293,11 @@ class Centre:
     parameters: Tensor
 
 
+def test_divergence_on_the_quadratic_names_the_argument_to_change():
+    with pytest.raises(AssertionError, match=r"SGD failed on a quadratic with lr=100, .* diverged"):
+        testing.check_solves_quadratic(METHODS["SGD"](), lr=100)
+
+
 def test_a_class_instead_of_a_method_is_told_what_to_write():
     with pytest.raises(AssertionError, match=r"expects an instance: check_method\(SGD\(\)\)"):
         check_method(METHODS["SGD"])

@@ -209,7 +209,11 @@ def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1)
         if decays:
             total = steps * workers * problem.batch_size
             experiment = dataclasses.replace(experiment, schedule=Cosine(total=total))
-        run = simulated(experiment)
+        run = Simulation(experiment).run()
+        assert run.error is None, (
+            f"{type(method).__name__} failed on a quadratic with lr={lr:g}, which check_method "
+            f"takes as an argument: {run.error}"
+        )
         before, after = run.metrics[0].loss, run.metrics[-1].loss
         if after < before / 1000:
             return
