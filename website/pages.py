@@ -50,13 +50,18 @@ def notebook_page(path: Path, files: dict[str, str | bytes]) -> str:
     return "\n\n".join(parts)
 
 
-def source_page(path: Path) -> str:
+def source_page(path: Path, files: dict[str, str | bytes]) -> str:
+    """Return the listing of a file or directory, and add an example to `files` for download."""
+    name, link = path.relative_to(ROOT).as_posix(), ""
     if path.is_dir():
         text = "\n".join(sorted(p.name for p in path.iterdir() if p.name != "__pycache__"))
     else:
         text = path.read_text(encoding="utf-8")
+        if name.startswith("examples/"):
+            files[f"source/{name}"] = path.read_bytes()
+            link = f'<a href="{path.name}" download>Download this file</a>\n\n'
     language = path.suffix.removeprefix(".") or "text"
-    return f"{UNSEARCHED}# `{path.relative_to(ROOT).as_posix()}`\n\n````{language}\n{text}\n````\n"
+    return f"{UNSEARCHED}# `{name}`\n\n{link}````{language}\n{text}\n````\n"
 
 
 def add(path: Path, files: dict[str, str | bytes]) -> None:
@@ -68,7 +73,7 @@ def add(path: Path, files: dict[str, str | bytes]) -> None:
         files[name] = path.read_bytes()
         return
     if path.suffix not in (".md", ".ipynb"):
-        files[name] = source_page(path)
+        files[name] = source_page(path, files)
         return
 
     def translate(match: re.Match[str]) -> str:
