@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, ProcessFailure
 
-from offbeat import RunError
+from offbeat import RunError, load_run
 from offbeat.cli import main
 from offbeat.integrations.ddp import __main__ as runner
 from offbeat.integrations.ddp import hooks
@@ -32,7 +33,7 @@ from tests.support.examples import EXAMPLES, TEXT
 from tests.support.launching import connect, job, select, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
-from tests.support.runtime import torchrun_variables
+from tests.support.runtime import Output, torchrun_variables
 
 LAUNCH = [sys.executable, "-m", "offbeat", "launch"]
 
@@ -109,9 +110,26 @@ def test_ddp_scripts_train_with_the_method_or_stop_with_the_reason(tmp_path):
     assert "all_reduce(torch.ones(1))" in Path(file).read_text().splitlines()[int(line) - 1]
     assert always.count("is one worker's, not the consensus") == 1
     assert ended[0].output.count("was not used") == 1
+    assert "different checkpoints" not in ended[0].output
     assert f"{tmp_path / 'untrained.pt'} was not written" in ended[0].output
     assert ended[0].output.count("loaded weights after its last step") == 1
     assert "offbeat:" not in ended[1].output
+
+
+def after_steps(count):
+    """Return the state dict of a plain optimizer that has taken this many steps."""
+    optimizer = torch.optim.Adam(scripts.mlp().parameters())
+    saved = optimizer.state_dict()
+    for index, parameter in enumerate(optimizer.param_groups[0]["params"]):
+        moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+        saved["state"][index] = {"step": torch.tensor(float(count)), **moments}
+    return saved
+
+
+def resumed_from(saved):
+    optimizer = torch.optim.Adam((model := scripts.DDP(scripts.mlp())).parameters())
+    optimizer.load_state_dict(saved)
+    scripts.train(model, optimizer)
 
 
 def like_ddp(out, keeps_ddp):
@@ -141,6 +159,8 @@ def like_ddp(out, keeps_ddp):
         torch.testing.assert_close(result, ddp, **exact)
     with pytest.raises(RunError, match="only some ranks loaded a checkpoint"), all_reduce():
         scripts.resumed_on_one_rank()
+    with all_reduce():  # Uneven inputs can also leave the ranks at different steps.
+        resumed_from(after_steps(3 - dist.get_rank()))
     print("cross-validation", flush=True)
     with all_reduce(consensus_file=out / "fold.pt"):
         last = flat(cross_validation())
@@ -162,6 +182,8 @@ def like_ddp(out, keeps_ddp):
 def test_all_reduce_gives_the_results_of_ddp(keeps_ddp, tmp_path):
     ended = run_ranks(like_ddp, 2, tmp_path, keeps_ddp)
     assert_fine(ended)
+    (warning,) = re.findall("may have loaded different checkpoints: (.*?);", ended[0].output)
+    assert warning == "step 3 on rank 0 and step 2 on rank 1"
     last = ended[0].output.partition("cross-validation")[2]
     assert re.findall(r"AllReduceSGD: rank 0 took (\d) steps", last) == ["6", "3"]
     assert "sent 3.0 MB and waited" in last
@@ -247,10 +269,88 @@ def losing_rank_1():
     [(DiLoCo(local_steps=2), False), (AllReduceSGD(), False), (AllReduceSGD(), True)],
 )
 def test_a_lost_rank_gets_a_few_lines(method, keeps_ddp, tmp_path):
-    ended, _ = run_ranks(failing, 2, tmp_path, method, {"keeps_ddp": keeps_ddp}, losing_rank_1)
+    settings = {"keeps_ddp": keeps_ddp, "output": Output(folder=tmp_path / "run")}
+    ended, _ = run_ranks(failing, 2, tmp_path, method, settings, losing_rank_1)
     assert ended.returncode == 1
     assert "run the same command again" in ended.output
-    assert not re.search("Traceback|min_workers|offbeat run", ended.output)
+    assert "every machine needs that checkpoint" in ended.output
+    assert not re.search(r"Traceback|min_workers|offbeat run|(node|worker) \d", ended.output)
+    lost = "another rank has disconnected" if keeps_ddp else "rank 1 "
+    assert lost in load_run(tmp_path / "run").error
+
+
+def copies_and_own_files(out):
+    """Three machines without a shared disk. SGD has no step count of its own."""
+    os.environ["LOCAL_RANK"] = "0"
+    connect()
+    start()
+    rank = dist.get_rank()
+
+    def run(*, load=None, save=None, steps=2):
+        optimizer = torch.optim.SGD((model := scripts.DDP(scripts.mlp())).parameters(), 0.1)
+        if load is not None:
+            weights, state = torch.load(out / load)
+            model.module.load_state_dict(weights)
+            optimizer.load_state_dict(state)
+        scripts.train(model, optimizer, steps=range(steps))
+        if save is not None:
+            torch.save([model.module.state_dict(), optimizer.state_dict()], out / save)
+
+    for options in (
+        {"save": f"old-{rank}", "steps": 2 + rank},
+        {"load": f"old-{rank}", "save": f"new-{rank}"},
+        {"load": "new-0"},
+        {"load": "old-0" if rank else "new-0"},
+        {"load": None if rank else "new-0"},
+    ):
+        dist.barrier()
+        print("next job", flush=True)
+        try:
+            with job(ADPSGD()):
+                run(**options)
+        except RunError:
+            sys.excepthook(*sys.exc_info())
+    dist.barrier()
+
+
+def test_ranks_must_resume_from_the_same_save(tmp_path):
+    assert_fine(ended := run_ranks(copies_and_own_files, 3, tmp_path))
+    for rank, each in enumerate(ended):
+        fresh, own, copies, stale, missing = each.output.split("next job\n")[1:]
+        assert "error" not in fresh + own + copies
+        assert ("may have loaded different checkpoints" in own) == (rank == 0)
+        assert "different checkpoints" not in copies
+        assert (
+            "error: the ranks loaded different checkpoints: step 4 on rank 0 and step 2 on "
+            "ranks 1, 2; load the latest"
+        ) in stale
+        assert "rank 0 loaded optimizer state, but ranks 1, 2 did not" in missing
+        assert "Traceback" not in each.output
+        if rank:
+            assert fresh.splitlines() == [
+                f"offbeat: rank {rank} has joined the job; rank 0 prints the progress",
+                f"offbeat: rank {rank} has finished training",
+            ]
+        else:
+            assert "joined" not in each.output
+
+
+@pytest.mark.parametrize(
+    ("code", "text"),
+    [
+        (1, "failed with exit code 1; its error is above"),
+        (-9, "was killed by SIGKILL, which often means that memory ran out"),
+        (-11, "was killed by SIGSEGV"),
+    ],
+)
+def test_the_launcher_says_how_a_rank_ended(code, text, monkeypatch, capsys):
+    def run(parsed):
+        raise ChildFailedError("script", {2: ProcessFailure(0, 1, code, "none")})
+
+    monkeypatch.setattr(Settings, "export", lambda *args: None)
+    monkeypatch.setattr("torch.distributed.run.run", run)
+    assert main(["launch", "--nproc-per-node=2", "--method", "DiLoCo", __file__]) == 1
+    assert capsys.readouterr().err == f"offbeat: rank 2 {text}\n"
 
 
 def test_a_communicating_optimizer_is_refused_on_a_server(tmp_path):
@@ -349,7 +449,8 @@ def test_the_command_runs_a_script(options, tmp_path):
     printed = re.findall(r"\['--method', 'x', '--n'\] True (\d+)", output)
     assert len(set(printed)) == 1 + len(options)
     assert sorted(re.findall(r"rank \d has (\S+)", output)) == ["-1.0", "-3.0"]
-    assert re.search(r"Mine\(local_steps=2\): rank 0 took 1 step.* sent .* waited", output)
+    assert "training with Mine(local_steps=2) on 2 ranks" in output
+    assert re.search(r"offbeat: Mine: rank 0 took 1 step.* sent .* waited", output)
     assert torch.load(tmp_path / "out/final.pt")["weight"].item() == -2
 
 

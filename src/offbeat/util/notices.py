@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import sys
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 
 NOTICE = 10.0
@@ -16,6 +16,11 @@ def say(text: str) -> None:
     """One line for the user, who may have closed the terminal."""
     with suppress(OSError):
         print(f"offbeat: {text}", file=sys.stderr, flush=True)
+
+
+def named(unit: str, numbers: Collection[int]) -> str:
+    """Return text such as "rank 1" or "ranks 1, 2"."""
+    return f"{unit}{'s' * (len(numbers) > 1)} {', '.join(map(str, sorted(numbers)))}"
 
 
 @contextmanager

@@ -81,7 +81,24 @@ def jobs(out):
         torch.save(gathered(seen), out / f"{name}-{dist.get_rank()}.pt")
     train(methods.AsyncSGD(), sleep=SLEEP / 5, out=out / "async")
     train(methods.AsyncSGD(), steps=3, out=out / "async")
+    late_start(out / "late")
     dist.destroy_process_group()
+
+
+def late_start(folder):
+    """Rank 0 is slow to open the record, and takes its first step after rank 1 has taken five."""
+    describe, rank, model = history.script_run, dist.get_rank(), nn.Linear(3, 2, bias=False)
+    history.script_run = lambda *args, **kwargs: time.sleep(0.5) or describe(*args, **kwargs)
+    sgd = torch.optim.SGD(model.parameters(), 0.1)
+    with distribute(model, sgd, method=methods.AsyncSGD(), out=folder) as optimizer:
+        for turn, steps in ((1, 5), (0, 1)):
+            for step in range(steps * (rank == turn)):
+                distance(model, step).backward()
+                optimizer.step()
+            dist.barrier()
+        old = optimizer.state_dict(exact=False) if rank == 0 else None
+        dist.broadcast_object_list(saved := [old])
+        optimizer.load_state_dict(saved[0] | {"completed_steps": 7 - 4 * rank})
 
 
 @pytest.fixture(scope="module")
@@ -126,6 +143,16 @@ def test_a_second_job_keeps_the_record_of_the_first(recorded):
     assert (first.metrics[-1].steps, second.metrics[-1].steps) == (2 * STEPS, 6)
     slow = first.trace.steps[first.trace.steps["node"] == 1]
     assert 0 < slow["staleness"].sum() <= STEPS
+
+
+def test_the_first_step_has_its_staleness_and_all_clocks_start_together(recorded):
+    trace = load_run(recorded[0] / "late").trace
+    assert trace.steps[trace.steps["node"] == 0]["staleness"].tolist() == [5]
+    assert trace.gradients[trace.gradients["node"] == 0]["start_ns"].min() >= 0.5e9
+
+
+def test_a_loop_warns_about_copies_of_different_saves(recorded):
+    assert "different checkpoints: step 7 on rank 0 and step 3 on rank 1" in recorded[1]
 
 
 def test_commands_read_the_record_or_say_why_they_cannot(recorded, tmp_path, capsys):
@@ -221,6 +248,7 @@ def test_the_status_names_a_slow_a_stalled_and_a_silent_rank():
     for rank in range(2):
         status.add(rank, report(status.totals[rank], is_waiting=True), 50.0)
     assert status.line(50.0) == "step 50, training loss 2; rank 2 stopped reporting"
+    assert Status(1, "rank", True, has_resumed=True).line(10.0) == "step 0 after resuming"
 
 
 def test_metrics_are_read_from_whole_lines_of_the_output(monkeypatch):

@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import importlib.util
 import os
+import signal
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -212,13 +213,23 @@ def _writable(name: str) -> Path:
     return path
 
 
+def _describe_failure(error: ChildFailedError) -> str:
+    # Timestamps are whole seconds. Among equal ones, a killed rank made the others fail.
+    rank, failure = min(
+        error.failures.items(), key=lambda f: (f[1].timestamp, f[1].exitcode != -signal.SIGKILL)
+    )
+    if failure.exitcode >= 0:
+        return f"rank {rank} failed with exit code {failure.exitcode}; its error is above"
+    hint = ", which often means that memory ran out" * (failure.exitcode == -signal.SIGKILL)
+    return f"rank {rank} was killed by {failure.signal_name()}{hint}"
+
+
 def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     parsed.module, parsed.training_script, parsed.training_script_args = True, ddp.__name__, command
     try:
         torchrun.run(parsed)
     except ChildFailedError as error:
-        rank, failure = error.get_first_failure()
-        say(f"rank {rank} failed with exit code {failure.exitcode}; its error is above")
+        say(_describe_failure(error))
         return 1
     except SignalException as error:
         raise KeyboardInterrupt from error

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import json
 import os
 import re
 import sys
@@ -13,13 +14,17 @@ from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakSet
 
+import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore
 from torch.optim import Optimizer
 
+from ...runtime.loop.model.trained_parameters import EMBEDDED
 from ...runtime.loop.sharing.loop import CannotShare
-from ...util.errors import RunError
-from ...util.notices import say
+from ...runtime.loop.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
+from ...util.errors import RunError, place_of
+from ...util.notices import named, say
+from .environment import RANKS
 
 _LOST = re.compile(
     r"(rank|worker|server|node) \d+ (is gone|has failed|(has )?disconnected)"
@@ -39,55 +44,90 @@ def was_loaded(optimizer: Optimizer) -> bool:
     return optimizer in _loaded
 
 
+def _origin(optimizer: Optimizer) -> tuple[str | None, int | None]:
+    """Return who saved the loaded state and after how many steps, as far as that is known."""
+    header = optimizer.param_groups[0].get(EMBEDDED, {})
+    states = (state for state in optimizer.state.values() if isinstance(state, dict))
+    steps = [int(torch.as_tensor(state["step"]).max()) for state in states if state.get("step")]
+    saver = f"{header.get('rank')}/{header.get('shard')}" if header else None
+    return saver, max(steps, default=saved_steps(header) if header else None)
+
+
 class ResumeCheck:
-    """Compares through the store whether the ranks of a group have loaded optimizer state."""
+    """Compares through the store which optimizer state the ranks of a group have loaded."""
 
     def __init__(self, group: Any) -> None:
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT")
         prefix = f"offbeat/resume/{attempt}/{group.group_name}/{next(_checks)}"
-        self._store = PrefixStore(prefix, dist.distributed_c10d._get_default_store())
+        self._store: Any = PrefixStore(prefix, dist.distributed_c10d._get_default_store())
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
         # A script may also have copied rank 0's state by hand.
         states = (state for optimizer in optimizers for state in optimizer.state.values())
-        if any(optimizer in _loaded for optimizer in optimizers):
-            self._store.set("loaded", str(dist.get_rank()))
+        if origins := [_origin(optimizer) for optimizer in optimizers if optimizer in _loaded]:
+            own = max(origins, key=lambda origin: origin[1] or 0)
+            self._store.append("loaded", f"{json.dumps([dist.get_rank(), own])}\n")
         elif optimizers and not any(state and state.get("step", 1) for state in states):
-            self._store.set("fresh", str(dist.get_rank()))
+            self._store.append("fresh", f"{dist.get_rank()}\n")
 
-    def require_agreement(self) -> None:
-        """Call this once all ranks have announced."""
+    def _announced(self, key: str) -> list[Any]:
         with contextlib.suppress(dist.DistError):  # The store may have ended with rank 0.
-            if not self._store.check(["loaded", "fresh"]):
-                return
-            loaded, fresh = (self._store.get(key).decode() for key in ("loaded", "fresh"))
+            if self._store.check([key]):
+                return sorted(map(json.loads, self._store.get(key).splitlines()))
+        return []
+
+    def require_agreement(self, warn: Callable[[str], None]) -> None:
+        """Call this once all ranks have announced."""
+        loaded = dict(self._announced("loaded"))
+        if loaded and (fresh := self._announced("fresh")):
             raise RunError(
-                f"only some ranks loaded a checkpoint: rank {loaded} loaded optimizer state, but "
-                f"rank {fresh} did not; load it on every rank, from a shared disk or a copy on "
-                "each machine"
+                f"only some ranks loaded a checkpoint: {named('rank', loaded)} loaded optimizer "
+                f"state, but {named('rank', fresh)} did not; {LOAD_LATEST}"
             )
+        known = {rank: origin for rank, origin in loaded.items() if origin[1] is not None}
+        if text := different_saves(known):
+            raise RunError(text)
+        if len({steps for _, steps in known.values()}) > 1:
+            warn(
+                f"the ranks may have loaded different checkpoints: {steps_by_rank(known)}; unless "
+                f"each rank saved its own state after these steps, {LOAD_LATEST}"
+            )
+
+
+def describe_loss(error: BaseException | None) -> str | None:
+    """If the error means that another rank was lost, return that in the terms of a script."""
+    if not (isinstance(error, RunError | RuntimeError) and _LOST.search(text := str(error))):
+        return None
+    if not isinstance(error, RunError):
+        return "another rank has disconnected"
+    text = re.sub(r"^\w+ on node \d+ \(.*?\) cannot continue: |; set min_workers.*", "", text)
+    unit = "worker " if os.environ.get(RANKS) else "rank "
+    return re.sub(r"\bworker (?=\d)|\bnode (?=\d+ has failed)", unit, text)
 
 
 def _explain_loss(error: BaseException) -> bool:
     """If the error means that another rank was lost, say so and return True."""
-    if not (isinstance(error, RunError | RuntimeError) and _LOST.search(text := str(error))):
-        return False
-    is_ours = isinstance(error, RunError)
-    say(text.partition("; set min_workers")[0] if is_ours else "another rank has disconnected")
-    say("look for the cause in the lost rank's output")
-    say("once that is fixed, run the same command again to resume from the last checkpoint")
-    return True
+    if text := describe_loss(error):
+        say(text)
+        say("look for the cause in the lost rank's output")
+        say("once that is fixed, run the same command again to resume from the last checkpoint")
+        say("every machine needs that checkpoint, so first copy it to those that share no disk")
+    return text is not None
 
 
 @functools.cache
 def explain_lost_ranks() -> None:
-    """Replace the traceback of such an error, and its advice for other entry points."""
+    """Replace the traceback of a lost rank or a refusal, and advice for other entry points."""
     previous = sys.excepthook
 
     def hook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
         if isinstance(error, CannotShare):
             say(str(error))
-        elif not _explain_loss(error):
+        elif _explain_loss(error):
+            pass
+        elif kind is RunError and error.__cause__ is None:
+            say(f"error: {error}{place_of(error)}")
+        else:
             previous(kind, error, trace)
 
     sys.excepthook = hook

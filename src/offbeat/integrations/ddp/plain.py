@@ -111,7 +111,7 @@ class PlainSession:
         if model := model or self._open(wrapper):
             model.has_run = True
             if model.reductions == 1:
-                model.resume.require_agreement()
+                model.resume.require_agreement(self._reporter.say_once)
 
     def _open(self, wrapper: DistributedDataParallel) -> _Model | None:
         """Return None for a model that does not train. GANs freeze theirs temporarily."""

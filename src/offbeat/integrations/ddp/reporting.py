@@ -1,8 +1,10 @@
-"""What rank 0 prints and saves besides the script's own output."""
+"""What a job prints and saves besides the script's own output."""
 
 from __future__ import annotations
 
 import itertools
+import os
+import sys
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
@@ -20,6 +22,7 @@ from ...util.labels import label
 from ...util.notices import say
 from .block import Block
 from .environment import Settings
+from .failures import describe_loss
 
 
 class Reporter:
@@ -32,6 +35,8 @@ class Reporter:
         self._model_numbers, self._numbers = WeakKeyDictionary[nn.Module, int](), itertools.count()
         self._is_first = False
         """Whether this is rank 0. The process group may end before the last report."""
+        self._guest: int | None = None
+        """This rank, while it trains as the first one of a machine other than rank 0's."""
 
     def say_once(self, text: str) -> None:
         if text not in self._said and (not dist.is_initialized() or dist.get_rank() == 0):
@@ -41,6 +46,9 @@ class Reporter:
     def opened(self, modules: Sequence[nn.Module], size: int) -> None:
         """Announce that these modules train on `size` workers."""
         self._is_unused, self._is_first = False, dist.get_rank() == 0
+        if self._guest is None and not self._is_first and os.environ.get("LOCAL_RANK") == "0":
+            self._guest = dist.get_rank()
+            say(f"rank {self._guest} has joined the job; rank 0 prints the progress")
         for module in modules:
             if module not in self._model_numbers:
                 self._model_numbers[module] = next(self._numbers)
@@ -72,7 +80,8 @@ class Reporter:
         """Print the summary, and complete the record."""
         monitor, self.monitor = self.monitor, None
         if monitor is not None:
-            monitor.close(None if succeeded else "the script failed")
+            lost = describe_loss(sys.exception() or getattr(sys, "last_value", None))
+            monitor.close(None if succeeded else lost or "the script failed")
 
     def closed(self, blocks: Sequence[Block]) -> None:
         """Save the models of finished blocks, which now hold the consensus."""
@@ -101,6 +110,9 @@ class Reporter:
                 say(f"saved the consensus model in {path}")
 
     def finished(self) -> None:
+        if self._guest is not None:
+            say(f"rank {self._guest} has finished training")
+            self._guest = None
         if self._is_unused:
             self._is_unused = False  # Later, without a process group, every rank would report it.
             unsaved = f" and {self._path} was not written" if self._path else ""

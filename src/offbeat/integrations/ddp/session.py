@@ -287,7 +287,7 @@ class Session:
         state.is_new = False
         self._blocks.append(block)
         at_exit.register(self._finish_at_exit)
-        resume.require_agreement()
+        resume.require_agreement(self._reporter.say_once)
         self._observing.close()
         if self._is_watched:  # A server steps its copy of the optimizer in another thread.
             self._observing.enter_context(observe_collectives(self._on_collective, any_thread=True))

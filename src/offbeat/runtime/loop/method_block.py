@@ -39,7 +39,7 @@ from .protocol.rank_host import RankHost
 from .sharing.loop import LOOPS
 from .sharing.speeds import Speeds
 from .startup import JobSettings, require_possible
-from .state_dict import Stateful
+from .state_dict import Stateful, saved_steps
 from .step.averaging import GradientAverager
 from .step.discarded import GradientCheck, all_finite
 from .step.gradients import UserGradients
@@ -115,7 +115,7 @@ class Membership(ABC):
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         self.block.local.wait_for_device(True)
         self.block.checkpoints.load(state_dict)
-        self.block.completed_steps = state_dict.get("completed_steps", state_dict.get("steps", 0))
+        self.block.completed_steps = saved_steps(state_dict)
 
     def on_error(self) -> None:
         """Called before a `RunError` stops training on this rank."""

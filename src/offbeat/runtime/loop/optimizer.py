@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 from collections.abc import Callable, Generator, Mapping
 from types import TracebackType
 from typing import Any, NoReturn, Self, cast
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader
 from ...core.method import Method
 from ...core.node import Node
 from ...methods.elastic import min_workers_of
+from ...util.errors import RunError
 from ...util.torch_private import has_step_hooks, is_profiling, reset_hooks
 from ..host.host import Host
 from ..rendezvous.rendezvous import Rendezvous
@@ -175,6 +177,8 @@ class DistributedOptimizer(Optimizer):
             self.step_was_skipped = not block.step(loss)
             return loss
         with stepping(self._user, self._sharing):
+            if STEP_OBSERVERS:
+                self._counters.before_step(self.host)
             self.step_was_skipped = not block.step(loss)
             if STEP_OBSERVERS:
                 figures = self._counters.after_step(self.host)
@@ -420,7 +424,7 @@ class DistributedOptimizer(Optimizer):
 
     def _end(self, succeeded: bool) -> None:
         at_exit.unregister(self._end)
-        error = "the script failed"
+        error = str(e) if isinstance(e := sys.exception(), RunError) else "the script failed"
         try:
             if self._monitor is not None and succeeded:
                 self._monitor.send_last_report()

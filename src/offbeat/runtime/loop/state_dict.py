@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ...core.messages import message
+from ...util.notices import named, say
 from .model.trained_parameters import changed_settings, settings_of
 from .protocol.channel import Channel
 from .protocol.saves import Part
@@ -24,13 +25,19 @@ _HEADER = {"method", "rank", "world_size", "optimizer", "steps", "param_groups"}
 _EXACT = {"nodes", "save", "scaled_steps", "changed"}
 _PORTABLE = {"state", "parameters", "outer"}
 _NO_PART = -1
+LOAD_LATEST = (
+    "load the latest checkpoint on every rank, from a shared disk or a copy on each machine"
+)
+Origins = Mapping[int, tuple[object, int]]
+"""For each rank, who saved the state that it has loaded, if known, and after how many steps."""
 
 
 @message
 class Loading:
-    """Identifies the snapshot from which the sender is about to resume."""
+    """Identifies the state dict from which the sender is about to resume."""
 
     save: int
+    saver: int  # The rank that saved it, or -1 if a plain optimizer did.
     steps: int
 
 
@@ -138,16 +145,39 @@ def own_part(saved: Mapping[str, Any], channel: Channel) -> dict[int, bytes] | N
     return {rank: as_bytes(state) for rank, state in saved["nodes"].items()}
 
 
-def all_have_parts(channel: Channel, part: Mapping[str, Any] | None) -> bool:
+def saved_steps(saved: Mapping[str, Any]) -> int:
+    return saved.get("completed_steps", saved.get("steps", 0))
+
+
+def steps_by_rank(origins: Origins) -> str:
+    counts = sorted({steps for _, steps in origins.values()}, reverse=True)
+    groups = {n: [rank for rank in origins if origins[rank][1] == n] for n in counts}
+    return " and ".join(f"step {n} on {named('rank', ranks)}" for n, ranks in groups.items())
+
+
+def different_saves(origins: Origins) -> str | None:
+    """Describe the mismatch if the ranks have loaded one rank's state from different saves."""
+    known = {(saver, steps) for saver, steps in origins.values() if saver is not None}
+    if len(known) == len(dict(known)):
+        return None
+    return f"the ranks loaded different checkpoints: {steps_by_rank(origins)}; {LOAD_LATEST}"
+
+
+def all_have_parts(channel: Channel, saved: Mapping[str, Any], *, has_part: bool) -> bool:
     """Return whether every rank is loading its part of an exact snapshot. This is a collective.
 
     Raises:
         ValueError: On all ranks, if the parts are from different snapshots.
         RunError: If a rank has failed, exited its loop or timed out.
     """
-    own = Loading(_NO_PART, 0) if part is None else Loading(part["save"], part["steps"])
+    origin = (saved["rank"], int(saved_steps(saved))) if "offbeat" in saved else (-1, 0)
+    own = Loading(saved["save"] if has_part else _NO_PART, *origin)
     others = channel.exchange(own, "load_state_dict()")
-    if any(message.save == _NO_PART for message in (own, *others.values())):
+    found = {channel.rank: own, **others}
+    if any(message.save == _NO_PART for message in found.values()):
+        origins = {rank: (m.saver, m.steps) for rank, m in found.items() if m.saver >= 0}
+        if channel.rank == 0 and (text := different_saves(origins)):
+            say(text)  # Not an error: the loop may also take its position from rank 0.
         return False
     for rank, other in others.items():
         if other.save != own.save:

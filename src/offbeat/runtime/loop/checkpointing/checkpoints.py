@@ -290,7 +290,7 @@ class Checkpoints:
         restored = self._restored(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
-                is_exact = all_have_parts(self._channel, None if restored is None else state_dict)
+                is_exact = all_have_parts(self._channel, state_dict, has_part=restored is not None)
             if is_exact and restored is not None:
                 with self.ending_on_error(), paused(_LOAD):
                     groups = self.optimizer.param_groups

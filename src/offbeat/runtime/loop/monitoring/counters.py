@@ -70,11 +70,14 @@ class Counters:
         self._sent_earlier += ended.records.bytes_sent
         self._sent, self._version = self._sent - ended.records.bytes_sent, 0
 
+    def before_step(self, host: Host) -> None:
+        self._version = self._version or min(host.scheduler.nodes[host.index].versions)
+
     def after_step(self, host: Host) -> tuple[int, int, dict[str, float]]:
         """Return the bytes sent since the last call, the step's staleness and recorded values."""
         records, version = host.records, min(host.scheduler.nodes[host.index].versions)
         # A server that applies the gradient replies with its version, which counts that step too.
-        behind = max(0, version - self._version - 1) if self._version else 0
+        behind = max(0, version - self._version - 1)
         sent = max(0, records.bytes_sent - self._sent)
         self._sent, self._version = records.bytes_sent, version
         return sent, records.staleness.get(host.index, behind), _recorded(host)

@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ....core.method import Method
-from ....util.labels import label
 from ....util.notices import say
 from ...rendezvous.torchrun import Rank
 from ..output import Output
@@ -56,6 +55,8 @@ class Monitor:
         *,
         has_resumed: bool = False,
     ) -> None:
+        # Before the work that only rank 0 does, so that all clocks start together.
+        self._start, self._waited = time.monotonic(), WAITING.seconds
         self._method, self._mailbox = method, Mailbox(job.store, worker)
         self._totals, self._sending, self._is_done = Totals(), threading.Lock(), False
         self._unread: list[tuple[Step, Scalar | None, Scalar, Tensor | None, int]] = []
@@ -83,16 +84,14 @@ class Monitor:
                 progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
             )
         if worker == 0:
-            status = Status(
-                workers, "rank" if job.size == workers else "worker", method.synchronous
-            )
+            unit = "rank" if job.size == workers else "worker"
+            status = Status(workers, unit, method.synchronous, has_resumed)
             mailboxes = [Mailbox(job.store, each) for each in range(workers)]
-            self._collector = Collector(mailboxes, label(method), status, self._directory)
+            self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
         count_script_collectives()
         self.follow(optimizer)
         self._losses = None if output is None else LossReader(self._after_backward)
-        self._start, self._waited = time.monotonic(), WAITING.seconds
-        self._stop = threading.Event()
+        self._totals, self._stop = Totals(seconds=self._now), threading.Event()
         self._thread = threading.Thread(target=self._run, name="offbeat-monitor", daemon=True)
         self._thread.start()
         STEP_OBSERVERS.append(self.on_step)

@@ -6,6 +6,7 @@ import statistics
 from collections import deque
 from collections.abc import Sequence
 
+from ....util.notices import named
 from .reports import Report, Totals
 
 FIRST_STATUS, STATUS_EVERY = 10.0, 60.0
@@ -24,8 +25,11 @@ class Status:
         unit: "rank", or "worker" if workers have several ranks.
     """
 
-    def __init__(self, workers: int, unit: str, is_synchronous: bool) -> None:
+    def __init__(
+        self, workers: int, unit: str, is_synchronous: bool, has_resumed: bool = False
+    ) -> None:
         self._unit, self._is_synchronous, self._due = unit, is_synchronous, FIRST_STATUS
+        self._since = " after resuming" * has_resumed
         self.totals = [Totals()] * workers
         self._shown = list(self.totals)
         self._losses = deque[float](maxlen=10 * workers)
@@ -57,17 +61,17 @@ class Status:
             Totals(b.steps - a.steps, b.seconds - a.seconds, b.computing - a.computing)
             for a, b in zip(before, self.totals, strict=True)
         ]
-        text = f"step {sum(totals.steps for totals in self.totals) // len(recent):,}"
+        text = f"step {sum(totals.steps for totals in self.totals) // len(recent):,}{self._since}"
         if self._losses:
             text += f", training loss {sum(self._losses) / len(self._losses):.4g}"
         if steps := sum(each.steps for each in recent):
             pace = max(each.seconds for each in recent) * len(recent) / steps
             text += f", {pace:.3g} s per step"
         if silent := self.silent(now):
-            return f"{text}; {self._names(silent)} stopped reporting"
+            return f"{text}; {named(self._unit, silent)} stopped reporting"
         stalled = {w for w, totals in enumerate(self.totals) if now - totals.seconds > SILENCE}
         if self._waiting and (busy := stalled - self._waiting - self.finished):
-            return f"{text}; the others are waiting for {self._names(busy)}"
+            return f"{text}; the others are waiting for {named(self._unit, busy)}"
         return f"{text}; {self._balance(recent)}" if steps else text
 
     def summary(self) -> list[str]:
@@ -99,6 +103,3 @@ class Status:
                 name = f"{self._unit} {slowest}"
                 return f"{name} was {ratio:.1f} times slower; the others {waited(others)}"
         return f"no {self._unit} was much slower than the others; they {waited(list(times))}"
-
-    def _names(self, workers: set[int]) -> str:
-        return f"{self._unit}{'s' * (len(workers) > 1)} {', '.join(map(str, sorted(workers)))}"
