@@ -65,7 +65,7 @@ def compare(
             "none" uses the experiment's learning rate.
         trials: number of Optuna trials per method.
         extend: how many times a method's grid may be continued geometrically when its best
-            learning rate is at an end.
+            learning rate is at an end. The lists in `over` are not extended.
         target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
             `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
             value that every run reaches.

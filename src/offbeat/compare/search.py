@@ -21,6 +21,11 @@ class RateSearch(Search):
 
     label: str
 
+    @property
+    def edges(self) -> list[str]:
+        """Only the learning rate is extended: other settings may be invalid beyond their list."""
+        return [name for name in super().edges if name == "rate"]
+
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
     """Return as many other seeds as the final runs have, and at least three."""
