@@ -11,6 +11,7 @@ from rich.markup import escape
 from ..core.method import Method
 from ..experiments.description import has_staleness
 from ..experiments.runs import Run
+from ..experiments.setting_text import problem_name
 from .main import drop_output
 
 MODES = {
@@ -77,7 +78,7 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
 def summary(run: Run) -> list[tuple[str, str]]:
     """Lines of (name, text)."""
     experiment, lines = run.experiment, list[tuple[str, str]]()
-    what = f"{type(experiment.method).__name__} on {type(experiment.problem).__name__}"
+    what = f"{type(experiment.method).__name__} on {problem_name(run.description)}"
     count = nodes(experiment.method, experiment.cluster.workers)
     lines.append(("run", f"{what}, {MODES.get(run.mode, run.mode)}: {count}"))
     if run.metrics:

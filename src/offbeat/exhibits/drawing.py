@@ -164,7 +164,8 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         # Matplotlib omits labels that start with an underscore.
         name = " " * series.label.startswith("_") + series.label
         x = np.array([positions.index(m.x) if categorical else m.x for m in marks], dtype=float)
-        y, error = np.array([m.mean for m in marks]), np.array([m.deviation for m in marks])
+        y, band = np.array([m.mean for m in marks]), np.array([*map(panel.band, marks)]).T
+        error = np.nan_to_num(abs(band - y))
         partial = np.array([mark.is_partial for mark in marks])
         if chart.kind == "bar":
             x += (slot - (len(panel.series) - 1) / 2) * width
@@ -176,9 +177,7 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
             marker: Any = {"marker": style.marker, "markevery": every if len(x) > 3 else 1}
             marker = marker if len(chart.names) > 2 or len(x) == 1 else {}
             (handle,) = axes.plot(x, np.where(partial, np.nan, y), **_line(style), **marker)
-            axes.fill_between(
-                x, y - error, y + error, ~partial, color=style.color, alpha=0.18, lw=0
-            )
+            axes.fill_between(x, band[0], band[1], ~partial, color=style.color, alpha=0.18, lw=0)
         elif bars:
             hatch = ("", "////", "....", "xxxx", "\\\\\\\\")[index % 5]
             fill: Any = {"color": style.color, "edgecolor": "white", "hatch": hatch, "lw": 0}

@@ -93,7 +93,7 @@ def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
     style = style_of(index)
     common = {"name": escape(series.label, quote=False), "meta": index, "legendgroup": str(index)}
     x = _plain(mark.x for mark in marks)
-    y, low, high = np.array([[mark.mean, *mark.band] for mark in marks]).T
+    y, low, high = np.array([[mark.mean, *panel.band(mark)] for mark in marks]).T
     traces: list[Spec] = []
     if (low < high).any():
         edge = common | {"x": x, "mode": "lines", "line": {"width": 0}}

@@ -6,11 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from .model import Chart, position_text
+from .model import Chart, Series, position_text
 
 Scale = Literal["linear", "log"]
 Labels = Mapping[str, str] | Sequence[str]
-"""New names for series: by their current names, or one for each, in order."""
+"""New names for series or categories: by their current names, or one for each, in order."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,9 +52,8 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     labels = [labels] if isinstance(labels, str) else labels or {}
     if not isinstance(labels, Mapping):
         if len(labels) != len(names):
-            raise ValueError(
-                f"expected {len(names)} labels, for {'; '.join(names)}; got {len(labels)}"
-            )
+            listed = "; ".join(names) or "the only series"
+            raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
         labels = dict(zip(names, labels, strict=True))
     for name in labels.keys() - set(names):
         raise ValueError(f"no series is named {name!r}; choose from {'; '.join(names)}")
@@ -65,12 +64,19 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
 
 
 def relabeled(chart: Chart, labels: Labels | None) -> Chart:
-    """Return the chart with its series renamed."""
+    """Return the chart with its series renamed, or the categories of a single unnamed series."""
     if not labels:
         return chart
-    names = renaming(list(map(position_text, chart.names)), labels)
-    panels = [
-        replace(panel, series=[replace(s, name=names[position_text(s.name)]) for s in panel.series])
-        for panel in chart.panels
-    ]
+    old = list(map(position_text, chart.names))
+    is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
+    if old == [""] and not is_single:  # A single label names the series.
+        old = [x for x in chart.panels[0].positions if isinstance(x, str)] or old
+    names = renaming(old, labels)
+
+    def renamed(series: Series) -> Series:
+        if (name := position_text(series.name)) in names:
+            return replace(series, name=names[name])
+        return replace(series, marks=[replace(m, x=names.get(str(m.x), m.x)) for m in series.marks])
+
+    panels = [replace(panel, series=list(map(renamed, panel.series))) for panel in chart.panels]
     return replace(chart, panels=panels)

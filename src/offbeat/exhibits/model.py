@@ -66,7 +66,7 @@ class Mark:
 
     @property
     def band(self) -> tuple[float, float]:
-        """The lower and upper edge of the band in an interactive chart."""
+        """The lower and upper edge of the band or error bar."""
         return self.mean - self.deviation, self.mean + self.deviation
 
     @property
@@ -121,6 +121,17 @@ class Panel:
     @cached_property
     def has_log_y(self) -> bool:
         return self.log and any(mark.mean > 0 for series in self.series for mark in series.marks)
+
+    @cached_property
+    def _bounds(self) -> tuple[float, float]:
+        values = [v for series in self.series for mark in series.marks for v in mark.values]
+        low = -math.inf if any(value < 0 for value in values) else 0
+        return low, 1 if self.percent and not any(value > 1 for value in values) else math.inf
+
+    def band(self, mark: Mark) -> tuple[float, float]:
+        """Return the edges of a mark's band, cut at 0 and 100% if no value is beyond."""
+        low, high = self._bounds
+        return max(mark.band[0], low), min(mark.band[1], high)
 
     def grid(self) -> tuple[list[Any], list[Any], dict[tuple[int, int], Mark]]:
         """Return the rows and columns of a map, and its marks by their indices."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import PurePath
 
 from .config_diff import settings
@@ -21,20 +21,23 @@ def problem_name(about: Description) -> str:
     return about.problem
 
 
-def setup_text(runs: Sequence[tuple[Description, str]], swept: Iterable[str] = ()) -> str:
+def setup_text(runs: Sequence[tuple[Description, str]], swept: Collection[str] = ()) -> str:
     """Name the problem, cluster, partition and budget of runs, each given with its mode.
 
     Args:
         swept: settings that vary although `runs` does not show it. Their sentences are left out.
+            A sweep's text also names the method, which its tables do not.
     """
+    is_varied = any(name.startswith("method.") for name in swept)
     parts = {
+        "method": [about.method if is_varied else about.label for about, _ in runs if swept],
         "problem": [problem_name(about) for about, _ in runs],
         "cluster": [_cluster(about, mode == "simulated") for about, mode in runs],
         "partition": [_partition(about) for about, _ in runs],
         "budget": [_budget(about) for about, _ in runs],
     }
     for name in swept:
-        if not name.startswith("problem."):
+        if not name.startswith(("problem.", "method.")):
             parts.pop("cluster" if name == "workers" else name.partition(".")[0], None)
     known = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
     return " ".join(f"{name.capitalize()}: {text}." for name, text in known.items() if text)

@@ -10,6 +10,7 @@ from typing import Any
 
 from ..core.trace import FAULT_KINDS, LOST, TABLES
 from ..experiments.runs import Run
+from ..experiments.setting_text import problem_name
 from ..textio.csv_output import write_rows
 from ..util.files import whole
 from .html.progress import node_names
@@ -39,7 +40,7 @@ def write_perfetto(run: Run, path: Path | str) -> Path:
 def trace_events(run: Run) -> Iterator[dict[str, Any]]:
     """Yield the events that `write_perfetto` writes."""
     name = run.description.method
-    yield _metadata("process_name", 0, f"{name} on {run.description.problem}")
+    yield _metadata("process_name", 0, f"{name} on {problem_name(run.description)}")
     names, trace = node_names(run), run.trace
     threads = _Threads(names)
     work = [

@@ -21,7 +21,7 @@ class Rows(list[Row]):
 
     Attributes:
         split: the data split that the cells were evaluated on.
-        setup: sentences that name the problem, cluster, partition and budget.
+        setup: sentences that name the method, problem, cluster, partition and budget.
     """
 
     split = ""
@@ -93,6 +93,7 @@ class Rows(list[Row]):
             panels = [replace(panel, log=True) for panel in panels]
         numbers = [x for x in _positions(pivots[0]) if not isinstance(x, str)]
         return Chart(
+            kind="line" if numbers else "bar",
             x=pivots[0].rows,
             panels=panels,
             log=len(numbers) > 2 and max(numbers) >= 8 * min(numbers) > 0,

@@ -26,7 +26,10 @@ _OPTIONS: dict[str, tuple[Any, str]] = {
     "yscale": (Literal["linear", "log"], "Scale of the vertical axis. Automatic by default."),
     "xlabel": (str, "Label of the horizontal axis."),
     "ylabel": (str, "Label of the vertical axis."),
-    "labels": (str, "Comma-separated names for the series. Repeat it for names with commas."),
+    "labels": (
+        str,
+        "Comma-separated names for series or categories. Repeat it for names with commas.",
+    ),
     "size": (str, "Width and height of each chart in inches, such as 3.3x2.5."),
     "columns": (str, "Comma-separated columns of the tables, such as accuracy,loss,sent."),
     "target": (float | str, "Target to mark and to measure the time to, such as 0.9 or loss=0.3."),
