@@ -28,6 +28,8 @@ from offbeat.methods import (
     StochasticGradientPush,
 )
 from offbeat.problems import Digits, LeastSquares
+from offbeat.report.html import write_report
+from offbeat.report.runs.ranking import rankings
 from offbeat.report.tables import comparison_tables, footnotes, write_csv
 from offbeat.schedule import Cosine
 from offbeat.topology import Ring
@@ -143,6 +145,22 @@ def test_rates_at_the_edge_are_marked():
     assert not any("edge" in note for note in footnotes(result))
 
 
+def test_other_tuned_settings_are_not_extended_and_are_shown_everywhere(tmp_path):
+    brief = dataclasses.replace(BASE, budget=Budget(samples=192))
+    methods, over = {"a": AllReduceSGD()}, {"optimizer.momentum": [0.5, 0.9]}
+    search = {"rates": (0.01, 0.02), "over": over, "extend": 1, "seeds": (0, 1)}
+    result = compare(methods, brief, directory=tmp_path, **search)
+    tried = {(t.rate, value) for t in result.entries[0].trials for _, value in t.settings}
+    assert tried == {(rate, value) for rate in (0.01, 0.02, 0.04) for value in (0.5, 0.9)}
+    for source in (result, tmp_path):
+        table = rankings(source)[0].table.table()
+        assert table.head[:3] == ["method", "optimizer.momentum", "learning rate"]
+        assert table.rows[0][:3] == ["a", "0.9", "0.04*"]
+    assert result.table(["lr", "optimizer.momentum"]).rows == [["a", "0.04*", "0.9"]]
+    page = write_report(tmp_path, tmp_path / "report.html").read_text("utf-8")
+    assert '<td data-value="0.9">0.9</td><td data-value="0.04">0.04*</td>' in page
+
+
 # What the table says
 
 
@@ -173,6 +191,7 @@ def test_what_misses_the_target_is_marked():
     assert result.entries[0].reached == 0
     assert math.isnan(result.entries[0].mean()["seconds_to_target"])
     assert "not reached: async did not reach 100% test accuracy" in footnotes(result)[0]
+    assert "--target accuracy selects the best value" in footnotes(result)[1]
     assert "not reached" in cells(result)[0][4]
 
 
@@ -315,6 +334,15 @@ def test_what_varies_on_purpose_is_a_column(saved):
         compare_runs([one, other], varying=["cluster.wrkers"])
 
 
+def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved, tmp_path):
+    for workers in (10, 2):
+        saved(f"workers={workers}", cluster=Cluster(workers=workers))
+    result = compare_runs(tmp_path, varying=["cluster.workers"], target=1.0)
+    assert [row[:2] for row in result.table(["loss"]).rows] == [["SGD", "2"], ["SGD", "10"]]
+    names = "SGD, lr 0.1, cluster.workers 2; SGD, lr 0.1, cluster.workers 10"
+    assert f"not reached: {names} did not" in footnotes(result)[0]
+
+
 def test_rates_may_differ_and_threads_are_noted(saved):
     result = compare_runs([saved("one"), saved("other", rate=0.3, threads=2)])
     assert [entry.rate for entry in result.entries] == [0.1, 0.3]
@@ -391,6 +419,15 @@ def test_a_diverging_rate_is_passed_over_and_told():
     assert [bool(t.error) for t in entry.trials] == [False] * 3 + [True] * 3
     assert "diverged" in entry.trials[3].error
     assert "sync: diverged at learning rate 1e+30" in footnotes(result)
+
+
+def test_a_note_names_all_settings_of_a_diverged_trial(tmp_path):
+    brief = dataclasses.replace(BASE, budget=Budget(samples=192))
+    over = {"optimizer.weight_decay": [0, 1e30]}
+    result = compare([AllReduceSGD()], brief, rates=(0.1,), over=over, directory=tmp_path)
+    note = "AllReduceSGD: diverged at learning rate 0.1 with optimizer.weight_decay=1e+30"
+    assert note in footnotes(result)
+    assert note in footnotes(compare_runs(tmp_path))
 
 
 def test_methods_that_fail_do_not_stop_the_others(tmp_path):

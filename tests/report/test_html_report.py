@@ -25,6 +25,8 @@ from offbeat.report.html.arrays import binned
 from offbeat.report.html.network import network_data
 from offbeat.report.html.staleness import gradient_owners
 from offbeat.report.html.timeline import timeline_data
+from offbeat.report.publication import export_results
+from offbeat.report.runs.ranking import rankings
 from offbeat.report.runs.sources import named_runs
 from tests.support.curves import with_losses
 
@@ -397,6 +399,29 @@ def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_
     assert "No run reached the default target, 93% test accuracy." in page
     page = write_report(result, path, target=0.93).read_text("utf-8")
     assert '"answer">No run reached 93% test accuracy' in page
+    (table,) = export_results(tmp_path, "latex", tmp_path / "paper")
+    assert "The target is the best value" in table.read_text("utf-8")
+    assert "default target" not in table.read_text("utf-8")
+
+
+def test_methods_that_sometimes_miss_the_target_are_ranked_by_what_is_shown(runs):
+    curves = {"early": [[4, 1], [4, 3]], "low": [[4, 4, 1], [4, 4, 2]]}
+    made = {
+        name: [with_losses(runs["async"], each, seed=seed) for seed, each in enumerate(losses)]
+        for name, losses in curves.items()
+    }
+    (ranking,) = rankings(made, "loss=1")
+    assert ranking.order == [1, 0]
+    table = ranking.table.table()
+    assert "speedup" not in table.head
+    assert "Speedups" not in table.note
+
+
+def test_the_title_names_variants_of_a_method_once(runs, tmp_path):
+    base = runs["async"]
+    variants = (dataclasses.replace(base.experiment, method=AsyncSGD(servers=k)) for k in (1, 2))
+    made = [dataclasses.replace(base, experiment=each) for each in variants]
+    assert "<title>AsyncSGD on " in write_report(made, tmp_path / "r.html").read_text("utf-8")
 
 
 def test_no_element_comes_from_a_name(page_file):
@@ -525,14 +550,17 @@ def test_the_page_of_a_comparison_says_of_rates_and_failures_what_the_table_says
     printed = capsys.readouterr().out.splitlines()
     notes = printed[
         printed.index(
-            "* at the edge of the grid: a better learning rate may lie outside it; use --extend "
-            "or wider --rates"
+            "* at the edge of the grid: a better learning rate may lie outside it; widen --rates, "
+            "or continue a grid with --extend 3"
         ) : -2
     ]
     assert main(["report", "out", "--out", "again.html"]) == 0
     for name in ("out/report.html", "again.html"):
         page = (tmp_path / name).read_text()
         assert page.count("<td>0.1*</td>") == 2
+        assert any(
+            f"edge of the grid for {both}." in page for both in ("SGD, ADPSGD", "ADPSGD, SGD")
+        )
         assert [note for note in notes if f'<p class="note">{escape(note)}</p>' not in page] == []
 
 

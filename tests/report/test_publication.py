@@ -9,12 +9,17 @@ import yaml
 from PIL import Image
 
 from offbeat.cli import main
+from offbeat.cli.output import summary
 from offbeat.exhibits.drawing import draw
+from offbeat.exhibits.interactive import plotly_figure
 from offbeat.exhibits.markup import latex_table, latex_text, markdown_text
 from offbeat.exhibits.model import Chart, Mark, Panel, Series, Table
-from offbeat.methods import SGD
+from offbeat.experiments.runs import load_run
+from offbeat.methods import DPSGD, SGD
+from offbeat.report.publication import export_results
 from offbeat.sweep import sweep
 from offbeat.testing import small_experiment
+from offbeat.topology import Complete, Ring
 
 LABEL = "spot $1, 70% below $3"
 IN_LATEX = r"spot \$1, 70\% below \$3"
@@ -69,12 +74,14 @@ def test_a_study_exports_its_labels_as_text():
         assert image.width == 990
 
 
-def test_a_comparison_exports_a_document_under_the_problems_own_name():
+def test_a_comparison_exports_a_document_under_the_problems_own_name(capsys):
     Path("own_problem.py").write_text(OWN_PROBLEM)
     options = (
         "--problem own_problem.py:tiny --workers 2 --budget.samples 64 --rates 0.1,0.2 --jobs 1"
     )
     assert main(["compare", "SGD", "AsyncSGD", *options.split(), "--out", "out"]) == 0
+    assert "spread: the last value of each run" in capsys.readouterr().out
+    assert summary(load_run(Path("out/SGD")))[0][1].startswith("SGD on tiny, ")
     figures = ["loss", "spread", "timeline", "train_loss-loss"]
     assert export("out", "document") == sorted(
         [*(f"{name}.pdf" for name in figures), "main.tex", "results.tex"]
@@ -107,6 +114,28 @@ def test_a_sweep_exports_its_pivot_table():
     saved = Path("out/sweep.csv")
     saved.write_text(saved.read_text("utf-8").replace(",0.1,", ",1E-01,"), "utf-8")
     assert main(["export", "out", "--format", "latex"]) == 2
+
+
+def test_a_sweep_over_categories_names_its_method_and_takes_labels():
+    rows = sweep(small_experiment(DPSGD()), {"method.topology": [Ring(), Complete()]}, "out")
+    assert rows.exhibits().charts["sweep"].kind == "bar"
+    assert {"a", "b"} <= texts(Path("svg", export("out", "svg", "--labels", "a,b")[0]))
+    assert "Method: DPSGD. Problem" in Path("latex", *export("out", "latex")).read_text("utf-8")
+    with pytest.raises(ValueError, match="expected 2 labels, for Ring; Complete; got 3"):
+        export_results("out", "svg", "svg", labels=["a", "b", "c"])
+
+
+@pytest.mark.parametrize(
+    ("values", "percent", "band"),
+    [([0, 0, 3], False, (0, 1 + 3**0.5)), ([-1, 0, 1], False, (-1, 1)), ([0, 1], True, (0, 1))],
+)
+def test_bands_stay_within_the_range_of_a_metric(values, percent, band):
+    panel = Panel(y="", series=[Series("", [Mark(1, values), Mark(2, values)])], percent=percent)
+    for kind in ("curve", "line"):
+        chart = Chart(kind=kind, x="", panels=[panel])
+        heights = draw(chart).axes[0].collections[0].get_paths()[0].vertices[:, 1]
+        assert (heights.min(), heights.max()) == pytest.approx(band)
+    assert [trace["y"][0] for trace in plotly_figure(chart)["data"][:2]] == pytest.approx(band)
 
 
 def test_an_analysis_exports_each_figure():

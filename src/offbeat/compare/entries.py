@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ..exhibits.summary import Summary
@@ -127,6 +127,16 @@ class Entry:
     def reached(self) -> int:
         """The number of runs that reached the target."""
         return sum(self.goal.first(run) is not None for run in self.runs)
+
+
+def distinct_names(entries: Sequence[Entry]) -> list[str]:
+    """Return the labels. One that different entries share is followed by their settings."""
+    return [
+        ", ".join([e.label, f"lr {e.rate}", *(f"{k} {v}" for k, v in e.varying.items())])
+        if any(o.label == e.label and (o.rate, o.varying) != (e.rate, e.varying) for o in entries)
+        else e.label
+        for e in entries
+    ]
 
 
 def evaluation_at(run: Run, seconds: float) -> Metrics:

@@ -34,6 +34,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
             mode=goal.mode,
             seconds_to_target=_number(row, "seconds_to_target"),
+            settings=tuple(_tuned(row).items()),
         )
         for row in _rows(
             folder / "grid.csv", "rate", "seed", "validation_loss", "validation_accuracy", "error"
@@ -52,7 +53,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             runs=[],
             target=math.nan,
             error=errors.get(label) or None,
-            varying={k: v for k, v in row.items() if k.startswith(("method.", "optimizer.")) and v},
+            varying=_tuned(row),
         )
         for text in (label, f"{label} seed {seed}") if seed else (label,):
             entries.setdefault(file_name(text), entry)
@@ -92,6 +93,10 @@ def _target(folder: Path) -> Target | None:
         return None if text is None else Target.parse(text)
     except ValueError as error:
         raise ValueError(f"{table}: {error}") from error
+
+
+def _tuned(row: dict[str, str]) -> dict[str, str]:
+    return {k: v for k, v in row.items() if k.startswith(("method.", "optimizer.")) and v}
 
 
 def _number(row: dict[str, str], name: str) -> float | None:

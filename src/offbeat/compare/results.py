@@ -13,7 +13,7 @@ from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
 from .entries import Entry as Entry
 from .entries import Trial as Trial
-from .entries import evaluation_at
+from .entries import distinct_names, evaluation_at
 from .table import ResultsTable
 from .target import Mode, Target
 from .target import incomplete as incomplete
@@ -155,14 +155,10 @@ class Comparison:
     @property
     def runs(self) -> dict[str, list[Run]]:
         """The final runs by method. Repeated labels get their distinguishing settings appended."""
-        labels = [entry.label for entry in self.entries]
         found: dict[str, list[Run]] = {}
-        for entry in self.entries:
-            parts = [entry.label]
-            if labels.count(entry.label) > 1:
-                parts += [f"{k} {v}" for k, v in {"lr": entry.rate, **entry.varying}.items()]
+        for name, entry in zip(distinct_names(self.entries), self.entries, strict=True):
             if entry.runs:
-                found.setdefault(", ".join(parts), []).extend(entry.runs)
+                found.setdefault(name, []).extend(entry.runs)
         return found
 
     def _at_common_time(self, run: Run) -> dict[str, float]:

@@ -21,7 +21,7 @@ BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
 
 Cell = tuple[str, float]
-"""The text of a table cell and the value it sorts by."""
+"""The text of a table cell and the value it sorts by. With NaN, it sorts by its text if numeric."""
 _BLANK: Cell = (NONE, math.nan)
 
 
@@ -46,6 +46,7 @@ class ResultsTable:
     Attributes:
         columns: every column, by the name that selects it.
         own: the names of the metrics that the problem or method added, other than `measure`.
+        varying: the names of the settings that were tuned or allowed to differ.
     """
 
     def __init__(
@@ -70,6 +71,16 @@ class ResultsTable:
         names = dict.fromkeys([measure, "loss", "accuracy", *recorded(finals)])
         self.columns = {name: self._metric(name) for name in names if name not in AXES}
         self.columns |= self._costs() | self._to_target() | self._at_common_time()
+        self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
+        for name in self.varying:
+            self.columns[name] = Column(
+                name, [(e.varying.get(name, NONE), math.nan) for e in entries]
+            )
+
+    def filled(self, *names: str) -> list[str]:
+        """Return those of these columns that exist and have a value."""
+        known = (name for name in dict.fromkeys(names) if name in self.columns)
+        return [name for name in known if any(text != NONE for text, _ in self.columns[name].cells)]
 
     def table(self, columns: Sequence[str] | None = None, notes: Sequence[str] = ()) -> Table:
         """Return these columns with a caption. By default, those of the main ones that have values.
@@ -82,14 +93,14 @@ class ResultsTable:
         names = ["lr", self.measure, "loss", *self.own]
         if any(entry.reached for entry in self.entries):
             names += ["seconds_to_target", *["speedup"] * (len(self.entries) > 1)]
-        names = [n for n in dict.fromkeys(columns or [*names, "sent"]) if n in self.columns]
-        varying = list(dict.fromkeys(name for entry in self.entries for name in entry.varying))
+        is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
+        stub = self.varying if is_ambiguous or not columns else []
+        names = self.filled(*stub, *(columns or [*names, "sent"]))
         rows = [
-            [entry.label, *(entry.varying.get(name, "") for name in varying)]
-            + [self.columns[name].cells[k][0] for name in names]
+            [entry.label, *(self.columns[name].cells[k][0] for name in names)]
             for k, entry in enumerate(self.entries)
         ]
-        head = ["method", *varying, *(self.columns[name].title for name in names)]
+        head = ["method", *(self.columns[name].title for name in names)]
         text = " ".join(cell for row in rows for cell in row[1:])
         said = [self.setup, self.seeds_note]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
@@ -97,7 +108,7 @@ class ResultsTable:
         said += [f"Speedups refer to {self.baseline.label}."] * ("speedup" in names)
         said += [f"{EDGE}."] * ("*" in text) + [f"{self.ended_note}."] * ("†" in text)
         note = " ".join(filter(None, said))
-        return Table("Final results", head, rows, note, 1 + len(varying)).select()
+        return Table("Final results", head, rows, note, 1 + len(stub))
 
     @property
     def setup(self) -> str:

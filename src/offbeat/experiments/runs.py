@@ -335,7 +335,13 @@ def run_directories(folder: Path) -> list[Path]:
     if (folder / "run.json").is_file():
         return [folder]
     below = [*folder.glob("*/run.json"), *folder.glob("cells/*/run.json")]
-    return sorted(path.parent for path in below if not path.parent.name.startswith(PART))
+    return sorted((p.parent for p in below if not p.parent.name.startswith(PART)), key=_by_numbers)
+
+
+def _by_numbers(path: Path) -> tuple[list[str | float], Path]:
+    """A sort key that puts `workers=4` before `workers=16`."""
+    parts = re.split(r"(\d+(?:\.\d+)?(?:e-?\d+)?)", path.as_posix())
+    return [float(part) if k % 2 else part for k, part in enumerate(parts)], path
 
 
 def load_parameters(directory: Path, layout: Layout) -> Tensor:

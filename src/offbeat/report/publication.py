@@ -20,7 +20,7 @@ from ..util.files import whole
 from ..util.labels import file_name
 from .plots import timeline_figure
 from .runs.curves import chart_of, default_figures
-from .runs.ranking import CHOSEN, Ranking, rankings
+from .runs.ranking import CHOSEN, MISSED, Ranking, rankings
 from .sweep import sweep_exhibits
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
@@ -179,7 +179,7 @@ def _run_exhibits(
         suffix = f"-{k}" * (len(found) > 1)
         for names in [text.split("+") for text in metrics or ()] or default_figures(ranking):
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
-        notes = [CHOSEN] * ranking.is_chosen + ranking.notes
+        notes = [CHOSEN] * ranking.is_chosen + [n for n in ranking.notes if MISSED not in n]
         tables[f"results{suffix}"] = ranking.table.table(columns, notes)
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in found)
     answer = " ".join(ranking.answer for ranking in found)

@@ -8,9 +8,12 @@ from collections.abc import Sequence
 from rich.markup import escape
 from rich.table import Table
 
-from ..compare import Comparison, Entry
+from ..compare import Comparison, Entry, Trial
 from ..compare.directory import write_csv as write_csv
+from ..compare.entries import distinct_names
+from ..compare.settings import shown
 from ..compare.table import EDGE
+from ..compare.target import MODES
 from ..exhibits.model import NONE
 from ..grid.early_stopping import is_stopped
 from .columns import Column, fitted
@@ -22,14 +25,13 @@ _FAILURE = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|not rea
 def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     """Return one row per method, split into as few tables as fit in `width`."""
     entries, table = comparison.entries, comparison.summary
-    varying = dict.fromkeys(name for entry in entries for name in entry.varying)
     head = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
     head += [
         Column(
             title=name.replace(".", ".\n"),
             cells=[escape(e.varying.get(name, "")) for e in entries],
         )
-        for name in varying
+        for name in table.varying
     ]
     names = ("lr", table.measure, "at", "seconds_to_target", "samples_to_target", *table.own)
     columns = [
@@ -53,17 +55,24 @@ def footnotes(comparison: Comparison) -> list[str]:
     if table.seeds_note:
         notes.append(
             f"± is the sample standard deviation over {len(comparison.seeds)} seeds; values are "
-            "means, except for the maximum staleness"
+            "means over the seeds, except for the maximum staleness"
         )
     notes += rate_notes(entries)
     if "at" in table.columns and any("†" in text for text, _ in table.columns["at"].cells):
         notes.append(table.ended_note)
     if comparison.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
-        if never := ", ".join(e.label for e in entries if e.runs and not e.reached):
+        named = list(zip(distinct_names(entries), entries, strict=True))
+        join = ("; " if any(", " in name for name, _ in named) else ", ").join
+        if never := join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
-        if some := ", ".join(e.label for e in entries if 0 < e.reached < len(e.runs)):
+        if never and not any(entry.reached for entry in entries):
+            best = f"; --target {table.measure} selects the best value that every run reaches"
+            notes.append("use --target to choose another target" + best * (table.measure in MODES))
+        if some := join(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{some} reached {goal}, but not on every seed")
+    if own := ", ".join(table.columns[name].title for name in table.own):
+        notes.append(f"{own}: the last value of each run, not a mean over training")
     return notes + list(comparison.notes)
 
 
@@ -71,17 +80,27 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     """Return notes on learning rate tuning and failed methods."""
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
-        notes.append(f"{EDGE}; use --extend or wider --rates")
-    notes += [f"{e.label}: {e.error}" for e in entries if e.error]
-    for entry in entries:
-        if stopped := sorted({trial.rate for trial in entry.trials if is_stopped(trial.error)}):
-            rates = ", ".join(f"{rate:g}" for rate in stopped)
-            notes.append(f"{entry.label}: stopped early at learning rate {rates}")
+        notes.append(f"{EDGE}; widen --rates, or continue a grid with --extend 3")
+    named = list(zip(distinct_names(entries), entries, strict=True))
+    notes += [f"{name}: {entry.error}" for name, entry in named if entry.error]
+    for name, entry in named:
+        if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:
+            notes.append(f"{name}: stopped early at {_points(stopped)}")
         failed = [trial for trial in entry.trials if trial.error and not is_stopped(trial.error)]
-        lost = sorted({trial.rate for trial in failed})
-        if lost and entry.rate is not None:
-            rates = ", ".join(f"{rate:g}" for rate in lost)
+        if failed and entry.rate is not None:
             errors = [trial.error for trial in failed if trial.error]
             word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
-            notes.append(f"{entry.label}: {word} at learning rate {rates}")
+            notes.append(f"{name}: {word} at {_points(failed)}")
     return notes
+
+
+def _points(trials: Sequence[Trial]) -> str:
+    """List the learning rates of these trials for each combination of the other tuned settings."""
+    found: dict[str, set[float]] = {}
+    for trial in trials:
+        others = " and ".join(f"{k}={v}" for k, v in sorted(shown(trial.settings).items()))
+        found.setdefault(others and f" with {others}", set()).add(trial.rate)
+    return "; ".join(
+        f"learning rate {', '.join(f'{rate:g}' for rate in sorted(rates))}{others}"
+        for others, rates in found.items()
+    )

@@ -151,8 +151,9 @@ def repeat_command(named: Named) -> str:
 def _title(found: Sequence[Ranking]) -> str:
     runs = [run for ranking in found for run in ranking.table.runs]
     on = problem_name(runs[0].description) if len(found) == 1 else f"{len(found)} problems"
-    methods = dict.fromkeys(run.description.label for run in runs)
-    what = " and ".join(methods) if len(methods) <= 2 else f"{len(methods)} methods"
+    methods = dict.fromkeys(run.description.method for run in runs)
+    count = len({run.description.label for run in runs})
+    what = " and ".join(methods) if len(methods) <= 2 else f"{count} methods"
     return f"{what} on {on}"
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from ...compare.table import ResultsTable
 from ...compare.target import incomplete
-from ...exhibits.model import NONE
 from ..runs.ranking import CHOSEN, Ranking
 
 BEST = 4
@@ -44,9 +43,8 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     """Return the opening table, with the best method first."""
     table = ranking.table
     timed = ("seconds_to_target", "speedup", "samples_to_target")
-    columns = [
-        table.columns[n] for n in _filled(table, *timed, table.measure, *table.own, "lr", "sent")
-    ]
+    names = table.filled(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
+    columns = [table.columns[name] for name in names]
     chosen = [f"{CHOSEN} Use --target to choose another."] * ranking.is_chosen
     return {
         "notes": list(filter(None, [table.seeds_note, *ranking.notes, *chosen])),
@@ -75,7 +73,7 @@ def runs_view(ranking: Ranking) -> dict[str, Any]:
         for run in entry.runs
     ]
     table = ResultsTable(entries, measure, split)
-    names = _filled(table, "lr", measure, "accuracy", "loss", *table.own, *COSTS)
+    names = table.filled(*table.varying, "lr", measure, "accuracy", "loss", *table.own, *COSTS)
     rows: list[list[str]] = []
     for k, run in enumerate(table.runs):
         workers, servers = run.description.workers, run.description.servers
@@ -117,9 +115,3 @@ def _concerned(ranking: Ranking, indices: list[int]) -> str:
     covered = {run for group in whole.values() for run in group}
     rest = [ranking.named[k].name for k in indices if ranking.named[k].run not in covered]
     return "; ".join([*whole, *rest])
-
-
-def _filled(table: ResultsTable, *names: str) -> list[str]:
-    """Return those of the columns that have a value."""
-    known = (name for name in dict.fromkeys(names) if name in table.columns)
-    return [name for name in known if any(text != NONE for text, _ in table.columns[name].cells)]

@@ -25,6 +25,8 @@ CHOSEN = (
     "The target is the best value that every run reaches, excluding runs that failed or never "
     "improved."
 )
+MISSED = "No run reached the default target"
+"""The start of a note that concerns the user, but not the reader of a caption."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,10 +56,10 @@ class Ranking:
 
         def key(k: int) -> tuple[float, ...]:
             entry = self.table.entries[k]
-            times = self.table.summary(entry, "seconds_to_target").finite
+            times = self.table.summary(entry, "seconds_to_target")
             final = -self.target.sign * self.table.summary(entry, self.target.metric).mean
             last = (math.inf if math.isnan(value) else value for value in (times.mean, final))
-            return -len(times.values) / len(entry.runs), *last
+            return -len(times.finite.values) / len(entry.runs), *last
 
         return sorted(range(len(self.groups)), key=key)
 
@@ -71,8 +73,8 @@ class Ranking:
         behind = {e.label: table.summary(e, "seconds_to_target").mean - times.mean for e in others}
         if close := [name for name, gap in behind.items() if gap < times.deviation]:
             text += f" Within one standard deviation of it: {', '.join(close)}."
-        if edges := dict.fromkeys(e.label for e in (best, table.baseline) if e.at_edge):
-            text += f" The learning rate of {' and '.join(edges)} is at the edge of the grid."
+        if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
+            text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
         return text + " This is a single seed." * (bool(others) and len(best.runs) == 1)
 
     def _headline(self, best: Entry) -> str:
@@ -171,19 +173,20 @@ def _rank(
     if asked is None or asked.metric not in recorded(rows):
         asked = Target.parse(main_metric(rows))
     elif not given and asked == Target.parse(DEFAULT_TARGET) and not any(map(asked.first, runs)):
-        notes.append(f"No run reached the default target, {asked.describe(split)}.")
+        notes.append(f"{MISSED}, {asked.describe(split)}.")
         asked = Target.parse(main_metric(rows))
     target = asked.resolve(runs)
     known, without = kept_of(directories)
     tuned = comparison.entries if comparison else [*known.values(), *without]
-    edges = {directory for directory, kept in known.items() if kept.at_edge}
+    kept = {run: entry for entry in tuned for run in entry.runs}
+    kept |= {each.run: known[each.directory] for each in named if each.directory in known}
     entries = [
         Entry(
             label=name,
             family=first.run.description.family,
             rate=first.run.description.learning_rate,
-            at_edge=first.directory in edges
-            or any(e.at_edge and first.run in e.runs for e in tuned),
+            at_edge=first.run in kept and kept[first.run].at_edge,
+            varying=kept[first.run].varying if first.run in kept else {},
             trials=[],
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
@@ -195,11 +198,12 @@ def _rank(
     ]
     seconds = common_seconds(entries) if all(run.metrics for run in runs) else None
     entries += [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
+    shown = [name for entry in entries for name in entry.varying]
     differences = dict.fromkeys(
         name
         for run in runs
         for name in differing(_flat(runs[0]), _flat(run))
-        if not any(within(name, field) for field in (*FREE, *NOTED))
+        if not any(within(name, field) for field in (*FREE, *NOTED, *shown))
     )
     notes += [f"These runs also differ in {', '.join(differences)}."] * bool(differences)
     is_chosen = math.isnan(asked.value)
