@@ -424,6 +424,14 @@ def test_the_title_names_variants_of_a_method_once(runs, tmp_path):
     assert "<title>AsyncSGD on " in write_report(made, tmp_path / "r.html").read_text("utf-8")
 
 
+def test_a_metric_that_ends_before_a_script_keeps_its_last_value(runs, monkeypatch):
+    run = with_losses(runs["async"], [4, 2, 1])
+    run.metrics[-1] = dataclasses.replace(run.metrics[-1], extra={"f1": float("nan")})
+    assert "f1" not in rankings(run)[0].table.own
+    monkeypatch.setattr(type(run.description), "is_script", True)
+    assert rankings(run)[0].table.columns["f1"].cells == [("0.5000", 0.5)]
+
+
 def test_no_element_comes_from_a_name(page_file):
     page = page_file.read_text()
     assert HOSTILE not in page

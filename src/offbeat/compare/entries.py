@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ..exhibits.summary import Summary
 from ..experiments.metrics import REQUIRED_COLUMNS
@@ -89,7 +89,7 @@ class Entry:
 
     def row(self, run: Run) -> dict[str, float]:
         """Return the results of one final run, keyed by CSV column."""
-        last, reached = (run.metrics or [_UNEVALUATED])[-1], self.goal.first(run)
+        last, reached = final_metrics(run), self.goal.first(run)
         stale = run.staleness
         return {
             "accuracy": last.accuracy,
@@ -137,6 +137,14 @@ def distinct_names(entries: Sequence[Entry]) -> list[str]:
         else e.label
         for e in entries
     ]
+
+
+def final_metrics(run: Run) -> Metrics:
+    """Return the last evaluation. A script's own metrics may end earlier, with their rank."""
+    rows = run.metrics if run.description.is_script and not run.error else []
+    held = {k: v for row in rows for k, v in row.extra.items() if not math.isnan(v)}
+    last = (run.metrics or [_UNEVALUATED])[-1]
+    return replace(last, extra={**last.extra, **held})
 
 
 def evaluation_at(run: Run, seconds: float) -> Metrics:

@@ -13,7 +13,7 @@ from ..experiments.curves import AXES, FRACTIONS, failure, metric_label, own_met
 from ..experiments.description import has_staleness
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
-from .entries import Entry, evaluation_at
+from .entries import Entry, evaluation_at, final_metrics
 from .target import Target
 
 EDGE = "* at the edge of the grid: a better learning rate may lie outside it"
@@ -66,7 +66,7 @@ class ResultsTable:
         preferred = [e for name in BASELINES for e, method in methods if method == name]
         named = [entry for entry in entries if entry.label == baseline]
         self.baseline = next(iter([*named, *preferred, *(e for e, _ in methods), *entries]))
-        finals = [row for run in self.runs for row in run.metrics[-1:]]
+        finals = [final_metrics(run) for run in self.runs if run.metrics]
         self.own = [name for name in own_metrics(finals) if name != measure]
         names = dict.fromkeys([measure, "loss", "accuracy", *recorded(finals)])
         self.columns = {name: self._metric(name) for name in names if name not in AXES}
