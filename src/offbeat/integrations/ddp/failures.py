@@ -48,9 +48,9 @@ def _origin(optimizer: Optimizer) -> tuple[str | None, int | None]:
     """Return who saved the loaded state and after how many steps, as far as that is known."""
     header = optimizer.param_groups[0].get(EMBEDDED, {})
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
-    steps = [int(torch.as_tensor(state["step"]).max()) for state in states if state.get("step")]
+    steps = [int(torch.as_tensor(s["step"]).max()) for s in states if s.get("step") is not None]
     saver = f"{header.get('rank')}/{header.get('shard')}" if header else None
-    return saver, max(steps, default=saved_steps(header) if header else None)
+    return saver, max(filter(None, steps), default=saved_steps(header) if header else None)
 
 
 class ResumeCheck:
