@@ -150,7 +150,7 @@ def test_an_analysis_exports_each_figure():
 @pytest.mark.parametrize(
     ("file", "command", "message"),
     [
-        (".study", "export out --format pdf", "run it again"),
+        (".study", "export out --format pdf", "repeat its command"),
         (".study", "export out", "choose --format pdf"),
         ("exhibits.json", "export out --format latex", "is corrupt"),
         ("analysis.json", "export out --format png", "not a valid analysis"),

@@ -19,7 +19,7 @@ COINCIDENCES = {
     "local": r"8 workers|8 channels instead of 64|64 local steps|16\u00d716",
     "one-pass": "64 units",
     "preemption": "min_workers to 2",
-    "regularization": "40 samples",
+    "regularization": "40 samples|1,000 MNIST",
     "topology": "about 4 ms",
     "transformer": "width 48",
     "worker-delays": r"(4|10) times|1, 2, 4, 8",
