@@ -210,7 +210,10 @@ def _limits(claim: Claim) -> tuple[float, float]:
 
 
 def _difference(value: float, unit: str) -> str:
-    return f"{number(100 * value)} points" if unit == "%" else number(value, unit)
+    if unit != "%":
+        return number(value, unit)
+    points = number(100 * value)
+    return f"{points} point" if points in ("1", "-1") else f"{points} points"
 
 
 def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -> Check:
