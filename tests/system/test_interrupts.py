@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import termios
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -58,6 +59,7 @@ def test_a_run_that_is_terminated_keeps_what_was_learnt(
 
 def test_a_terminal_may_be_closed_under_a_run_that_ignores_it(tmp_path: Path):
     ours, theirs = os.openpty()
+    termios.tcsetwinsize(theirs, (24, 80))  # Without a size, tqdm draws no bar.
     options = "--method SGD --budget.samples 96000 --out run"
     command = f"trap '' HUP; exec {sys.executable} -m offbeat simulate {options}"
     environment = os.environ | {"TERM": "xterm"}
@@ -66,7 +68,7 @@ def test_a_terminal_may_be_closed_under_a_run_that_ignores_it(tmp_path: Path):
     ) as job:
         os.close(theirs)
         shown = b""
-        while b"SGD" not in shown:  # Its progress.
+        while b"elapsed" not in shown:  # The progress bar, not the summary at the end.
             shown += os.read(ours, 1000)
         os.close(ours)
         assert job.wait(60) == 1, "its last lines could not be written"
