@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -405,6 +406,9 @@ def saved_by_another_rank(out):
             (out / "saved").touch()
         while not ((out / "saved").exists() or stand_in.violations.value):
             time.sleep(0.01)
+        for thread in threading.enumerate() if stand_in.violations.value else ():
+            if thread.name == "offbeat-save":
+                thread.join(30)  # It reports the violation as it ends.
         backend.require(not stand_in.violations.value, "the snapshot failed")
 
 
