@@ -34,8 +34,10 @@ def noticed(waits: str | Callable[[], str]) -> Generator[None]:
                 return
             say(f"{waits() if callable(waits) else waits}, {times * NOTICE:.0f} s")
 
-    threading.Thread(target=repeat, daemon=True).start()
+    thread = threading.Thread(target=repeat, daemon=True)
+    thread.start()
     try:
         yield
     finally:
         over.set()
+        thread.join(5.0)  # Writing to a full pipe can block the thread indefinitely.

@@ -398,13 +398,13 @@ def test_the_user_s_own_error_ends_all_though_nothing_can_be_copied(
 ):
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    before = threading.active_count()
+    before = set(threading.enumerate())
     optimizer = distribute(model, sgd, method=SGD())
     train(model, optimizer)
     with monkeypatch.context() as patch:
         patch.setattr(torch.Tensor, "clone", fail)
         optimizer.__exit__(ValueError, ValueError("of the user's"), None)
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
     sgd.step()
 
 

@@ -88,9 +88,9 @@ def test_a_dropped_job_does_not_disturb_the_others(name):
 
 def test_the_threads_of_a_pool_end_with_the_run():
     experiment = small_experiment(AsyncSGD(), problem=PROBLEM, steps=5, evaluator="pool")
-    before = threading.active_count()
+    before = set(threading.enumerate())
     simulated(experiment)
-    assert threading.active_count() == before
+    assert set(threading.enumerate()) <= before
 
 
 def test_equal_problems_and_seeds_share_their_programs():

@@ -1,0 +1,12 @@
+"""Reminders during long waits."""
+
+import threading
+
+from offbeat.util.notices import noticed
+
+
+def test_the_reminder_thread_ends_with_the_wait():
+    before = set(threading.enumerate())
+    with noticed("waiting"):
+        (thread,) = set(threading.enumerate()) - before
+    assert not thread.is_alive()
