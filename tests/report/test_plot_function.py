@@ -11,6 +11,9 @@ from matplotlib.figure import Figure
 
 import offbeat
 from offbeat.core.trace import Trace
+from offbeat.exhibits.drawing import draw
+from offbeat.exhibits.images import PRINT_DPI, SCREEN_DPI
+from offbeat.exhibits.model import Chart, Mark, Panel, Series
 from offbeat.exhibits.palette import style_of
 from offbeat.experiments.reaching import time_to_target
 from offbeat.experiments.scripts import script_run
@@ -66,6 +69,16 @@ def test_the_legend_fits_the_figure(base):
     names = ["AllReduceSGD", "DPSGD", "LocalSGD", "BackupSyncSGD", "AsyncSGD", "ADPSGD"]
     figure = offbeat.plot({name: seeds(base, [4, 1]) for name in names}, target="loss=2")
     assert 0.6 < figure.legends[0].get_window_extent().width / figure.bbox.width <= 1
+
+
+def test_the_legend_still_fits_at_the_resolution_of_saved_files():
+    names = ["no delay", "delay 1", "delay 7", "delay 31", "8 workers", "32 workers"]
+    names += ["8 workers, exponential", "8 workers, straggler"]
+    series = [Series(name, [Mark(1, [1.0]), Mark(2, [2.0])]) for name in names]
+    figure = draw(Chart(x="x", panels=[Panel(y="y", series=series)]))
+    for dpi in (SCREEN_DPI, PRINT_DPI):
+        figure.set_dpi(dpi)
+        assert 0.6 < figure.legends[0].get_window_extent().width / figure.bbox.width <= 1
 
 
 def test_diverged_runs_are_marked_and_do_not_flatten_the_others(base):

@@ -11,11 +11,12 @@ import matplotlib as mpl
 import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
+from matplotlib.backends.backend_agg import RendererAgg
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
-from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, STYLE, literal
+from .images import COLUMN_WIDTH, FONT_SIZE, PAGE_WIDTH, PRINT_DPI, SCREEN_DPI, STYLE, literal
 from .model import Chart, Panel, Series, axis_label, position_text
 from .palette import GREY, Style, style_of
 
@@ -121,9 +122,12 @@ def _legend(figure: Figure, handles: Handles, width: float) -> int:
     if not (labels := [_wrapped(name, int(_CHARACTERS_PER_INCH * width) - 8) for name in handles]):
         return 0
     columns = min(len(labels), int(width / _NARROWEST_ENTRY))
+    # Font hinting changes the width of text by several percent between resolutions.
+    renderers = [RendererAgg(1, 1, dpi) for dpi in (figure.dpi, SCREEN_DPI, PRINT_DPI)]
     while True:
         legend = figure.legend(handles.values(), labels, loc="outside lower center", ncols=columns)
-        if columns == 1 or legend.get_window_extent().width <= width * figure.dpi:
+        needed = max(legend.get_window_extent(each).width / each.dpi for each in renderers)
+        if columns == 1 or needed <= width:
             break
         legend.remove()
         columns -= 1
