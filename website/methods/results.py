@@ -32,15 +32,13 @@ def on_digits(name: str) -> dict[str, str]:
 
 @functools.cache
 def _studies() -> dict[str, tuple[str, str]]:
-    """Return the question and the lines that choose methods, of each study with an answer."""
-    index = (DOCS / "studies/README.md").read_text(encoding="utf-8")
+    """Return the question and the lines that choose methods, of each study."""
     found = {}
     for path in sorted(CATALOG.glob("*.yaml")):
-        if not re.search(rf"\({path.stem}\.md\).*No results yet", index):
-            text = path.read_text(encoding="utf-8")
-            question = re.search(r"^question:.*(\n .*)*", text, re.MULTILINE)
-            choices = re.findall(r"\bmethod: (?:\[[^]]*|\{[^}]*|\S+ ?\w*)", text)
-            found[path.stem] = yaml.safe_load(question[0])["question"], " ".join(choices)
+        text = path.read_text(encoding="utf-8")
+        question = re.search(r"^question:.*(\n .*)*", text, re.MULTILINE)
+        choices = re.findall(r"\bmethod: (?:\[[^]]*|\{[^}]*|\S+ ?\w*)", text)
+        found[path.stem] = yaml.safe_load(question[0])["question"], " ".join(choices)
     return found
 
 
