@@ -2,6 +2,7 @@
 
     python benchmarks/published_losses.py --write
 
+`--write` also copies the results of the `communication` study that apply to small models.
 docs/reference/plan.md describes the model and the sources.
 """
 
@@ -17,10 +18,16 @@ from dataclasses import asdict, dataclass, replace
 import numpy as np
 from scipy.optimize import least_squares
 
+from offbeat.methods import DiLoCo, StreamingDiLoCo
 from offbeat.planning.loss import DATA, Fit
+from offbeat.studies import StudyResult, load_results
+from offbeat.textio.csv_output import read_rows
 
 QUANTILE = 0.95
 """The share of the fitted results that the range contains. Other sources deviate more."""
+
+ARMS = {"DiLoCo": DiLoCo, "Default DiLoCo (lr only)": DiLoCo, "Streaming DiLoCo": StreamingDiLoCo}
+OUTER = ("outer_lr", "outer_momentum", "outer_warmup")
 
 
 @dataclass(frozen=True)
@@ -97,6 +104,47 @@ def held_out_table(known: Sequence[Result]) -> list[str]:
     return lines
 
 
+def benchmark_section(study: StudyResult) -> str:
+    """Return the TOML tables with the DiLoCo family's results in the `communication` study.
+
+    They use the training loss, because overfitting hides most of the gap in the test loss.
+    """
+    rows = read_rows(study.directory / "results.csv")
+    rows = [row for row in rows if row["part"] == "main" and row["arm"] in ARMS]
+    design = study.study.settings["let"]
+
+    def over_seeds(values: Sequence[float]) -> list[float]:
+        return [float(f"{pick(values):.3g}") for pick in (min, statistics.fmean, max)]
+
+    lines = [
+        "[benchmark]",
+        f"parameters = {float(rows[0]['parameters']):.0f}",
+        f"workers = {design['group']}",
+        f"local_steps = {design['local_steps']}",
+    ]
+    for arm, inner in dict.fromkeys((row["arm"], row["inner"]) for row in rows):
+        seeds = [row for row in rows if (row["arm"], row["inner"]) == (arm, inner)]
+        method = ARMS[arm]()
+        if seeds[0]["method.outer_lr"]:
+            method = replace(
+                method,
+                outer_lr=float(seeds[0]["method.outer_lr"]),
+                outer_momentum=float(seeds[0]["method.outer_momentum"]),
+                outer_warmup=design["outer_warmup"],
+            )
+        outer = ", ".join(f"{name} = {getattr(method, name)}" for name in OUTER)
+        losses = [(float(row["train_loss"]), float(row["train_gap"])) for row in seeds]
+        lines += [
+            "\n[[benchmark.runs]]",
+            f'method = "{type(method).__name__}"',
+            f'inner = "{inner}"',
+            f"outer = {{ {outer} }}",
+            f"gap = {over_seeds([gap / (loss - gap) for loss, gap in losses])}",
+            f"steps = {over_seeds([float(row['train_ratio']) for row in seeds])}",
+        ]
+    return "\n".join(lines) + "\n"
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true", help="Store the fit in the data file.")
@@ -106,7 +154,8 @@ def main() -> None:
     print(section, *held_out_table(known), sep="\n")
     if options.write:
         data, title, _ = DATA.read_text(encoding="utf-8").partition("[fit]\n")
-        DATA.write_text(data + title + section, encoding="utf-8")
+        benchmark = benchmark_section(load_results("communication"))
+        DATA.write_text(f"{data}{title}{section}\n{benchmark}", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -31,7 +31,15 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, betas=(0.9, 0.95))
 
 # The method that `offbeat plan` printed.
 method = offbeat.methods.StreamingDiLoCo(
-    min_workers=2, compressor=E3M0(), reduce_scatter=True, local_steps=100, fragments=1, overlap=5
+    min_workers=2,
+    compressor=E3M0(),
+    reduce_scatter=True,
+    local_steps=100,
+    fragments=1,
+    overlap=5,
+    outer_lr=0.8,
+    outer_momentum=0.8,
+    outer_warmup=8,
 )
 
 with contextlib.suppress(offbeat.TrainingFinished):  # This site may return after the end.

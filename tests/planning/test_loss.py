@@ -11,6 +11,8 @@ import offbeat
 from offbeat import methods as m
 from offbeat.compression import E3M0, TopK
 from offbeat.planning import loss
+from offbeat.report.plan import text
+from offbeat.studies import load_results
 
 ROOT = Path(__file__).parents[2]
 CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
@@ -23,6 +25,9 @@ def test_the_stored_fit_and_the_documented_check_follow_from_the_data(monkeypatc
     assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.packaged_fit()), rel=0.01)
     page = (ROOT / "docs/reference/plan.md").read_text()
     assert "\n".join(benchmark.held_out_table(known)) in page
+    assert loss.DATA.read_text().endswith(
+        benchmark.benchmark_section(load_results("communication"))
+    )
 
 
 def test_local_steps_and_compression_only_raise_the_pessimistic_end():
@@ -54,3 +59,25 @@ def test_there_is_no_estimate_outside_the_evidence():
     assert loss.outside_evidence(vision, "pretraining", "AdamW") is None
     with pytest.raises(ValueError, match="task is 'vision'; it must be"):
         offbeat.plan(parameters="1B", step_seconds=1, task="vision")
+
+
+def test_the_benchmark_covers_only_jobs_and_settings_like_its_own():
+    small = replace(CLUSTER, parameters="110K")
+    assert loss.outside_evidence(small, None, "AdamW") is None
+    assert "8 workers" in loss.outside_evidence(replace(small, workers=3), None, "AdamW")
+    tuned = m.DiLoCo(local_steps=20, outer_lr=1.0, outer_momentum=0.7, outer_warmup=8)
+    default, found = (loss.estimate(each, small) for each in (m.DiLoCo(local_steps=20), tuned))
+    assert found.gap == pytest.approx(1.466 / 1.383 - 1, abs=0.001)  # The mean training losses.
+    assert 1 < found.steps_range[0] < found.steps_factor < found.steps_range[1]
+    assert found.steps_range[1] < default.steps_range[0]
+    assert loss.estimate(replace(tuned, outer_lr=0.8), small, "Muon").gap < found.gap
+    for unlike in ({"local_steps": 100}, {"outer_warmup": 0}, {"outer_lr": 0.8}):
+        assert loss.estimate(replace(tuned, **unlike), small) is None
+
+
+def test_the_plan_of_a_small_model_follows_the_benchmark_and_says_so():
+    cluster = offbeat.Cluster(workers=8, parameters="110K", bandwidth="100Mbit/s")
+    result = offbeat.plan(cluster=cluster, step_seconds=0.02, steps=4, winner_map=False)
+    assert (result.best.is_tuned, result.best.loss.source) == (True, "benchmark")
+    assert "outer_warmup=8" in result.command
+    assert "offbeat's communication benchmark suggests" in text.recommendation(result)

@@ -1,4 +1,7 @@
-"""Estimate what the DiLoCo family costs in loss and in steps, from published pretraining runs."""
+"""Estimate what the DiLoCo family costs in loss and in steps.
+
+The evidence is published pretraining, or the `communication` benchmark for models of its size.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ import math
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, Literal
 
 from ..cluster import Cluster
 from ..compression import E3M0, Half, Identity
@@ -30,12 +34,14 @@ class LossEstimate:
         gap_range: Its optimistic and pessimistic ends.
         steps_factor: The steps that reach DDP's loss, per step of DDP.
         steps_range: The same at both ends of `gap_range`.
+        source: Where the figures come from, or None for a method that takes DDP's steps.
     """
 
     gap: float = 0.0
     gap_range: tuple[float, float] = (0.0, 0.0)
     steps_factor: float = 1.0
     steps_range: tuple[float, float] = (1.0, 1.0)
+    source: Literal["published", "benchmark"] | None = None
 
 
 @dataclass(frozen=True)
@@ -61,8 +67,12 @@ class Fit:
 
 
 @functools.cache
+def packaged(section: str) -> dict[str, Any]:
+    return tomllib.loads(DATA.read_text(encoding="utf-8"))[section]
+
+
 def packaged_fit() -> Fit:
-    return Fit(**tomllib.loads(DATA.read_text(encoding="utf-8"))["fit"])
+    return Fit(**packaged("fit"))
 
 
 def steps_factor(gap: float, parameters: float) -> float:
@@ -76,17 +86,24 @@ def steps_factor(gap: float, parameters: float) -> float:
     return left ** (-1 / 0.28) if left > 0 else math.inf
 
 
+def _is_near(**settings: float) -> bool:
+    """Return whether each setting is within a factor of two of the benchmark's."""
+    return all(0.5 <= value / packaged("benchmark")[name] <= 2 for name, value in settings.items())
+
+
 def outside_scale(cluster: Cluster) -> str | None:
-    """Return why the published runs say nothing about this size, or None if they do."""
+    """Return why the evidence says nothing about this size, or None if it does."""
+    if _is_near(parameters=parameter_count(cluster)):
+        return None if _is_near(workers=cluster.workers) else "offbeat's benchmark has 8 workers"
     if not PARAMETERS[0] <= parameter_count(cluster) <= PARAMETERS[1]:
-        return "the published runs have 35M to 15B parameters"
+        return "the published runs have 35M to 15B parameters, and offbeat's benchmark 110K"
     if not WORKERS[0] <= cluster.workers <= WORKERS[1]:
         return "the published runs with communication have 2 to 16 workers"
     return None
 
 
 def outside_evidence(cluster: Cluster, task: str | None, optimizer: str) -> str | None:
-    """Return why the published runs say nothing about this job, or None if they do."""
+    """Return why the evidence says nothing about this job, or None if it does."""
     has_convolutions = any(len(shape) > 3 for shape in cluster.shapes or ())
     if task == "other" or (task is None and has_convolutions):
         return "the published runs are language model pretraining"
@@ -95,29 +112,46 @@ def outside_evidence(cluster: Cluster, task: str | None, optimizer: str) -> str 
     return outside_scale(cluster)
 
 
-def published_outer_lr(workers: int) -> float:
-    """Return the value tuned by Douillard et al., 2025 for two workers, or Charles et al., 2025."""
-    return 0.4 if workers <= 2 else 0.6 if workers <= 4 else 0.8
+def outer_settings(cluster: Cluster) -> dict[str, Any]:
+    """Return the settings of Streaming DiLoCo that were tuned for a job of about this size."""
+    if parameter_count(cluster) < PARAMETERS[0]:
+        runs = packaged("benchmark")["runs"]
+        return next(run["outer"] for run in runs if run["method"] == "StreamingDiLoCo")
+    if outside_scale(cluster):
+        return {}
+    # As tuned by Douillard et al., 2025 for two workers, and by Charles et al., 2025.
+    return {"outer_lr": 0.4 if cluster.workers <= 2 else 0.6 if cluster.workers <= 4 else 0.8}
 
 
-def estimate(method: Method, cluster: Cluster) -> LossEstimate | None:
+def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> LossEstimate | None:
     """Return the estimate for a job within the evidence, or None for a method without data."""
     if is_baseline(method):
         return LossEstimate()
     if not (type(method) is DiLoCo or type(method) is StreamingDiLoCo) or not _is_like_runs(method):
         return None
     size, four_bits = parameter_count(cluster), isinstance(method.compressor, E3M0)
+    if _is_near(parameters=size):
+        return _measured(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
+    if not (0.4 <= method.outer_lr <= 1 and 0.6 <= method.outer_momentum <= 0.9):
+        return None
     low, gap, high = packaged_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
     steps = steps_factor(low, size), steps_factor(high, size)
-    return LossEstimate(gap, (low, high), steps_factor(gap, size), steps)
+    return LossEstimate(gap, (low, high), steps_factor(gap, size), steps, "published")
+
+
+def _measured(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEstimate | None:
+    """Return the benchmark's result for these outer settings, with its range over the seeds."""
+    for run in packaged("benchmark")["runs"]:
+        is_same = (run["method"], run["inner"]) == (type(method).__name__, inner) and all(
+            getattr(method, name) == value for name, value in run["outer"].items()
+        )
+        if is_same and _is_near(local_steps=method.local_steps):
+            (low, gap, high), (fewest, steps, most) = run["gap"], run["steps"]
+            return LossEstimate(gap, (low, high), steps, (fewest, most), "benchmark")
+    return None
 
 
 def _is_like_runs(method: DiLoCo | StreamingDiLoCo) -> bool:
     if isinstance(method, StreamingDiLoCo) and (method.overlap > 5 or method.mixing > 0.5):
         return False
-    return (
-        5 <= method.local_steps <= 500
-        and 0.4 <= method.outer_lr <= 1
-        and 0.6 <= method.outer_momentum <= 0.9
-        and type(method.compressor) in (Identity, Half, E3M0)
-    )
+    return 5 <= method.local_steps <= 500 and type(method.compressor) in (Identity, Half, E3M0)

@@ -109,7 +109,8 @@ def plan(
     """Simulate methods as `distribute` would run them, and recommend one.
 
     Nothing is trained unless `problem` is given. For language model pretraining, published runs
-    give an estimate of the additional steps that the DiLoCo family needs to reach DDP's loss.
+    or the `communication` benchmark give an estimate of the additional steps that the DiLoCo
+    family needs to reach DDP's loss.
 
     Args:
         methods: The methods, as a list or keyed by display name, which are planned as given.
@@ -217,7 +218,8 @@ def plan(
             raise ValueError(reasons if methods else f"no method can run, not even {reasons}")
         rows.sort(key=lambda row: row.prediction.step_seconds)
         if outside is None:
-            rows = [replace(r, loss=loss.estimate(r.deployment.method, cluster)) for r in rows]
+            estimate = functools.partial(loss.estimate, cluster=cluster, optimizer=optimizer_name)
+            rows = [replace(row, loss=estimate(row.deployment.method)) for row in rows]
         notes, described = list(assumptions(cluster, rows)), None
         if problem is not None:
             experiment = functools.partial(
@@ -357,9 +359,7 @@ class _Job:
                 return False
 
         found = search(self.cluster, self.utilization, self.min_workers, fits, reliably)
-        if loss.outside_scale(self.cluster):
-            return found
-        return replace(found, outer_lr=loss.published_outer_lr(self.cluster.workers))
+        return replace(found, **loss.outer_settings(self.cluster))
 
     def _predict(self, method: Method, timed: Cluster, steps: int | None = None) -> Prediction:
         steps = steps or self.steps

@@ -17,6 +17,20 @@ from ...planning.results import TIE
 MAX_LOCAL_WORKERS = 16
 """The most workers that a printed command starts on one machine."""
 
+EVIDENCE = {
+    "published": (
+        "Published language model pretraining",
+        "This assumes that your script has a tuned learning rate, 500 to 1,000 warm-up steps and "
+        "gradient clipping.",
+    ),
+    "benchmark": (
+        "offbeat's communication benchmark",
+        "That is the training loss of one small GPT with a tuned learning rate, warm-up and "
+        "gradient clipping. The range covers only its seeds.",
+    ),
+}
+"""The name of each source of loss estimates, and what it assumes."""
+
 
 def number(value: float) -> str:
     """Format with three significant digits, or as a whole number if that has more."""
@@ -153,16 +167,14 @@ def _trade_off(plan: Plan) -> Iterator[str]:
                 yield "At the pessimistic end, it gains nothing."
     elif "AllReduceSGD" not in plan.failures:
         yield "Add AllReduceSGD to the methods to see the break-even against DDP."
-    if loss := row.loss:
-        low, high = loss.gap_range
+    if (loss := row.loss) and loss.source:
+        (low, high), (source, assumption) = loss.gap_range, EVIDENCE[loss.source]
         yield (
-            f"Published language model pretraining suggests a loss gap of {loss.gap:+.1%} at equal "
-            f"tokens (range {low:+.1%} to {high:+.1%}), or {number(loss.steps_factor)} times as "
-            "many steps. This assumes that your script has a tuned learning rate, 500 to 1,000 "
-            "warm-up steps and gradient clipping."
+            f"{source} suggests a loss gap of {loss.gap:+.1%} at equal tokens (range {low:+.1%} to "
+            f"{high:+.1%}), or {number(loss.steps_factor)} times as many steps. {assumption}"
         )
     elif plan.best.seconds_to_target is None:
-        reason = plan.outside_evidence or "the published runs do not cover this method or setting"
+        reason = plan.outside_evidence or "the evidence does not cover this method or setting"
         yield f"There is no estimate of its steps: {reason}."
 
 
