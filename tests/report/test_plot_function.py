@@ -148,6 +148,7 @@ def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
         monkeypatch.setattr("sys.argv", command.split())
         optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=lr)
         run = script_run(SGD(), optimizer, 2, has_resumed=False)
+        run.stop = "finished"
         rows = with_losses(base, [4, 1]).metrics
         run.metrics = [dataclasses.replace(row, extra={"learning_rate": lr}) for row in rows]
         return run

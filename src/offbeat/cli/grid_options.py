@@ -12,6 +12,7 @@ from typing import Any
 from ..experiments.experiment import Experiment
 from ..grid import BackendError, Ray
 from ..grid.backends import default_jobs
+from ..problems.tasks.common import note
 from ..system.parallel import WorkerKilled
 from .directories import existing_directory, output_directory
 from .errors import UsageError, usage_errors
@@ -80,7 +81,9 @@ def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
 
 def check_experiment(experiment: Experiment, backend: str) -> None:
     """Raise UsageError if an experiment cannot be built. With Ray, only nodes need its device."""
-    checked(experiment if backend == "local" else dataclasses.replace(experiment, device="cpu"))
+    local = experiment if backend == "local" else dataclasses.replace(experiment, device="cpu")
+    for text in checked(local).notes:  # Tables do not show the notes of each run.
+        note(text, once=True)
 
 
 def grid_directory(

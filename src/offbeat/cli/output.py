@@ -10,6 +10,7 @@ from rich.markup import escape
 
 from ..core.method import Method
 from ..experiments.description import has_staleness
+from ..experiments.outcome import stop_text
 from ..experiments.runs import Run
 from ..experiments.setting_text import problem_name
 from .main import drop_output
@@ -19,16 +20,6 @@ MODES = {
     "processes": "run as processes",
     "loop": "run in a training loop",
     "replay": "replayed",
-}
-STOPS = {
-    "samples": "sample budget reached",
-    "seconds": "time budget reached",
-    "accuracy": "target accuracy reached",
-    "train_loss": "target training loss reached",
-    "finished": "all workers finished",
-    "interrupted": "interrupted",
-    "error": "error",
-    "journal": "end of the recorded run",
 }
 
 
@@ -106,7 +97,5 @@ def summary(run: Run) -> list[tuple[str, str]]:
             lines.append(("idle", f"{1 - run.busy.mean():.1%} of worker time"))
         if run.description.has_consensus:
             lines.append(("consensus", f"distance {last.consensus:.4g} from the mean model"))
-    by_epochs = run.stop == "samples" and experiment.sample_budget != experiment.budget.samples
-    reason = "epoch budget reached" if by_epochs else STOPS.get(run.stop, run.stop)
-    lines.append(("stopped", reason))
+    lines.append(("stopped", stop_text(run)))
     return lines + [("note", note) for note in run.notes]

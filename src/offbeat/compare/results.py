@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from pandas import DataFrame
 
-_RESERVED = ("method", "family", "seed", "rate", "error", "target")
+_RESERVED = ("method", "family", "seed", "rate", "error", "target", "shortfall")
 """Columns of comparison.csv that a custom metric of the same name must not replace."""
 
 TuneFor = Literal["final", "time"]
@@ -103,6 +103,7 @@ class Comparison:
                 **self._at_common_time(run),
                 "error": incomplete(run) or "",
                 "target": str(self.goal),
+                "shortfall": run.shortfall.label if run.shortfall else "",
             }
             for entry in self.entries
             for run in entry.runs

@@ -11,9 +11,10 @@ from ..exhibits.model import NONE, Table
 from ..exhibits.summary import Summary
 from ..experiments.curves import AXES, FRACTIONS, failure, metric_label, own_metrics, recorded
 from ..experiments.description import has_staleness
+from ..experiments.outcome import shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
-from .entries import Entry, evaluation_at, final_metrics
+from .entries import Entry, distinct_names, evaluation_at, final_metrics
 from .target import Target
 
 EDGE = "* at the edge of the grid: a better learning rate may lie outside it"
@@ -102,7 +103,7 @@ class ResultsTable:
         ]
         head = ["method", *(self.columns[name].title for name in names)]
         text = " ".join(cell for row in rows for cell in row[1:])
-        said = [self.setup, self.seeds_note]
+        said = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
             said += [f"Target: {self.goal.describe(self.split)}.", *notes]
         said += [f"Speedups refer to {self.baseline.label}."] * ("speedup" in names)
@@ -120,6 +121,17 @@ class ResultsTable:
         """What ± means, if there are several seeds."""
         seeds = max(len(entry.runs) for entry in self.entries)
         return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+
+    @property
+    def shortfall_notes(self) -> list[str]:
+        """A note for each entry with a run that fell short of what was asked."""
+        named = zip(distinct_names(self.entries), self.entries, strict=True)
+        return [
+            note
+            for name, entry in named
+            if not entry.error
+            for note in shortfall_note(name, [run.shortfall for run in entry.runs])
+        ]
 
     @property
     def ended_note(self) -> str:
@@ -141,7 +153,7 @@ class ResultsTable:
             ended = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
             if ended.endswith("diverged") and name in (self.measure, "loss"):
                 cells[k] = (ended, math.nan)
-            elif entry.error and entry.runs and name == self.measure:
+            elif (entry.error or ended) and entry.runs and name == self.measure:
                 text = f"{cells[k][0]}, {ended or 'failed'}".removeprefix(f"{NONE}, ")
                 cells[k] = (text, cells[k][1])
         return Column(metric_label(name, self.split), cells)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from ..exhibits.look import Look
 from ..exhibits.model import Chart, Mark, Panel, Series
 from ..exhibits.summary import Summary
-from .description import SCRIPT_SPLIT, Description
+from .description import SCRIPT_SPLIT
 from .metrics import Metrics, higher_is_better
+from .outcome import History, tally
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -36,17 +37,6 @@ _NAMES = {
 }
 _LOG_X, _LOG_Y = 10, 50
 """The ratios of run lengths, and of a metric's values, from which an axis is logarithmic."""
-
-
-class History(Protocol):
-    """What a chart needs from a run."""
-
-    metrics: list[Metrics]
-    mode: str
-    error: str | None
-
-    @property
-    def description(self) -> Description: ...
 
 
 Groups = Mapping[str, Sequence[History]]
@@ -82,11 +72,10 @@ def metric_label(metric: str, split: str = "") -> str:
 
 
 def failure(runs: Sequence[History]) -> str:
-    """Return a phrase such as "diverged" or "1 of 3 failed", or "" if every run ended well."""
+    """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
     errors = [run.error for run in runs if run.error]
     word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
-    count = f"{len(errors)} of {len(runs)} " * (len(errors) < len(runs))
-    return count + word if errors else ""
+    return tally([run.shortfall.label if run.shortfall else run.error and word for run in runs])
 
 
 def curve_chart(

@@ -11,7 +11,7 @@ import shutil
 import zlib
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from zipfile import BadZipFile
@@ -36,6 +36,8 @@ from .curves import AXES, main_metric, metric_label, plot_curves, recorded
 from .description import Description, describe, describe_saved
 from .metrics import COLUMNS, REQUIRED_COLUMNS, higher_is_better
 from .metrics import Metrics as Metrics
+from .outcome import HALTS, Shortfall, shortfall_of
+from .outcome import UNFINISHED as UNFINISHED
 from .parsing.config_file import read_settings
 from .reaching import time_to_target
 from .saved import NO_MODEL, LazyExperiment, SavedExperiment, held_experiment
@@ -44,9 +46,6 @@ from .setting_text import problem_name, setup_text
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from pandas import DataFrame
-
-UNFINISHED = "unfinished"
-"""The `stop` of a script's job that is still running, or was killed."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -82,6 +81,22 @@ class Run:
     buffers: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
     fused_conv: bool = False
+
+    def __post_init__(self) -> None:
+        blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
+        if any(len(row.extra) < len(blank) for row in self.metrics):
+            self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
+        if self.stop not in HALTS and (found := self.shortfall) and found.text not in self.notes:
+            self.notes = [*self.notes, found.text]
+
+    @property
+    def shortfall(self) -> Shortfall | None:
+        """How the run fell short of what was asked, or None if it did not or has an `error`.
+
+        A run falls short if it never updated its model, ended before its budget, or missed the
+        budget's accuracy or training loss. The result has a short `label` and a `text`.
+        """
+        return shortfall_of(self)
 
     @property
     def description(self) -> Description:
@@ -151,7 +166,8 @@ class Run:
             + [f"{v:,.0f}" if 1e3 <= (v := row.get(name)) < 1e15 else f"{v:.4g}" for row in ends]
             for name in names
         ]
-        note = f"{setup_text([(about, self.mode)])} {self.error or ''}"
+        remark = self.shortfall.text if self.shortfall else self.error or ""
+        note = f"{setup_text([(about, self.mode)])} {remark}"
         return TextTable(about.label, ["", "initial", "final"], rows, note).html()
 
     def __repr__(self) -> str:
@@ -167,8 +183,8 @@ class Run:
             parts.append(f"samples={last.samples}")
             names = dict.fromkeys(["loss", main_metric([last])])
             parts += [f"{name}={last[name]:.4g}" for name in names]
-        if self.error or self.stop in ("interrupted", UNFINISHED):
-            parts.append(f"error={self.error!r}" if self.error else self.stop)
+        if self.error or self.shortfall:
+            parts.append(self.shortfall.label if self.shortfall else f"error={self.error!r}")
         return f"Run({', '.join(parts)})"
 
     def to_dataframe(self) -> DataFrame:

@@ -74,4 +74,7 @@ def _partition(about: Description) -> str:
 def _budget(about: Description) -> str:
     budget = about.config.get("budget") or {}
     units = [unit for unit in ("epochs", "samples", "seconds") if budget.get(unit)]
-    return ", ".join(f"{budget[unit]:,.10g} {unit}" for unit in units)
+    limits = [f"{budget[unit]:,.10g} {unit}" for unit in units]
+    limits += [f"{100 * value:g}% accuracy"] if (value := budget.get("accuracy")) else []
+    limits += [f"training loss {value:g}"] if (value := budget.get("train_loss")) else []
+    return " or ".join(limits) + ", whichever comes first" * (len(limits) > 1)

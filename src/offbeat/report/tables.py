@@ -57,7 +57,7 @@ def footnotes(comparison: Comparison) -> list[str]:
             f"± is the sample standard deviation over {len(comparison.seeds)} seeds; values are "
             "means over the seeds, except for the maximum staleness"
         )
-    notes += rate_notes(entries)
+    notes += [*rate_notes(entries), *table.shortfall_notes]
     if "at" in table.columns and any("†" in text for text, _ in table.columns["at"].cells):
         notes.append(table.ended_note)
     if comparison.has_target:

@@ -8,6 +8,7 @@ from typing import Any
 
 from ...compare.table import ResultsTable
 from ...compare.target import incomplete
+from ...experiments.outcome import stop_text
 from ..runs.ranking import CHOSEN, Ranking
 
 BEST = 4
@@ -19,12 +20,6 @@ MODES = {
     "loop": "custom training loop, wall time",
     "predicted": "custom training loop, predicted time",
     "replay": "replay of a real run, wall time",
-}
-STOPS = {
-    "accuracy": "accuracy reached",
-    "train_loss": "training loss reached",
-    "finished": "method finished",
-    "journal": "end of journal",
 }
 COSTS = {
     "seconds": "until the last gradient was computed",
@@ -79,7 +74,7 @@ def runs_view(ranking: Ranking) -> dict[str, Any]:
         workers, servers = run.description.workers, run.description.servers
         nodes = f"{workers}" + f" + {servers} server{'s' * (servers != 1)}" * bool(servers)
         cells = [table.columns[name].cells[k][0] for name in names]
-        rows.append([nodes, *cells, STOPS.get(run.stop, run.stop)])
+        rows.append([nodes, *cells, stop_text(run)])
     titles = [(table.columns[name].title, COSTS.get(name)) for name in names]
     stopped = ("stopped", "the budget limit or event that ended the run")
     return {"columns": [("workers", None), *titles, stopped], "rows": rows}

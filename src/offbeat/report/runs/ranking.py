@@ -16,7 +16,7 @@ from ...compare.table import ResultsTable, duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
 from ...exhibits.look import Labels, renaming
 from ...experiments.config_diff import differing, settings, within
-from ...experiments.curves import COMPUTED, main_metric, metric_label, recorded
+from ...experiments.curves import COMPUTED, failure, main_metric, metric_label, recorded
 from ...experiments.runs import Run
 from .names import problem_key
 from .sources import Named, Sources, compared_runs, named_runs
@@ -75,6 +75,8 @@ class Ranking:
             text += f" Within one standard deviation of it: {', '.join(close)}."
         if edges := [entry.label for entry in (best, *others) if entry.at_edge]:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
+        short = [entry for entry in (best, *others) if any(run.shortfall for run in entry.runs)]
+        text += "".join(f" {entry.label}: {failure(entry.runs)}." for entry in short)
         return text + " This is a single seed." * (bool(others) and len(best.runs) == 1)
 
     def _headline(self, best: Entry) -> str:

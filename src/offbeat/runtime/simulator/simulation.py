@@ -391,6 +391,12 @@ class Simulation(Executor):
                 f"no gradient was applied: the delay is {delay:,} steps, but no optimizer took "
                 f"more than {steps:,}; lower the delay or raise the budget"
             )
+        end = self.last_gradient / SECOND
+        if late := [fault for fault in self.experiment.cluster.faults if fault.at > end > 0]:
+            notes.append(
+                f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
+                f"ended at {end:.3g} s; schedule it earlier or raise the budget"
+            )
         return self.world.notes + notes
 
     @property

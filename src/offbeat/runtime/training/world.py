@@ -230,6 +230,11 @@ class World:
                 f"partition: {type(partition).__name__} sees the samples that remain after the "
                 "validation split; to look up their IDs, add a parameter `indices` to shards()"
             )
+        if self.data.groups is not None and "groups" not in identifiers_of(partition):
+            notes.append(
+                f"partition: {type(partition).__name__} ignores the problem's groups; to keep each "
+                "group on one worker, use --partition ByGroup"
+            )
         smallest, largest = min(sizes), max(sizes)
         if largest >= UNEQUAL_SHARDS * smallest and not self.experiment.method.weights_by_samples:
             notes.append(

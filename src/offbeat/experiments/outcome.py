@@ -1,0 +1,133 @@
+"""Why a run stopped, and whether it did what its budget asked."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from ..core.trace import FAULT_KINDS, Trace
+from .description import Description
+from .metrics import Metrics
+
+UNFINISHED = "unfinished"
+"""The `stop` of a script's job that is still running, or was killed."""
+NO_UPDATE, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
+
+HALTS = {"interrupted": "interrupted", "early": "stopped early", UNFINISHED: UNFINISHED}
+"""The ways in which a run is stopped from outside."""
+_STOPS = HALTS | {
+    "samples": "sample budget reached",
+    "seconds": "time budget reached",
+    "accuracy": "target accuracy reached",
+    "train_loss": "target training loss reached",
+    "finished": "all workers finished",
+    "journal": "end of the recorded run",
+}
+_ROUNDING = 1e-7
+"""The relative change of float32 parameters that averaging equal models can cause."""
+
+
+class Shortfall(NamedTuple):
+    """How a run without an error fell short: a label for tables and legends, and the details."""
+
+    label: str
+    text: str
+
+
+class History(Protocol):
+    """What reports and charts need from a run."""
+
+    metrics: list[Metrics]
+    mode: str
+    stop: str
+    error: str | None
+    trace: Trace
+
+    @property
+    def description(self) -> Description: ...
+    @property
+    def shortfall(self) -> Shortfall | None: ...
+
+
+def shortfall_of(run: History) -> Shortfall | None:
+    """Implement `Run.shortfall` from stored values, so that it also applies to loaded runs."""
+    if run.error or run.stop == "journal":
+        return None
+    if run.stop in HALTS:
+        return Shortfall(HALTS[run.stop], f"the run is incomplete: {HALTS[run.stop]}")
+    if not run.metrics or run.description.is_script:
+        return None
+    last, budget = run.metrics[-1], run.description.config["budget"]
+    accuracy, loss = budget.get("accuracy"), budget.get("train_loss")
+    if last.distance_from_start <= _ROUNDING * last.parameter_norm:
+        return Shortfall(
+            NO_UPDATE,
+            f"the model was never updated in {last.samples:,} samples, so the results are those "
+            "of the initial model; raise the budget until a round ends, or check the learning rate",
+        )
+    if run.stop in ("accuracy", "train_loss") or any(
+        (accuracy and row.accuracy >= accuracy) or (loss and row.train_loss <= loss)
+        for row in run.metrics
+    ):
+        return None
+    if (used := _used_share(run)) is not None:
+        text = f"only {int(100 * used)}% of the budget was used: {_cause(run)}"
+        return Shortfall(ENDED_SHORT, text)
+    missed = [f"accuracy {accuracy:g} (it ended at {last.accuracy:.4g})"] if accuracy else []
+    missed += [f"training loss {loss:g} (it ended at {last.train_loss:.4g})"] if loss else []
+    text = f"the budget ended before the run reached {' or '.join(missed)}"
+    if accuracy and not loss and math.isnan(last.accuracy):
+        text = "budget.accuracy has no effect, since the problem has no accuracy"
+    return Shortfall(MISSED_TARGET, text) if missed else None
+
+
+def stop_text(run: History) -> str:
+    """Return the reason why a run stopped, in words."""
+    label = run.shortfall.label if run.shortfall else None
+    if label == ENDED_SHORT:
+        return f"before the budget was spent: {_cause(run)}"
+    text = _STOPS.get(run.stop, run.stop)
+    if run.stop == "samples" and run.metrics and _shares(run)["epochs"] > _shares(run)["samples"]:
+        text = "epoch budget reached"
+    before = {NO_UPDATE: " before the first update", MISSED_TARGET: " before the target"}
+    return text + before.get(label or "", "")
+
+
+def tally(labels: Sequence[str | None]) -> str:
+    """Summarize one label per seed, or None, in a phrase such as "2 of 3 missed the target"."""
+    return ", ".join(
+        f"{count} of {len(labels)} " * (count < len(labels)) + label
+        for label, count in Counter(filter(None, labels)).items()
+    )
+
+
+def shortfall_note(name: str, seeds: Sequence[Shortfall | None]) -> list[str]:
+    """Return a note for a caption if any seed of a group fell short, without the advice."""
+    short = [found.text.partition(";")[0] for found in seeds if found]
+    count = f", {len(short)} of {len(seeds)} seeds" * (len(seeds) > 1)
+    return [f"{name}{count}: {text}" for text in short[:1]]
+
+
+def _shares(run: History) -> dict[str, float]:
+    """Return the fraction of each limit that a run used, or 0 if it has no such limit."""
+    last, budget = run.metrics[-1], run.description.config["budget"]
+    used = {"samples": last.samples, "epochs": last.epoch, "seconds": last.seconds}
+    return {name: value / budget[name] if budget.get(name) else 0 for name, value in used.items()}
+
+
+def _used_share(run: History) -> float | None:
+    """Return the fraction of the budget that was used, if a whole round of it was left."""
+    share, gradients = max(_shares(run).values()), len(run.trace.gradients)
+    if run.stop == "seconds" or not gradients:
+        return None
+    # Budgets are rounded down to whole rounds. A truncated trace only widens this allowance.
+    return share if share * (1 + run.description.workers / gradients) < 1 + 1e-9 else None
+
+
+def _cause(run: History) -> str:
+    kinds = {FAULT_KINDS[kind] for kind in run.trace.faults["kind"].tolist()}
+    if kinds - {"slow"}:
+        return "workers were absent for part of the run"
+    return "the method stopped requesting gradients, or cancelled some"

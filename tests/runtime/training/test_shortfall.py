@@ -1,0 +1,105 @@
+"""A run says when it did not do what was asked, and when a setting had no effect."""
+
+import math
+from dataclasses import dataclass
+
+import pytest
+
+import offbeat
+from offbeat import Budget, Cluster
+from offbeat.cli import main
+from offbeat.cluster import Fault
+from offbeat.compare import compare
+from offbeat.experiments.outcome import stop_text
+from offbeat.experiments.runs import load_run
+from offbeat.methods import SCAFFOLD, AllReduceSGD, AsyncSGD, FedAvg, FedBuff, FedProx, SyncSGD
+from offbeat.problems import LeastSquares
+from offbeat.report.runs.curves import chart_of
+from offbeat.report.runs.ranking import rankings
+
+
+@dataclass(frozen=True, kw_only=True)
+class Recording(offbeat.Method):
+    async def step(self, node):
+        gradient = await node.gradient()
+        node.record("gradient_norm", gradient.vector.norm())
+        node.apply(gradient)
+
+
+def simulate(method, faults=(), workers=4, problem=None, **budget):
+    cluster = Cluster(workers=workers, faults=faults)
+    return offbeat.simulate(
+        method, problem, cluster=cluster, budget=Budget(**budget), evaluate_every=640
+    )
+
+
+@pytest.mark.parametrize("method", [FedAvg(), FedProx(), SCAFFOLD(), FedBuff()], ids=str)
+def test_a_federated_run_without_a_round_says_so(method):
+    run = simulate(method, workers=50, samples=1600)
+    assert run.metrics[-1].loss == run.metrics[0].loss
+    assert run.shortfall.label == "never updated"
+    assert run.shortfall.text in run.notes
+    assert stop_text(run) == "sample budget reached before the first update"
+
+
+def test_a_lost_share_of_the_budget_is_reported_but_rounding_is_not(tmp_path):
+    crash = (Fault(kind="crash", rank=1, at=1e-6),)
+    simulate(SyncSGD(), crash, samples=1280).save(tmp_path)
+    run = load_run(tmp_path)
+    assert run.shortfall.label == "ended short"
+    assert "ended short" in repr(run)
+    text = "only 75% of the budget was used: workers were absent for part of the run"
+    assert run.notes.count(text) == 1
+    assert stop_text(run).startswith("before the budget was spent")
+    assert simulate(AsyncSGD(), crash, samples=1280).shortfall is None
+    rounded = simulate(AllReduceSGD(), samples=255)
+    assert rounded.metrics[-1].samples < 200
+    assert rounded.shortfall is None
+
+
+def test_a_missed_target_is_reported():
+    run = simulate(AllReduceSGD(), epochs=1, train_loss=0.01)
+    assert run.shortfall.label == "missed the target"
+    assert f"training loss 0.01 (it ended at {run.metrics[-1].train_loss:.4g})" in run.notes[-1]
+    assert stop_text(run) == "epoch budget reached before the target"
+    setup = rankings(run)[0].table.setup
+    assert "Budget: 1 epochs or training loss 0.01, whichever comes first." in setup
+    assert simulate(AllReduceSGD(), epochs=5, train_loss=2.25).shortfall is None
+
+
+def test_tables_captions_and_legends_mark_such_runs():
+    experiment = simulate(FedAvg(), workers=50, samples=1600).experiment
+    result = compare([FedAvg(), AsyncSGD()], experiment, tune="none", seeds=[0, 1])
+    table, (ranking,) = result.table(), rankings(result)
+    assert [row[2].endswith(", never updated") for row in table.rows] == [True, False]
+    assert "FedAvg, 2 of 2 seeds: the model was never updated in 1,600 samples" in table.note
+    assert [row["shortfall"] for row in result.rows()] == ["never updated"] * 2 + [""] * 2
+    assert ranking.answer.endswith("FedAvg: never updated.")
+    (panel,) = chart_of(ranking, ["loss"]).panels
+    assert [series.label for series in panel.series] == ["FedAvg (never updated)", "AsyncSGD"]
+
+
+def test_settings_without_effect_get_a_notice(tmp_path, capsys):
+    table = tmp_path / "sites.csv"
+    table.write_text("site,x,y\n" + "".join(f"s{k % 4},{k % 7},{k % 2}\n" for k in range(200)))
+    options = ["--method", "FedAvg", "--workers", "4", "--budget.samples", "512"]
+    options += ["--problem", "CSV", "--problem.path", str(table), "--problem.group", "site"]
+    for k, (command, is_told) in enumerate(
+        [
+            (["simulate", "--optimizer.lr", "0.1"], True),
+            (["simulate", "--optimizer.lr", "0.1", "--partition", "ByGroup"], False),
+            (["sweep", "--over", "seed=0", "--jobs", "1"], True),
+        ]
+    ):
+        assert main([*command, *options, "--out", str(tmp_path / str(k))]) == 0
+        assert ("IID ignores the problem's groups" in "".join(capsys.readouterr())) == is_told
+    late = (Fault(kind="slow", rank=0, at=50, factor=2),)
+    fault, accuracy = simulate(AsyncSGD(), late, 2, LeastSquares(), samples=64, accuracy=0.9).notes
+    assert fault.startswith("the slow fault at 50 s did not affect training")
+    assert accuracy == "budget.accuracy has no effect, since the problem has no accuracy"
+
+
+def test_a_recorded_metric_is_nan_before_its_first_value():
+    first, last = (row["gradient_norm"] for row in simulate(Recording(), samples=128).metrics)
+    assert math.isnan(first)
+    assert last > 0
