@@ -38,6 +38,10 @@ class DESLOC(LocalSGD):
     With Adam, equal periods give Local Adam. Step counters, and other states that do not have their
     parameter's shape, stay local.
 
+    If Adam's first moment is averaged more often than its second, a worker can get a first moment
+    for a parameter whose second moment is still zero, such as the embedding of a token that it has
+    not seen. Its step is then about lr * exp_avg / eps. Use equal periods or a larger eps.
+
     Args:
         local_steps: H, the period of the parameters.
         state_steps: H_s by state name, such as {"exp_avg": 64, "exp_avg_sq": 128}. Other states
