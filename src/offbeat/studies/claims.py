@@ -258,7 +258,8 @@ def _compare(data: Measurements, claim: Claim, group: Group) -> tuple[Values, st
     if isinstance(claim.than, int | float):
         part, point = group[0]
         text = summarize(data, part, point, claim.measure, spread=False)
-        name = f" ({describe(data.study, point)})" if point else ""
+        axes = _relevant_axes(data, claim.measure, part, point)
+        name = f" ({describe(data.study, point, axes)})" if axes else ""
         limit = number(claim.than, data.study.measure(part, claim.measure).unit)
         return values[0] - claim.factor * claim.than, f"was {text}{name} against {limit}"
     count = min(map(len, values))
@@ -284,12 +285,28 @@ def _trend(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]
     return change, f"went from {first} to {last}"
 
 
+def _relevant_axes(data: Measurements, measure: str, part: str, point: Point) -> list[str]:
+    """Return a point's axes, without those that a measure such as `max(across(...))` spans."""
+    own, axes = data.values(part, point, measure), list[str]()
+    for axis in point:
+        others = select(data.study, {"part": part}, {a: v for a, v in point.items() if a != axis})
+        if len(others) < 2 or any((data.values(part, p, measure) != own).any() for p in others):
+            axes.append(axis)
+    return axes
+
+
 def _contrast(data: Measurements, measure: str, *pair: tuple[str, Point]) -> list[str]:
     """Format two means. The second is labelled only with what distinguishes it."""
     study = data.study
     if pair[0][0] == pair[1][0]:
         first, second = (point for _, point in pair)
-        names = [describe(study, first), describe(study, second, varying([first, second]))]
+        differing = varying([first, second])
+        shown = {
+            *differing,
+            *(a for member in pair for a in _relevant_axes(data, measure, *member)),
+        }
+        axes = [axis for axis in first if axis in shown]
+        names = [describe(study, first, axes), describe(study, second, differing)]
     else:
         names = [", ".join(filter(None, [part, describe(study, point)])) for part, point in pair]
     return [

@@ -191,7 +191,7 @@ claims:
     of: {arm: DiLoCo, inner: AdamW}
     is: higher
     than: 2
-  - claim: At 25 Gbit/s, all-reduce reaches that loss sooner
+  - claim: At 25 Gbit/s, all-reduce reaches the final loss of DiLoCo with AdamW sooner than DiLoCo does
     headline: true
     measure: fast
     of: {arm: DiLoCo, inner: AdamW}
@@ -204,7 +204,7 @@ claims:
     is: lower
     than: {arm: Accumulated all-reduce}
     negligible: 0.01
-  - claim: With either optimizer, DiLoCo ends below one worker that has as much time as it takes at 1 Gbit/s
+  - claim: With either optimizer, DiLoCo ends below one worker that has as much time as DiLoCo takes at 1 Gbit/s
     measure: loss
     of: {arm: DiLoCo}
     is: lower
@@ -215,7 +215,7 @@ claims:
     of: {arm: DiLoCo}
     is: higher
     than: 1.2
-  - claim: It also does so by training loss, which overfitting cannot mask
+  - claim: With either optimizer, DiLoCo needs over 1.2 times all-reduce's steps for its final training loss
     measure: train_ratio
     of: {arm: DiLoCo}
     is: higher
@@ -245,13 +245,13 @@ claims:
     is: lower
     than: {arm: One worker}
     negligible: 0.01
-  - claim: The outer optimizer alone does not explain that, as DiLoCo also ends below one-worker DiLoCo
+  - claim: The outer optimizer alone does not explain DiLoCo's gain over one worker, as DiLoCo ends below one-worker DiLoCo
     measure: loss
     of: {arm: DiLoCo}
     is: lower
     than: {arm: One-worker DiLoCo}
     negligible: 0.01
-  - claim: Every other method ends below one worker
+  - claim: Local SGD, Streaming DiLoCo, SparseLoCo, DES-LOC, SPARTA, SGP, PowerSGD and DeMo end below one worker
     measure: loss
     of:
       arm: [Local SGD, Streaming DiLoCo, SparseLoCo, DES-LOC (lr only), SPARTA (lr only), SGP (lr only), PowerSGD (lr only), DeMo (lr only)]
@@ -306,6 +306,15 @@ claims:
     than: {arm: DiLoCo}
     margin: -0.02
 figures:
+  steps:
+    title: Steps for the same training loss against traffic
+    caption: The step ratio is relative to all-reduce with the same inner optimizer.
+    kind: scatter
+    of: {arm: [All-reduce, Local SGD, DiLoCo, Default DiLoCo (lr only), Streaming DiLoCo, SparseLoCo, SGP (lr only), DeMo (lr only)]}
+    x: sent
+    y: train_ratio
+    panels: inner
+    log: x
   communication: {title: Loss gap and step ratio against traffic, kind: scatter, x: sent, y: [gap, step_ratio], panels: inner, log: x}
   times: {title: Speedup over all-reduce to the same loss, kind: bar, x: arm, y: [slow, medium, fast]}
   reference: {title: Final loss of all-reduce against the length of its schedule, of: {part: reference}, x: length, y: loss, log: x}
@@ -316,6 +325,7 @@ figures:
     x: epoch
     y: [loss, train_loss]
     panels: inner
+    limits: [1.3, 2.6]
 published:
   - source: Thérien et al. 2025, MuLoCo's project page
     note: >-

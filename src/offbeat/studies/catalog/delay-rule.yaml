@@ -81,7 +81,7 @@ parts:
         value: log2(limit / ref('limit', arm='SGD', staleness='no delay'))
         label: log₂ of the limit over that of plain SGD without delay
   large:
-    title: The same with a large batch, where curvature rather than noise sets the limit
+    title: Fit against the effective rate with a large batch, where curvature rather than noise sets the limit
     settings:
       <<: *steps
       let: {updates: *updates, large_batch: {smoke: 32, quick: 128, default: 256}, rate_scale: 1}
@@ -193,19 +193,19 @@ parts:
       fits: {value: 1 if best('train_loss') <= target else 0, label: runs that fit the data, unit: "%"}
 claims:
   # The limit is the same at every rate, so these claims select one.
-  - claim: The rule predicts the largest learning rate of asynchronous SGD, which is 0.75 to 3 times the predicted one
+  - claim: The largest learning rate of asynchronous SGD is 0.75 to 3 times the one that the 2τ + 1 rule predicts
     measure: error
     of: {arm: SGD, staleness: [8 workers, {quick: omit, default: 32 workers}], rate: min}
     <<: &predicted {is: close, than: 0.585, margin: 1}
-  - claim: It does so for a constant delay
+  - claim: The rule predicts the largest learning rate of SGD with a constant delay
     measure: error
     of: {arm: SGD, staleness: [delay 1, delay 7, {quick: omit, default: delay 31}], rate: min}
     <<: *predicted
-  - claim: It does so with a warm-up, so the first steps are not the cause
+  - claim: The rule predicts the largest learning rate of SGD with a warm-up
     measure: error
     of: {arm: SGD with warm-up, staleness: [delay 7, {quick: omit, default: delay 31}, 8 workers], rate: min}
     <<: *predicted
-  - claim: It does so when staleness varies widely
+  - claim: The rule predicts the largest learning rate of SGD when staleness varies widely
     measure: error
     of: {arm: SGD, staleness: ["8 workers, exponential", "8 workers, straggler"], rate: min}
     <<: *predicted
@@ -234,13 +234,13 @@ claims:
     measure: error
     of: {arm: Momentum 0.9, staleness: [delay 1, delay 7, 8 workers, {quick: omit, default: 32 workers}], rate: min}
     <<: *predicted
-  - {claim: It does so with a large batch, measure: error, of: &large {part: large, arm: SGD, staleness: [delay 1, delay 7, 8 workers], rate: min}, <<: *predicted}
+  - {claim: The rule predicts the largest learning rate of SGD with a large batch, measure: error, of: &large {part: large, arm: SGD, staleness: [delay 1, delay 7, 8 workers], rate: min}, <<: *predicted}
   - {claim: The rule predicts the largest learning rate with momentum and a large batch, headline: true, measure: error, of: {<<: *large, arm: Momentum 0.9}, <<: *predicted}
-  - claim: It does so with a large batch and momentum, starting from 1 − β times the limit of plain SGD
+  - claim: The rule predicts the largest learning rate with a large batch and momentum, starting from 1 − β times the limit of plain SGD
     measure: plain_error
     of: {<<: *large, arm: Momentum 0.9}
     <<: *predicted
-  - {claim: It does so for Adam, measure: error, of: {arm: Adam, staleness: [delay 1, delay 7, 8 workers], rate: min}, <<: *predicted}
+  - {claim: The rule predicts the largest learning rate of Adam, measure: error, of: {arm: Adam, staleness: [delay 1, delay 7, 8 workers], rate: min}, <<: *predicted}
   - {claim: "The runs are long enough to tell, as some rate removes half of the loss at every staleness", measure: best_fit, of: {rate: min}, is: higher, than: 0.5}
   - {claim: "Without delay, sharpness ends within 10% of 2 / learning rate", measure: over_limit, of: {part: edge}, is: close, than: 1, margin: 0.1}
   - claim: With a constant delay, sharpness settles within 20% of the stability limit
@@ -248,14 +248,14 @@ claims:
     measure: over_limit
     of: &settled {part: sharpness, arm: [GD, Delay 1, Delay 3, {quick: omit, default: Delay 7}], duration: {quick: max, default: [40, 60]}}
     <<: &near {is: close, than: 1, margin: 0.2}
-  - {claim: "It settles within 20% of 2 / effective rate, as the rule predicts", measure: over_rule, of: *settled, <<: *near}
+  - {claim: "With a constant delay, sharpness settles within 20% of 2 / effective rate, as the rule predicts", measure: over_rule, of: *settled, <<: *near}
   - claim: Relative to its stability limit, delayed GD settles within 0.15 of GD without delay
     measure: over_limit
     of: *settled
     is: close
     than: {arm: GD}
     margin: 0.15
-  - claim: The delay is the cause, as GD at the same learning rate ends at least a quarter sharper
+  - claim: At the same learning rate, GD without delay ends at least a quarter sharper than with delay 3
     measure: eigenvalue
     of: {part: sharpness, arm: GD at delay 3's rate, duration: max}
     is: higher
@@ -269,7 +269,7 @@ claims:
     measure: over_gd
     of: {part: sharpness, arm: [4 workers, "4 workers, exponential"], duration: max}
     <<: *predicted
-  - claim: Random staleness changes that sharpness by less than a quarter, against a constant delay at the same batch size
+  - claim: Random staleness changes the final sharpness by less than a quarter, against a constant delay at the same batch size
     measure: over_gd
     of: {part: sharpness, arm: [4 workers, "4 workers, exponential"], duration: max}
     is: close
@@ -287,7 +287,7 @@ claims:
     is: higher
     than: {arm: GD at delay 7's rate}
     margin: 0.04
-  - {claim: The match extends to large effective rates, measure: excess, of: {part: bias, arm: Delay 7, rate: {quick: [1.2], default: [0.6, 1.2]}}, <<: *as_gd}
+  - {claim: "At large effective rates, delayed GD has the bias of GD, within 1 point of test loss", measure: excess, of: {part: bias, arm: Delay 7, rate: {quick: [1.2], default: [0.6, 1.2]}}, <<: *as_gd}
   - claim: With momentum 0.9, delay 7 acts as a rate 33 / 19 times larger, not 15 times
     measure: excess
     of: {part: bias, arm: "Momentum, delay 7", rate: *small}
@@ -311,9 +311,18 @@ claims:
     than: {arm: "SGD, batch 1"}
   - {claim: ASGD has the bias of SGD at the effective rate and 15 times the batch size, measure: excess, of: *asgd, <<: *as_sgd, than: {arm: "SGD, batch 15"}}
 figures:
+  limit:
+    smoke: omit
+    default:
+      title: Fit of plain SGD against the effective rate
+      caption: If the rule were exact, the curves would fall at the same effective rate.
+      of: {arm: SGD, staleness: [no delay, delay 1, delay 7, 8 workers]}
+      x: rate
+      y: fit
+      log: x
   stability:
     title: Fit against the effective rate
-    caption: Where the rule holds, the curves of a panel fall at the same rate.
+    caption: The fit score is the fraction of the initial loss that training removes. Where the rule holds, the curves of a panel fall at the same rate.
     x: rate
     y: fit
     panels: arm

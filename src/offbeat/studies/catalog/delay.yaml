@@ -226,17 +226,17 @@ claims:
     is: higher
     than: {warmup: no warm-up}
     negligible: 0.2
-  - claim: Gradient variance sets the limit under delay, as 16 times the batch size more than doubles it
+  - claim: Gradient variance sets the largest stable learning rate under delay, as 16 times the batch size more than doubles that rate
     headline: true
     measure: gain
     of: &large {part: tolerance, delay: 8, batch_size: max, multiple: 1}
     is: higher
     than: 1
-  - {claim: "Without delay, it more than doubles the limit", measure: gain, of: {<<: *large, delay: 0}, is: higher, than: 1}
+  - {claim: "Without delay, 16 times the batch size more than doubles the largest stable learning rate", measure: gain, of: {<<: *large, delay: 0}, is: higher, than: 1}
   - {claim: Delay costs a larger batch more of its stable learning rate, measure: cost, of: *large, is: higher, than: {batch_size: min}, negligible: 1}
   - {claim: Gradient variance is highest at the start of training, measure: variance, of: {part: early, step: min}, is: higher, than: {step: {quick: [100, 400], default: [200, 800, 3200]}}}
   - {claim: Tuned momentum SGD stays below 90% accuracy beyond delay 32, headline: true, measure: accuracy, of: {part: momentum, arm: Tuned, lag: &beyond {quick: [128], default: [128, 256]}}, is: lower, than: 0.9}
-  - claim: At the published learning rates, those delays cost over 2 points against no delay
+  - claim: At the published learning rates, delays beyond 32 cost momentum SGD over 2 points against no delay
     measure: accuracy
     of: {part: momentum, arm: Published rate, lag: *beyond}
     is: lower

@@ -1,7 +1,7 @@
 question: How often do lock-free updates collide, and how much memory does a shared model take?
 description: >-
   {% if has('collisions', 'steps') %}Simulated Hogwild! workers train linear SVMs of increasing density and a dense
-  MLP. An update collides if another worker wrote the coordinate after it was read, and is lost if it is
+  MLP. A write to one coordinate collides if another worker wrote that coordinate after it was read, and is lost if it is
   overwritten.{% endif %} {% if has('memory', 'largest') %}Real processes train a shared PyTorch model while their
   memory is sampled.{% endif %}
 notes:
@@ -96,7 +96,7 @@ parts:
     measures: {memory: *peak}
 labels: {megabytes: model MB, step: step size, loss: objective}
 claims:
-  - claim: With 10 workers, updates to sparse SVMs collide less than a fifth as often as updates to a dense MLP
+  - claim: With 10 workers, single writes to sparse SVMs collide less than a fifth as often as writes to a dense MLP
     measure: collided
     of: {arm: [SVM 0.1% dense, SVM 1% dense], workers: 10}
     is: lower
@@ -119,7 +119,7 @@ claims:
     of: {part: steps, workers: [10, 40], step: 0.01}
     is: lower
     than: 1.1
-  - claim: In the part on step sizes, most updates of 10 workers collide
+  - claim: Even at the smallest step size, most writes of 10 workers to the dense MLP collide
     measure: collided
     of: {part: steps, workers: 10, step: min}
     is: higher

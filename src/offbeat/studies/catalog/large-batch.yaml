@@ -143,7 +143,7 @@ claims:
     is: higher
     than: {shape: Warm-up + cosine}
     margin: -0.01
-  - claim: With a fixed learning rate, the other optimizers lose less accuracy than momentum SGD
+  - claim: With a fixed learning rate, AdamW, LARS and LAMB lose less accuracy than momentum SGD
     measure: drop
     of: {part: fixed, arm: [AdamW, LARS, LAMB], batch_size: max}
     is: lower

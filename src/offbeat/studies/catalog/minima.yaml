@@ -128,7 +128,7 @@ claims:
     is: close
     than: 1
     margin: 0.1
-  - claim: Without staleness, a larger learning rate lowers the top eigenvalue too
+  - claim: Without staleness, a larger learning rate lowers the top eigenvalue
     headline: true
     measure: eigenvalue
     of: {part: rates, arm: SGD, lr: [0.025, 0.05, 0.1, 0.2, 0.4]}

@@ -105,7 +105,7 @@ claims:
     of: {arm: Averaged ASGD, passes: 1}
     is: lower
     than: {arm: ASGD}
-  - claim: Without staleness too, one averaged pass of the neural network comes within 2% of the test loss of several passes
+  - claim: Without staleness, one averaged pass of the neural network comes within 2% of the test loss of several passes
     measure: loss
     of: {arm: SGD, model: Neural network, passes: max}
     is: higher

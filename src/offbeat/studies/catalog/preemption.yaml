@@ -129,7 +129,7 @@ claims:
     of: &tolerant {part: steady, arm: [Elastic all-reduce, Elastic DiLoCo, Decoupled DiLoCo, Asynchronous server, AD-PSGD]}
     is: higher
     than: 0.95
-  - claim: Faults raise their test loss by less than 5%
+  - claim: Faults raise the test loss of elastic and asynchronous methods by less than 5%
     measure: final_loss
     of: {<<: *tolerant, part: main}
     is: lower

@@ -188,14 +188,14 @@ parts:
 claims:
   # Measures over all rates or graphs are the same at each, so these claims select one.
   - {claim: Effective neighbors predict the best learning rate better than the spectral gap, measure: lead, of: &any {arm: Clique, rate: min}, is: higher, than: 0}
-  - {claim: They do so at decays 0.5 and 0.99 too, measure: least_lead, of: *any, is: higher, than: 0}
-  - {claim: "They predict it well, with a correlation of logarithms above 0.8", measure: by_neighbors, of: *any, is: higher, than: 0.8}
+  - {claim: "At decays 0.5 and 0.99, effective neighbors predict the best learning rate better than the spectral gap", measure: least_lead, of: *any, is: higher, than: 0}
+  - {claim: "Effective neighbors predict the best learning rate well, with a correlation of logarithms above 0.8", measure: by_neighbors, of: *any, is: higher, than: 0.8}
   - claim: Two cliques have a larger best learning rate than the star and the lazy graph, despite a smaller spectral gap
     measure: best_rate
     of: {arm: Two cliques, rate: min}
     is: higher
     than: {arm: [Star, Lazy]}
-  - claim: Degree does not explain the order, as the ring has a larger best learning rate than the lazy graph, with half the neighbors
+  - claim: Degree does not explain the best learning rate, as the ring has a larger best learning rate than the lazy graph, with half the neighbors
     measure: best_rate
     of: {arm: Ring, rate: min}
     is: higher
@@ -207,9 +207,9 @@ claims:
     measure: relative_eigenvalue
     of: {part: main, shards: IID}
     <<: &rises {is: increasing, along: neighbors, negligible: 0.1}
-  - {claim: They do so with non-IID shards, measure: relative_eigenvalue, of: {part: main, shards: non-IID}, <<: *rises}
-  - {claim: They are also flatter after normalizing for parameter scale, measure: relative_normalized, of: {part: main}, <<: *rises}
-  - {claim: They have a lower held-out loss at equal training loss, measure: loss_at_target, of: {part: main}, <<: *rises, negligible: 0.02}
+  - {claim: "At their own rates and with non-IID shards, graphs with fewer effective neighbors reach flatter minima", measure: relative_eigenvalue, of: {part: main, shards: non-IID}, <<: *rises}
+  - {claim: Graphs with fewer effective neighbors reach flatter minima after normalizing for parameter scale, measure: relative_normalized, of: {part: main}, <<: *rises}
+  - {claim: Graphs with fewer effective neighbors have a lower held-out loss at equal training loss, measure: loss_at_target, of: {part: main}, <<: *rises, negligible: 0.02}
   - {claim: Graphs with fewer effective neighbors reach a larger parameter norm, headline: true, measure: relative_norm, of: {part: main}, <<: *rises, is: decreasing, negligible: 0.02}
   - claim: The graph matters beyond its learning rate, as the star and the ring are flatter than a clique at the same rate
     headline: true
@@ -218,22 +218,22 @@ claims:
     is: lower
     than: 1
     negligible: 0.1
-  - {claim: They also have a larger parameter norm than that clique, measure: norm_ratio, of: *sparse, is: higher, than: 1, negligible: 0.02}
-  - claim: Gradient noise does not explain the flatness, as the star and the ring are flatter than SGD with as much noise as their workers
+  - {claim: The star and the ring have a larger parameter norm than a clique at the same rate, measure: norm_ratio, of: *sparse, is: higher, than: 1, negligible: 0.02}
+  - claim: Gradient noise does not explain the flatness of sparse graphs, as the star and the ring are flatter than SGD with as much noise as their workers
     headline: true
     measure: eigenvalue_ratio
     of: {part: noise, arm: [Star, Ring]}
     is: lower
     than: 1
     negligible: 0.1
-  - {claim: They also have a larger parameter norm than that SGD, measure: norm_ratio, of: {part: noise, arm: [Star, Ring]}, is: higher, than: 1, negligible: 0.02}
-  - claim: Averaging does not explain the flatness, as one worker's model is also flatter than a clique's after as many steps
+  - {claim: The star and the ring have a larger parameter norm than SGD with as much noise as their workers, measure: norm_ratio, of: {part: noise, arm: [Star, Ring]}, is: higher, than: 1, negligible: 0.02}
+  - claim: Averaging does not explain the flatness of sparse graphs, as one worker's model is flatter than a clique's after as many steps
     measure: eigenvalue
     of: {part: single, evaluated: one worker}
     is: lower
     than: {evaluated: {smoke: average, default: clique}}
-  - {claim: One worker's model is less than a quarter sharper than the average, measure: over_average, of: {part: single, evaluated: one worker}, is: lower, than: 1.25}
-  - {claim: "On these links, the ring reaches the target loss sooner than the clique", measure: time, of: {part: main, arm: Ring}, is: lower, than: {arm: Clique}}
+  - {claim: One worker's model is less than a quarter sharper than the average of all workers' models, measure: over_average, of: {part: single, evaluated: one worker}, is: lower, than: 1.25}
+  - {claim: "On the simulated links, the ring reaches the target loss sooner than the clique", measure: time, of: {part: main, arm: Ring}, is: lower, than: {arm: Clique}}
 figures:
   rates: {title: Training loss against the learning rate, x: rate, y: final, log: [x, y]}
   neighbors: {title: The best learning rate against effective neighbors, kind: scatter, of: {rate: min}, x: neighbors, y: best_rate, log: [x, y]}
