@@ -1,8 +1,6 @@
-"""Optimizers without torch's compiler around them."""
+"""Shortcuts around `optimizer.step`: the same results, and no hook or patch is skipped."""
 
 import functools
-import subprocess
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -11,37 +9,9 @@ import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from offbeat.tensors.fast_paths import bare_step, compiler_left_out, gradients, is_untouched
-from offbeat.tensors.flat_optimizer import ELEMENTWISE, ParameterOptimizer
+from offbeat.tensors.fast_paths import functional_step, gradients, is_untouched
+from offbeat.tensors.flat_optimizer import ELEMENTWISE, ParameterOptimizer, _fast_step
 from offbeat.tensors.parameters import Layout
-
-SCRIPT = """
-import sys
-import torch
-from torch import nn
-from offbeat.optim import LARS
-from offbeat.tensors.fast_paths import bare_step, compiler_left_out, is_untouched
-from offbeat.tensors.parameters import Layout
-from offbeat.tensors.flat_optimizer import ELEMENTWISE, ParameterOptimizer
-
-for kind in (*ELEMENTWISE, LARS):
-    x = nn.Parameter(torch.ones(3))
-    with compiler_left_out():
-        optimizer = kind([x], lr=0.1)
-    x.grad = torch.ones(3)
-    bare_step(optimizer)()
-    assert (x < 1).all(), kind
-    assert "torch._dynamo" not in sys.modules, kind
-torch.optim.SGD([x], lr=0.1)
-assert "torch._dynamo" in sys.modules
-with compiler_left_out():
-    torch.optim.SGD([x], lr=0.1)
-"""
-
-
-def test_torchs_compiler_is_imported_by_those_only_who_construct_optimizers_elsewhere() -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT], check=True, timeout=120)
-
 
 SGDS = [
     {"momentum": 0.9},
@@ -55,18 +25,23 @@ SGDS = [
     {"momentum": 0.9, "nesterov": True, "maximize": True, "weight_decay": 0.1, "fused": True},
     {"lr": torch.tensor(0.2), "momentum": 0.5},
 ]
-CASES = [*((kind, {}) for kind in ELEMENTWISE), *((torch.optim.SGD, given) for given in SGDS)]
+CASES = [
+    *((kind, {}) for kind in ELEMENTWISE),
+    *((torch.optim.SGD, given) for given in SGDS),
+    (torch.optim.Adam, {"amsgrad": True, "betas": (0.5, 0.6), "eps": 0.1, "weight_decay": 0.1}),
+    (torch.optim.AdamW, {"fused": True, "maximize": True}),
+    (torch.optim.Adagrad, {"lr_decay": 0.1, "initial_accumulator_value": 1.0}),
+    (torch.optim.NAdam, {"decoupled_weight_decay": True, "weight_decay": 0.1}),
+    (torch.optim.RMSprop, {"centered": True, "momentum": 0.5, "foreach": True}),
+]
 
 
 @pytest.mark.parametrize(("kind", "settings"), CASES)
-def test_a_bare_step_has_the_bits_of_the_optimizer_s_own(
-    kind: Any, settings: dict[str, Any]
-) -> None:
+def test_the_functional_step_is_bitwise_identical(kind: Any, settings: dict[str, Any]) -> None:
     ours, theirs = (
         [nn.Parameter(torch.linspace(-1, 1, 37)), nn.Parameter(torch.ones(2, 3))] for _ in range(2)
     )
     bare, own = (kind(tensors, **{"lr": 0.1, **settings}) for tensors in (ours, theirs))
-    step = bare_step(bare)
     for seed in range(4):
         generator = torch.Generator().manual_seed(seed)
         ours[0].grad = torch.randn(37, generator=generator)
@@ -77,7 +52,9 @@ def test_a_bare_step_has_the_bits_of_the_optimizer_s_own(
             theirs[1].grad = ours[1].grad.clone()
         for optimizer in (bare, own):
             optimizer.param_groups[0]["lr"] *= 0.9
-        step()
+        if not functional_step(bare):
+            assert seed < 2 or kind is torch.optim.Rprop  # Only `step` creates state.
+            bare.step()
         own.step()
         assert torch.is_grad_enabled()
         assert all(map(torch.equal, ours, theirs))
@@ -90,19 +67,36 @@ def test_a_bare_step_has_the_bits_of_the_optimizer_s_own(
                 assert torch.equal(torch.as_tensor(state[name]), torch.as_tensor(value))
 
 
+@pytest.mark.parametrize("obstacle", ["new state", "sparse", "complex", "scaler"])
+def test_a_declined_step_changes_no_group(obstacle):
+    dtype = torch.complex64 if obstacle == "complex" else torch.float32
+    first, second = nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(3, dtype=dtype))
+    optimizer = torch.optim.Adam([{"params": [first]}, {"params": [second]}])
+    first.grad, second.grad = torch.ones_like(first), torch.ones_like(second)
+    optimizer.step()
+    if obstacle == "new state":
+        del optimizer.state[second]
+    elif obstacle == "sparse":
+        second.grad = second.grad.to_sparse()
+    elif obstacle == "scaler":
+        optimizer.found_inf = torch.ones(())
+    before = first.clone()
+    assert not functional_step(optimizer)
+    assert first.equal(before)
+
+
 def test_hooks_and_derivatives_of_a_step_are_left_as_they_are() -> None:
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
     seen: list[bool] = []
-    with compiler_left_out():
-        hooked = torch.optim.SGD([x], lr=0.1)
+    hooked = torch.optim.SGD([x], lr=0.1)
     hooked.register_step_pre_hook(lambda *_: seen.append(True))
-    bare_step(hooked)()
+    _fast_step(hooked)()
     assert seen == [True]
     start = torch.ones(3, requires_grad=True)
     moved = start.clone()
     moved.grad = torch.ones(3)
-    bare_step(torch.optim.SGD([moved], lr=0.1, differentiable=True))()
+    _fast_step(torch.optim.SGD([moved], lr=0.1, differentiable=True))()
     assert moved.grad_fn is not None
     assert "AddBackward" in type(moved.grad_fn).__name__
 
@@ -159,6 +153,7 @@ def test_a_class_s_step_that_others_have_patched_runs(
     monkeypatch.setattr(kind, "step", functools.wraps(own)(patched) if wraps else patched)
     step_of(lambda tensors: kind(tensors, lr=0.1))
     assert len(calls) == 1
+    assert not is_untouched(kind([nn.Parameter(torch.ones(1))], lr=0.1))
 
 
 def test_every_optimizer_of_torch_is_untouched_until_somebody_patches_it(
@@ -178,7 +173,7 @@ def test_a_class_s_step_may_be_patched_at_any_time(monkeypatch: pytest.MonkeyPat
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
     optimizer = torch.optim.SGD([x], lr=0.1)
-    step, own = bare_step(optimizer), torch.optim.SGD.step
+    step, own = _fast_step(optimizer), torch.optim.SGD.step
 
     def patched(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -196,7 +191,7 @@ def test_hooks_of_all_optimizers_run_whenever_they_came(kind: Any) -> None:
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
     optimizer = kind([x], lr=0.1)
-    step = bare_step(optimizer)
+    step = _fast_step(optimizer)
     assert is_untouched(optimizer)
     handle = register_optimizer_step_post_hook(lambda optimizer, *_: seen.append(optimizer))
     try:
@@ -218,7 +213,7 @@ def test_a_class_of_one_s_own_may_be_patched_too() -> None:
     calls: list[object] = []
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
-    step = bare_step(Own([x], lr=0.1))
+    step = _fast_step(Own([x], lr=0.1))
     Own.step = lambda *arguments: calls.append(arguments)
     step()
     Own([x], lr=0.1)  # Now torch's hooks are around the new one.
@@ -259,7 +254,7 @@ def test_a_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_a_later_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     parameter = nn.Parameter(torch.ones(3))
     optimizer = torch.optim.SGD([parameter], lr=0.1)
-    step, calls = bare_step(optimizer), []
+    step, calls = _fast_step(optimizer), []
     own: Any = torch.optim.SGD._init_group
 
     def noted(*arguments: Any) -> Any:

@@ -22,7 +22,6 @@ from ..runtime.training.checkpoint import Checkpoint
 from ..runtime.training.world import Progress, World
 from ..system.forks import start_fork_server_early
 from ..system.interrupts import set_sigterm_callback, uninterrupted
-from ..system.parallel import SIMULATOR_IMPORTS
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..util.notices import say
 from .errors import UsageError, one_line, usage_errors
@@ -123,9 +122,7 @@ def checked(experiment: Experiment) -> World:
 def prepare_jobs(jobs: int, experiment: Experiment) -> None:
     """Have processes that will share simulations forked from this one, before it does anything."""
     if is_alone() and jobs > 1:
-        start_fork_server_early(
-            experiment.device, (*SIMULATOR_IMPORTS, *experiment.problem.imports)
-        )
+        start_fork_server_early(experiment.device, experiment.problem.imports)
 
 
 @contextmanager

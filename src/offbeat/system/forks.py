@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import multiprocessing
 import os
 import signal
@@ -21,11 +22,14 @@ from .platforms import is_linux
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext
 
+_COMPILER = "torch._dynamo"
+"""PyTorch imports this when a process creates its first optimizer."""
 PRELOADED = (
     "offbeat.system.fork_server",
     "offbeat.runtime.run.worker.child_process",
     "offbeat.experiments.description",  # It imports all methods.
     "numpy.ctypeslib",  # safetensors imports this on its first write.
+    _COMPILER,
 )
 """Modules imported once before forking. Otherwise each child would spend seconds on them."""
 _SAFE_PATH = "PYTHONSAFEPATH"
@@ -134,6 +138,7 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
     """
     here = count_threads(), count_open_files()
     if is_linux() and all(here) and here == _IMPORTED and torch.device(device).type == "cpu":
+        importlib.import_module(_COMPILER)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.
         resource_tracker.ensure_running()
         with _forked_not_executed():

@@ -30,10 +30,6 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-SIMULATOR_IMPORTS = ("torch._dynamo",)
-"""Modules to preload, which each worker would otherwise import for its first gradient."""
-
-
 class WorkerKilled(RuntimeError):
     """Raised when a worker process exits without returning its result."""
 
@@ -65,7 +61,7 @@ def parallel_map(
         return
     exit_if_importing_main()
     if is_linux():
-        context = start_fork_server((*SIMULATOR_IMPORTS, *imports))
+        context = start_fork_server(imports)
         wait_for_fork_server()
     else:
         # Windows cannot fork, and macOS system libraries are not safe to use after a fork.

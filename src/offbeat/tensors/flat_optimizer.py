@@ -12,7 +12,7 @@ from torch.optim import SGD, Optimizer
 from ..optim.combined import Combined
 from ..optim.delayed import Delayed
 from ..optim.layerwise import Layerwise
-from .fast_paths import bare_step, compiler_left_out, direct_sgd, is_untouched
+from .fast_paths import functional_step, is_simple_sgd, is_untouched, sgd_step_in_c
 from .fused_parameters import Stepped, is_like, join_neighbours, join_states, own_count
 from .parameters import COPIED, Dense, Layout
 
@@ -50,8 +50,7 @@ class ParameterOptimizer:
         self._layout = layout
         self._vector = parameters
         self._tensors = [nn.Parameter(view) for view in layout.views(parameters)]
-        with compiler_left_out():
-            self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
+        self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
         self._only_reads = _only_reads(self.inner)
         self.part: slice | None = None
@@ -63,8 +62,8 @@ class ParameterOptimizer:
         self._arrange(joined=self._may_join and not self.inner.state)
         if self._may_join and not self.joined:
             self.remember(self.remembered())
-        self._step = bare_step(self.inner)
-        self._direct = direct_sgd(self.inner)
+        self._step = _fast_step(self.inner)
+        self._is_simple_sgd = is_simple_sgd(self.inner)
         refusal = self.unusable.get(type(self.inner).__name__)
         if refusal is not None:
             raise ValueError(f"optimizer {type(self.inner).__name__} cannot be used: {refusal}")
@@ -85,8 +84,9 @@ class ParameterOptimizer:
         if (
             isinstance(gradient, Tensor)
             and self._is_one
-            and self._direct
-            and self._direct([gradient])
+            and self._is_simple_sgd
+            and is_untouched(self.inner)
+            and sgd_step_in_c(self.inner, [gradient])
         ):
             self.has_stepped = True
             return
@@ -359,6 +359,13 @@ class OuterOptimizer:
         self._optimizer.step(gradient.to(self.parameters.device))
         torch.autograd.graph.increment_version(self.parameters)  # Not every step of ours counts.
         return self.parameters.to(gradient.device)
+
+
+def _fast_step(optimizer: Optimizer) -> Callable[[], object]:
+    """Return the equivalent of `optimizer.step` that takes the functional shortcut if it can."""
+    if type(optimizer) is Delayed:
+        optimizer._step_wrapped = _fast_step(optimizer.optimizer)
+    return lambda: (is_untouched(optimizer) and functional_step(optimizer)) or optimizer.step()
 
 
 def _without_params(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,7 +21,6 @@ from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.clipping import clipped
 from ...tensors.conv_pool import MAX_THREADS, is_fused
-from ...tensors.fast_paths import compiler_left_out
 from ...tensors.parameters import Layout, Values, trained_parameters
 from ...tensors.vectors import is_reduced_in_parts, stacked_mean
 from ...util.lazy_list import LazyList
@@ -273,8 +272,7 @@ class World:
         if not self.behavior.unused or not (compresses or has_sparse_gradients(self.module)):
             return []
         named = dict(trained_parameters(self.module))
-        with compiler_left_out():
-            groups = self.make_optimizer(named.items()).param_groups
+        groups = self.make_optimizer(named.items()).param_groups
         decayed = {p for group in groups if group.get("weight_decay") for p in group["params"]}
         return [
             f"model: {name} had no gradient on a first batch; in a compressed or sparse gradient "

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ....tensors.fast_paths import direct_sgd, unwrapped_step
-from ....tensors.flat_optimizer import ELEMENTWISE, _only_reads
+from ....tensors.fast_paths import functional_step, has_original_step, is_simple_sgd, sgd_step_in_c
+from ....tensors.flat_optimizer import _only_reads
 from ....tensors.missing import missing_parameters
 from ....tensors.optimizer_state import ExternalOptimizer, OptimizerState
 from ....tensors.parameters import COPIED, Dense, PiecewiseVector, joined
@@ -72,7 +72,8 @@ def modes(optimizer: Optimizer) -> list[dict[str, bool]]:
 
 def _is_intercepted(optimizer: Optimizer) -> bool:
     """Return whether a hook other than the guard's, or a replacement of `step`, sees the steps."""
-    return has_step_hooks(optimizer, ignored=1) or has_replaced_step(optimizer)
+    is_replaced = has_replaced_step(optimizer) or not has_original_step(type(optimizer))
+    return is_replaced or has_step_hooks(optimizer, ignored=1)
 
 
 class OwnOptimizer(ExternalOptimizer):
@@ -92,12 +93,9 @@ class OwnOptimizer(ExternalOptimizer):
         """Another rank's hyperparameters, for steps that this rank takes without data."""
         self._restored: OptimizerState | None = None
         self._scale = 1.0
-        self._class_step = type(optimizer).step
-        # Unwrapping gains nothing for a large model, and was measured to fragment the heap more.
-        may_unwrap = type(optimizer) in ELEMENTWISE and self._vector.nbytes < LARGE
-        self._unwrapped = unwrapped_step(optimizer) if may_unwrap else None
-        """PyTorch's step without its wrappers. It never reassigns hyperparameters or `.data`."""
-        self._direct = direct_sgd(optimizer, ignored_hooks=1)
+        # Shortcuts gain nothing for a large model, and were measured to fragment the heap more.
+        self._is_small = self._vector.nbytes < LARGE
+        self._is_simple_sgd = is_simple_sgd(optimizer)
 
     # Stepping
 
@@ -141,19 +139,18 @@ class OwnOptimizer(ExternalOptimizer):
 
     def _step_inner(self, scale: float) -> None:
         inner, binding = self.inner, self._trained.binding
-        is_plain = type(inner).step is self._class_step and not _is_intercepted(inner)
-        if self._unwrapped and is_plain and scale == 1.0 and not (self._adopted or binding.copied):
+        is_plain = scale == 1.0 and not (self._adopted or binding.copied or _is_intercepted(inner))
+        if self._is_small and is_plain:
             binding.alias(self._vector)
-            if not self._step_directly():
-                self._unwrapped()
-            return
+            if (self._is_simple_sgd and self._step_in_c()) or functional_step(inner):
+                return
         with binding.updating(self._vector), self._settings(scale), self._guard:
             inner.step()
 
-    def _step_directly(self) -> bool:
+    def _step_in_c(self) -> bool:
         """Take a step of SGD on small tensors in C, if possible."""
         group = self.inner.param_groups[0]
-        if self._direct is None or not self._direct([p.grad for p in group["params"]]):
+        if not sgd_step_in_c(self.inner, [p.grad for p in group["params"]]):
             return False
         if not group["fused"]:  # As PyTorch does, so that backward refuses an outdated graph.
             torch.autograd.graph.increment_version(group["params"])
