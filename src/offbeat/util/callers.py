@@ -1,0 +1,50 @@
+"""Tell who is calling: offbeat marks its own calls, and libraries are matched by their modules."""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import TypeVar
+
+T = TypeVar("T")
+OWN_OPTIMIZERS = ContextVar("own_optimizers", default=False)
+"""Whether the optimizers that are being created are a method's, as opposed to the script's."""
+OWN_COLLECTIVES = ContextVar("own_collectives", default=False)
+"""Whether the calls of `torch.distributed` are offbeat's, as opposed to the script's."""
+
+
+@contextmanager
+def marked(variable: ContextVar[T], value: T = True) -> Generator[None]:
+    """Set a context variable for the duration of the block."""
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)
+
+
+def is_called_from(module: str | tuple[str, ...], through: str = "") -> bool:
+    """Return whether a module whose name starts with `module` is on the call stack.
+
+    Args:
+        through: If given, the module must have called this one directly.
+    """
+    callee = ""
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        name = str(frame.f_globals.get("__name__"))
+        if name.startswith(module) and callee.startswith(through):
+            return True
+        callee = name
+    return False
+
+
+def user_line() -> str:
+    """Return `file:line` of the innermost frame outside offbeat and installed packages."""
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
+        module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
+        if not (module.startswith(("offbeat.", "contextlib")) or "-packages/" in file):
+            return f"{file}:{line}"
+    return "an unknown line"

@@ -1,0 +1,76 @@
+"""Declare the private names of a library, so that the loss of one is a clear error."""
+
+from __future__ import annotations
+
+import inspect
+import linecache
+import pkgutil
+import re
+from dataclasses import dataclass, field
+from importlib import metadata
+from typing import Any
+
+
+class MissingName(RuntimeError, ImportError):
+    """The installed version of a library lacks a private name that offbeat uses."""
+
+
+@dataclass(frozen=True, eq=False)
+class Library:
+    """A library, and the range of its versions that is known to have all declared names."""
+
+    package: str
+    versions: str
+    names: list[PrivateName] = field(default_factory=list["PrivateName"])
+
+    def declare(self, owner: str, *names: str) -> list[PrivateName]:
+        """Declare attributes of a module, or of a class such as `torch.amp:GradScaler`."""
+        self.names.extend(declared := [PrivateName(self, owner, name) for name in names])
+        return declared
+
+    def missing(self) -> list[PrivateName]:
+        return [name for name in self.names if not name.exists()]
+
+    def require_all(self) -> None:
+        require(*self.names)
+
+
+@dataclass(frozen=True)
+class PrivateName:
+    library: Library
+    owner: str
+    name: str
+
+    def of(self, instance: object) -> Any:
+        """Return this attribute of an object, or raise `MissingName`."""
+        try:
+            return getattr(instance, self.name)
+        except AttributeError:
+            raise self.error() from None
+
+    def exists(self) -> bool:
+        """Check without an instance. Attributes of instances are looked up in the class's file."""
+        try:
+            owner = pkgutil.resolve_name(self.owner)
+        except (ImportError, AttributeError):
+            return False
+        if hasattr(owner, self.name) or not inspect.isclass(owner):
+            return hasattr(owner, self.name)
+        file: str = getattr(inspect.getmodule(owner), "__file__", "")
+        source = "".join(linecache.getlines(file)) if file.endswith(".py") else ""
+        # A library that was installed without its source cannot be checked.
+        return file.endswith(".pyc") or bool(re.search(rf"[.\"']{self.name}\b", source))
+
+    def error(self) -> MissingName:
+        package, versions = self.library.package, self.library.versions
+        return MissingName(
+            f"offbeat needs {self.owner}.{self.name}, which {package} {metadata.version(package)} "
+            f"lacks; install {package} {versions}, or upgrade offbeat"
+        )
+
+
+def require(*names: PrivateName) -> None:
+    """Raise `MissingName` unless all exist. Call it when a feature starts that would not notice."""
+    for name in names:
+        if not name.exists():
+            raise name.error()
