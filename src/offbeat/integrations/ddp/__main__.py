@@ -2,23 +2,46 @@
 
 from __future__ import annotations
 
+import builtins
 import os
+import pkgutil
 import runpy
 import sys
 import tempfile
+from importlib.machinery import SourceFileLoader, SourcelessFileLoader
+from types import ModuleType
+from typing import Any
 
 from ...util.notices import say
 from .environment import KEEPS_DDP, MARKER
 
 
 def _run(arguments: list[str]) -> None:
+    """Do what `python ARGUMENTS` does.
+
+    `runpy`'s public functions would change `sys.argv[0]`, and use a temporary `__main__`.
+    """
+    run_module: Any = runpy._run_module_as_main  # pyright: ignore[reportAttributeAccessIssue]
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    vars(main).update(__builtins__=builtins, __annotations__={})
     if arguments[0] == "-m":
-        sys.argv = arguments[1:]
-        runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+        sys.argv = ["-m", *arguments[2:]]
+        run_module(arguments[1])
+        return
+    sys.argv, path = arguments, os.path.join(os.getcwd(), arguments[0])
+    entries = 0 if sys.flags.safe_path else 1  # What `-m` has put at the front of the path.
+    if pkgutil.get_importer(path) is not None:  # A directory or a zip file.
+        sys.path[:entries] = [path]
+        run_module("__main__", alter_argv=False)
+        return
+    sys.path[:entries] = [os.path.dirname(os.path.realpath(path))] * entries
+    kind = SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader
+    loader: Any = kind("__main__", path)
+    vars(main).update(__file__=path, __cached__=None, __loader__=loader)
+    if kind is SourceFileLoader:  # `get_code` would also write bytecode.
+        exec(loader.source_to_code(loader.get_data(path), path), vars(main))
     else:
-        sys.argv = arguments
-        sys.path[0] = os.path.dirname(os.path.realpath(arguments[0]))
-        runpy.run_path(arguments[0], run_name="__main__")
+        exec(loader.get_code("__main__"), vars(main))
 
 
 def _finish(*, succeeded: bool) -> None:
