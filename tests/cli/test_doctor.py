@@ -9,6 +9,7 @@ from offbeat.cli import main
 from offbeat.cli.commands.doctor import EXTENSIONS
 from offbeat.methods import LocalSGD
 from offbeat.testing.jobs import backend_for
+from offbeat.util.torch_private import JOINABLES
 
 RUNS = count()
 
@@ -24,8 +25,11 @@ class Unrepeatable(LocalSGD):
 def test_doctor_prints_versions_and_names_the_methods_that_differ(monkeypatch, capsys):
     methods = {"LocalSGD": LocalSGD, "Unrepeatable": Unrepeatable}
     monkeypatch.setattr("offbeat.cli.commands.doctor.METHODS", methods)
+    monkeypatch.setitem(vars(JOINABLES), "name", "_renamed")
     assert main(["doctor"]) == 1
     output = " ".join(capsys.readouterr().out.split())
+    assert output.count("offbeat needs") == 2  # It is repeated in the report.
+    assert "private names FAILED offbeat needs torch.distributed.algorithms.join" in output
     assert " torch 2." in output
     assert "local updates ok, 1 of 1 methods match faulty FAILED, 0 of 1 methods match" in output
     assert output.endswith("```")
@@ -43,6 +47,7 @@ def test_doctor_reports_each_job_and_rejects_a_single_rank(monkeypatch, capsys):
     monkeypatch.setattr("offbeat.cli.commands.doctor.check_job", check_job)
     assert main(["doctor", "--ranks", "3"]) == 1
     output = " ".join(capsys.readouterr().out.split())
+    assert "private names ok" in output
     assert "launch ok, DeMo distribute FAILED, DeMo: training hangs" in output
     assert main(["doctor", "--ranks", "1"]) == 2
     assert "--ranks is 1; it must be 0 or at least 2" in capsys.readouterr().err

@@ -292,17 +292,31 @@ def functional_update():
     split_update(FunctionalSGD)
 
 
-def resumed_on_one_rank(prepare=lambda optimizer: optimizer):
-    optimizer = prepare(SGD((model := DDP(mlp())).parameters(), 0.1))
+def prepare_optimizer(optimizer):
+    """Has the name of the function in which Accelerate reloads state without resuming."""
     if dist.get_rank() == 0:
         optimizer.load_state_dict(optimizer.state_dict())
-    train(model, optimizer)
+    return optimizer
+
+
+def resumed_on_one_rank(prepare=lambda optimizer: optimizer):
+    optimizer = prepare(SGD((model := DDP(mlp())).parameters(), 0.1))
+    train(model, prepare_optimizer(optimizer))
 
 
 def accelerated_and_resumed_on_one_rank():
     from accelerate import Accelerator
 
     resumed_on_one_rank(Accelerator(cpu=True).prepare)
+
+
+def averaging_optimizer():
+    """This optimizer never calls `Optimizer.__init__`."""
+    from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
+    from torch.distributed.optim import PostLocalSGDOptimizer
+
+    inner = SGD((model := DDP(mlp())).parameters(), 0.1)
+    train(model, PostLocalSGDOptimizer(inner, PeriodicModelAverager(2)))
 
 
 def a_subgroup():
@@ -317,6 +331,7 @@ REFUSED = {
     alternating_optimizers: "alternates with another optimizer",
     sharded_optimizer: "ZeroRedundancyOptimizer needs the same gradient",
     split_update: r"SplitSGD needs the same .* all_reduce in step\(\), at .*ddp_scripts.py:\d+",
+    averaging_optimizer: "PostLocalSGDOptimizer needs the same gradient",
     functional_update: "FunctionalSGD needs the same gradient",
     resumed_on_one_rank: "rank 0 loaded optimizer state, but rank 1 did not",
     accelerated_and_resumed_on_one_rank: "only some ranks loaded a checkpoint",

@@ -33,6 +33,7 @@ from tests.support.examples import EXAMPLES, TEXT
 from tests.support.launching import connect, job, select, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import VARIABLES, assert_fine, run_ranks
+from tests.support.patches import assert_active_patches_are_documented
 from tests.support.runtime import Output, torchrun_variables
 
 LAUNCH = [sys.executable, "-m", "offbeat", "launch"]
@@ -231,7 +232,8 @@ def armed_elsewhere(out):
         assert model.module.weight.grad.item() == 2  # DDP is back.
     with job(ADPSGD()):
         scripts.lightning_gradients(manual=False, steps=12)
-    hooks._patch(torch.utils.data.DataLoader, "__iter__", hooks._iterate)  # --share-batches
+    start(shares_batches=True)
+    assert_active_patches_are_documented()
     with pytest.raises(RunError, match="Lightning cannot share batches"), job(ADPSGD()):
         scripts.lightning_gradients(manual=False)
 
@@ -456,6 +458,7 @@ def test_the_command_runs_a_script(options, tmp_path):
 
 def test_a_script_without_ddp_fails_unless_the_method_is_ddp(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.setenv(MARKER, "")
     (script := tmp_path / "train.py").write_text("raise SystemExit(0)")

@@ -437,7 +437,8 @@ def test_it_is_imported_without_the_runtimes():
     printed = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     ).stdout
-    utilities = [f"offbeat.util.{name}" for name in ("moved", "torch_private", "version")]
+    names = ("moved", "private_names", "torch_private", "version")
+    utilities = [f"offbeat.util.{name}" for name in names]
     assert printed == f"{['offbeat', 'offbeat.util', *utilities]}\n"
 
 

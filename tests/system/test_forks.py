@@ -12,6 +12,7 @@ from multiprocessing import forkserver, reduction
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -243,7 +244,7 @@ def fork_while_signalled(found: Connection) -> None:
     """A server of forks; the signal that ends this process comes in the midst of it."""
     os.register_at_fork(before=lambda: signal.raise_signal(signal.SIGTERM))
     try:
-        with interrupted_by_sigterm(), forks._forked_not_executed():
+        with interrupted_by_sigterm(), patch("multiprocessing.util.spawnv_passfds", forks._fork):
             start_fork_server()
         found.send("lost")
     except KeyboardInterrupt:

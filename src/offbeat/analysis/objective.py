@@ -20,6 +20,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ..problems.batch import Batch, as_batch, call_model, to_device
 from ..problems.means import BatchMean, batch_dependence, batch_mean, combine, sample_count
+from ..util.patches import replace
 from .differences import (
     TOLERANCE,
     BatchLoss,
@@ -66,9 +67,9 @@ def noting(notes: list[str]) -> Generator[None]:
             notes.append(str(message))
         seen.add(category)
 
-    with warnings.catch_warnings():
+    reason = "Collect the warnings of an analysis for its report"
+    with warnings.catch_warnings(), replace(warnings, "showwarning", note, reason):
         warnings.simplefilter("always", AnalysisWarning)
-        warnings.showwarning = note
         yield
 
 

@@ -12,11 +12,12 @@ from typing import Any
 
 import torch
 from torch import Tensor, distributed
-from torch._C._distributed_c10d import PrefixStore
+from torch.distributed import PrefixStore
 
 from ..runtime.rendezvous.torchrun import Rank
 from ..system.nccl import nccl_backend
 from ..util.errors import RunError
+from ..util.torch_private import gloo_options
 
 
 class Group:
@@ -34,13 +35,12 @@ class Group:
         backends: Any = distributed
         gloo, interfaces = backends.ProcessGroupGloo, os.environ.get("GLOO_SOCKET_IFNAME")
         with self._communicating():
-            options = gloo._Options()
-            options._timeout = timedelta(seconds=timeout)
-            options._devices = (
+            devices = (
                 [gloo.create_device(interface=name) for name in interfaces.split(",")]
                 if interfaces
                 else [gloo.create_device(hostname=address)]
             )
+            options = gloo_options(devices, timedelta(seconds=timeout))
             self._control = gloo(PrefixStore("gloo", rank.store), self.rank, self.size, options)
         self._data = self._control
         gpus = self.all_gather("gpu", _gpu(device))

@@ -16,7 +16,7 @@ from statistics import fmean
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import FileStore
+from torch.distributed import FileStore
 
 from ..cluster import Cluster
 from ..compression import Compressor

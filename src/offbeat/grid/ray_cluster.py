@@ -17,8 +17,14 @@ from typing import Any
 from unittest.mock import patch
 
 from ..system.interrupts import signal_handler
+from ..util.patches import replace
+from ..util.private_names import Library, require
 from .backends import BackendError, Ray, host_and_port
 
+LIBRARY = Library("ray", "2.60")
+(_CLUSTER_SWITCH,) = LIBRARY.declare("ray._private.ray_constants", "ENABLE_RAY_CLUSTER")
+LIBRARY.declare("ray._private.services", "get_ray_address_from_environment")
+LIBRARY.declare("ray._raylet", "AuthenticationTokenLoader")
 CONNECT_TIMEOUT = 10.0
 ORIGINAL_HOME = "OFFBEAT_ORIGINAL_HOME"
 """Tells the workers of a local instance which home directory to restore."""
@@ -85,6 +91,7 @@ def _join(ray: Any, address: str, options: dict[str, Any]) -> None:
 
 @contextmanager
 def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[None]:
+    require(_CLUSTER_SWITCH)
     with ExitStack() as stack:
         home = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         # Without ~/ray_bootstrap_config.yaml, Ray queries cloud metadata services even when usage
@@ -101,7 +108,8 @@ def _local_instance(ray: Any, cpus: int, options: dict[str, Any]) -> Generator[N
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
         }
         # Ray read the loopback setting on import, and caches the authentication settings.
-        stack.enter_context(patch.object(ray._private.ray_constants, "ENABLE_RAY_CLUSTER", False))
+        constants, reason = ray._private.ray_constants, "Keep a local Ray instance on loopback"
+        stack.enter_context(replace(constants, _CLUSTER_SWITCH.name, False, reason))
         forget_token = ray._raylet.AuthenticationTokenLoader.instance().reset_cache
         stack.callback(forget_token)
         stack.callback(ray.shutdown)

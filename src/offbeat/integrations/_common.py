@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
-from importlib import metadata
 from typing import Any
 
 from torch import Tensor
@@ -17,7 +16,6 @@ LIGHTNING_CANNOT_SHARE = (
     "Lightning cannot share batches, because it ends each rank's epoch after len(loader) batches; "
     "train without sharing, or write the loop yourself and iterate over optimizer.share(loader)"
 )
-_MISSING = object()
 
 
 def require(package: str, extra: str) -> None:
@@ -27,28 +25,15 @@ def require(package: str, extra: str) -> None:
         )
 
 
-def require_hooks(package: str, owner: object, *names: str) -> None:
-    """Check for private attributes, since overriding a missing one would silently do nothing."""
-    if missing := [name for name in names if not hasattr(owner, name)]:
-        raise ImportError(
-            f"offbeat needs {', '.join(missing)}, which {package} {metadata.version(package)} "
-            "lacks; install a version that offbeat's extras allow",
-            name=package,
-        )
-
-
 @contextmanager
 def overridden(target: object, name: str, value: object) -> Generator[None]:
-    """Temporarily set an instance attribute."""
-    previous = vars(target).get(name, _MISSING)
+    """Temporarily set an attribute of one of offbeat's objects. Others need `util.patches`."""
+    previous = getattr(target, name)
     setattr(target, name, value)
     try:
         yield
     finally:
-        if previous is _MISSING:
-            delattr(target, name)
-        else:
-            setattr(target, name, previous)
+        setattr(target, name, previous)
 
 
 def parameters_of(optimizer: Optimizer) -> set[Tensor]:

@@ -15,7 +15,7 @@ from accelerate.utils import synchronize_rng_states
 
 from ..runtime.loop.sharing.batches import BatchLoop
 from ..runtime.loop.sharing.loading import Prefetcher, Shards
-from ._common import overridden
+from ..util.patches import replace
 
 
 class SharedEpoch:
@@ -44,7 +44,6 @@ class SharedEpoch:
     def run(self, run_epoch: Callable[..., None]) -> None:
         trainer, handler = self._trainer, self._trainer.callback_handler
         collect, on_step_end = trainer.get_batch_samples, handler.on_step_end
-        log = trainer._maybe_log_save_evaluate
 
         def get_batch_samples(_: Iterator[Any], count: int, device: Any) -> Any:
             return collect(iter(self._next or self._begin_segment()), count, device)
@@ -53,15 +52,12 @@ class SharedEpoch:
             self._advance()
             return on_step_end(*args)
 
-        def log_progress(*args: Any, learning_rate: float | None = None) -> None:
-            log(*args)  # This rank's own step may be far behind the schedule.
-
         unbounded = dict.fromkeys(("steps_in_epoch", "num_update_steps_per_epoch"), sys.maxsize)
         no_data = {"train_dataloader": (), "steps_trained_in_current_epoch": 0}
+        reason = "Feed the `Trainer` shared batches, and count the job's steps"
         with (
-            overridden(trainer, "get_batch_samples", get_batch_samples),
-            overridden(trainer, "_maybe_log_save_evaluate", log_progress),
-            overridden(handler, "on_step_end", end_step),
+            replace(trainer, "get_batch_samples", get_batch_samples, reason),
+            replace(handler, "on_step_end", end_step, reason),
         ):
             try:
                 run_epoch(**self._arguments | unbounded | no_data)

@@ -12,12 +12,12 @@ from torch import nn
 
 from ..core.method import Method
 from ..runtime import loop
+from ..util.patches import replace
+from ..util.private_names import Library
 from ._common import (
     exactness,
-    overridden,
     rank_part,
     reading_rank_file,
-    require_hooks,
     state_to_load,
 )
 
@@ -26,6 +26,14 @@ if TYPE_CHECKING:
     from accelerate.optimizer import AcceleratedOptimizer
 
 __all__ = ["distribute"]
+
+LIBRARY = Library("accelerate", "1.16")
+LIBRARY.declare("accelerate:Accelerator", "_optimizers")
+_STEP_CALLED, _PLAIN_STEP, _SCALED_STEP = LIBRARY.declare(
+    "accelerate.optimizer:AcceleratedOptimizer",
+    *("_accelerate_step_called", "_optimizer_original_step_method"),
+    "_optimizer_patched_step_method",
+)
 
 
 @contextmanager
@@ -63,34 +71,33 @@ def distribute(
     Raises:
         ValueError: If the optimizer is not prepared, or Accelerate is set up to shard the model.
     """
+    LIBRARY.require_all()
     require_data_parallel(accelerator)
     if optimizer not in accelerator._optimizers:
         raise ValueError(
             f"this {type(optimizer).__name__} was not prepared by the accelerator; pass the "
             "optimizer that accelerator.prepare() returned"
         )
-    if accelerator.scaler is not None:
-        steps = ("_optimizer_original_step_method", "_optimizer_patched_step_method")
-        require_hooks("accelerate", optimizer, "_accelerate_step_called", *steps)
     with ExitStack() as stack:
         enter = stack.enter_context
         inner, scaler = optimizer.optimizer, accelerator.scaler
         distributed = enter(loop.distribute(model, inner, method=method, scaler=scaler, **options))
-        enter(overridden(optimizer, "optimizer", distributed))
+        reason = "Make the prepared optimizer step and save through the method"
+        enter(replace(optimizer, "optimizer", distributed, reason))
         if scaler is not None:
             step = distributed.step
 
             def scaled_step(closure: Any = None) -> Any:
                 # Accelerate would take any call for a step, but overflows must reach other ranks.
                 loss = step(closure)
-                optimizer._accelerate_step_called = not distributed.step_was_skipped
+                setattr(optimizer, _STEP_CALLED.name, not distributed.step_was_skipped)
                 return loss
 
-            enter(overridden(optimizer, "_optimizer_original_step_method", step))
-            enter(overridden(optimizer, "_optimizer_patched_step_method", scaled_step))
+            enter(replace(optimizer, _PLAIN_STEP.name, step, reason))
+            enter(replace(optimizer, _SCALED_STEP.name, scaled_step, reason))
         files = RankFiles(distributed, method, accelerator._optimizers.index(optimizer))
-        enter(overridden(optimizer, "state_dict", files.state_dict))
-        enter(overridden(optimizer, "load_state_dict", files.load_state_dict))
+        enter(replace(optimizer, "state_dict", files.state_dict, reason))
+        enter(replace(optimizer, "load_state_dict", files.load_state_dict, reason))
         enter(accelerator.register_save_state_pre_hook(lambda *args: files.write(args[-1])))
         enter(accelerator.register_load_state_pre_hook(lambda *args: files.read(args[-1])))
         yield distributed

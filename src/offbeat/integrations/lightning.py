@@ -18,6 +18,9 @@ from ..methods import METHODS as METHODS  # LightningCLI knows imported classes 
 from ..runtime.loop import DistributedOptimizer, distribute
 from ..runtime.rendezvous.launchers import temporary_variables
 from ..util.arguments import require_made
+from ..util.patches import replace
+from ..util.private_names import Library
+from ..util.torch_private import UNSCALES
 from ._common import (
     LIGHTNING_CANNOT_SHARE,
     exactness,
@@ -26,7 +29,6 @@ from ._common import (
     rank_part,
     reading_rank_file,
     require,
-    require_hooks,
     state_to_load,
     unfrozen,
 )
@@ -40,7 +42,15 @@ from lightning.pytorch.trainer.states import TrainerFn  # noqa: E402
 
 __all__ = ["OffbeatStrategy"]
 
-_UNSCALES = "_step_supports_amp_scaling"
+LIBRARY = Library("lightning", "2.6")
+LIBRARY.declare("lightning.pytorch:Trainer", "_run_stage", "_checkpoint_connector")
+LIBRARY.declare("lightning.pytorch.strategies:DDPStrategy", "_ddp_kwargs", "_timeout")
+LIBRARY.declare("lightning.pytorch.strategies:Strategy", "_lightning_optimizers")
+LIBRARY.declare("lightning.pytorch.loops:_FitLoop", "run", "on_run_end")
+LIBRARY.declare("lightning.pytorch.callbacks:StochasticWeightAveraging", "_average_model")
+LIBRARY.declare("lightning.pytorch.callbacks:WeightAveraging", "_average_model")
+LIBRARY.require_all()
+
 _STATES = "optimizer_states"
 
 
@@ -109,29 +119,27 @@ class OffbeatStrategy(DDPStrategy):
         self._wrap_loops(trainer)
 
     def _allow_clipping(self, scaler: Any) -> None:
-        """Let Lightning unscale and clip, but have the scaler report overflows to `step`."""
+        reason = "Let Lightning unscale and clip, and still tell other ranks about an overflow"
         for optimizer in (*self._distributed, *self._lightning_optimizers):
-            setattr(optimizer, _UNSCALES, False)
+            self._block.enter_context(replace(optimizer, UNSCALES.name, False, reason))
         if scaler is None:
             return
         scaler_step = scaler.step
 
         def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            with overridden(optimizer, _UNSCALES, True):
+            with replace(optimizer, UNSCALES.name, True, reason):
                 return scaler_step(optimizer, *args, **kwargs)
 
-        self._block.enter_context(overridden(scaler, "step", step))
+        self._block.enter_context(replace(scaler, "step", step, reason))
 
     def _wrap_loops(self, trainer: Trainer) -> None:
-        """Strategy hooks run after callbacks, which must already see the consensus model."""
+        reason = "Load the consensus before callbacks run, which precede the strategy's hooks"
         enter, fit_loop = self._block.enter_context, trainer.fit_loop
-        require_hooks("lightning", trainer, "_run_stage", "_checkpoint_connector")
-        require_hooks("lightning", fit_loop, "run", "on_run_end")
         for target, name in (
             (fit_loop.epoch_loop.val_loop, "run"),
             (trainer._checkpoint_connector, "dump_checkpoint"),
         ):
-            enter(overridden(target, name, self._consensus()(getattr(target, name))))
+            enter(replace(target, name, self._consensus()(getattr(target, name)), reason))
 
         run_stage, run, on_run_end = trainer._run_stage, fit_loop.run, fit_loop.on_run_end
         running: list[str] = []
@@ -151,9 +159,9 @@ class OffbeatStrategy(DDPStrategy):
                 self._block.close()
             on_run_end()
 
-        enter(overridden(trainer, "_run_stage", inside("stage")(run_stage)))
-        enter(overridden(fit_loop, "run", inside("loop")(run)))
-        enter(overridden(fit_loop, "on_run_end", end))
+        enter(replace(trainer, "_run_stage", inside("stage")(run_stage), reason))
+        enter(replace(fit_loop, "run", inside("loop")(run), reason))
+        enter(replace(fit_loop, "on_run_end", end, reason))
 
     @torch.no_grad()
     def _merge_weight_averages(self) -> None:

@@ -14,7 +14,9 @@ from ..runtime.loop.sharing.job import require_shareable
 from ..runtime.rendezvous.rendezvous import Rendezvous
 from ..util.arguments import require_made
 from ..util.notices import say
-from ._common import overridden, require, require_hooks
+from ..util.patches import Patch, replace
+from ..util.private_names import Library
+from ._common import overridden, require
 from .accelerate import RankFiles, distribute, require_data_parallel
 
 require("transformers", "hf")
@@ -26,21 +28,15 @@ from ._shared_epoch import SharedEpoch  # noqa: E402
 
 __all__ = ["OffbeatTrainer"]
 
-require_hooks(
-    "transformers",
-    Trainer,
-    "_inner_training_loop",
-    "_prepare_for_training",
-    "_run_epoch",
-    "_maybe_log_save_evaluate",
-    "_finalize_training",
-    "_evaluate",
-    "_save_checkpoint",
-    "_save_optimizer_and_scheduler",
-    "_load_optimizer_and_scheduler",
+LIBRARY = Library("transformers", "5.27")
+LIBRARY.declare(
+    "transformers:Trainer",
+    *("_inner_training_loop", "_prepare_for_training", "_run_epoch", "_finalize_training"),
+    *("_maybe_log_save_evaluate", "_evaluate", "_save_checkpoint"),
+    *("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"),
 )
+LIBRARY.require_all()  # Overriding a missing method would silently do nothing.
 
-_AVERAGES_TOKENS = "average_tokens_across_devices"
 SAVE_TIMEOUT = 30.0
 """Seconds that `save_model` waits to learn whether the other ranks call it too."""
 
@@ -103,9 +99,12 @@ class OffbeatTrainer(Trainer):
         enter(overridden(self, "_saves", _Calls(Rendezvous.of_job(options["timeout"]))))
         self._averages_tokens = self.args.average_tokens_across_devices
         if self.method.family != "all-reduce":
-            # Counting the tokens of all ranks would synchronize them at every step.
-            enter(overridden(self.args, _AVERAGES_TOKENS, False))
+            enter(self._averaging_tokens(False))
         return distributed
+
+    def _averaging_tokens(self, is_enabled: bool | None) -> Patch:
+        reason = "Counting the tokens of all ranks would synchronize them at every step"
+        return replace(self.args, "average_tokens_across_devices", is_enabled, reason)
 
     def _prepare_for_training(self, *args: Any, **kwargs: Any) -> Any:
         prepared = super()._prepare_for_training(*args, **kwargs)
@@ -118,6 +117,11 @@ class OffbeatTrainer(Trainer):
         else:
             super()._run_epoch(*args, **kwargs)
 
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        if self.share_batches and self.args.world_size > 1:
+            kwargs.pop("learning_rate", None)  # This rank's step may be far behind the schedule.
+        super()._maybe_log_save_evaluate(*args, **kwargs)
+
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         self._block.close()  # Before the best model is loaded and callbacks see the result.
         return super()._finalize_training(*args, **kwargs)
@@ -129,7 +133,7 @@ class OffbeatTrainer(Trainer):
             if self._distributed is not None and not self._in_consensus:
                 stack.enter_context(overridden(self, "_in_consensus", True))
                 stack.enter_context(self._distributed.consensus())
-                stack.enter_context(overridden(self.args, _AVERAGES_TOKENS, self._averages_tokens))
+                stack.enter_context(self._averaging_tokens(self._averages_tokens))
             yield
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -171,7 +175,8 @@ class OffbeatTrainer(Trainer):
         if checkpoint is not None:
             files = RankFiles(self._distribute(), self.method, 0)
             files.read(checkpoint)
-            with overridden(self.optimizer, "load_state_dict", files.load_state_dict):
+            reason = "Make the prepared optimizer step and save through the method"
+            with replace(self.optimizer, "load_state_dict", files.load_state_dict, reason):
                 super()._load_optimizer_and_scheduler(checkpoint)
 
 

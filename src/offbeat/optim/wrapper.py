@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from ..util.torch_private import OPTIMIZER_HOOKS, reset_hooks
+from ..util.torch_private import OPTIMIZER_HOOKS, enable_hooks, hooks_of
 
 
 class Wrapper(Optimizer, ABC):
@@ -16,8 +16,7 @@ class Wrapper(Optimizer, ABC):
 
     def __init__(self) -> None:
         # Optimizer.__init__ is skipped because it would create groups and state.
-        reset_hooks(self)
-        self._patch_step_function()
+        enable_hooks(self)
 
     @abstractmethod
     def _save(self) -> dict[str, Any]: ...
@@ -27,20 +26,20 @@ class Wrapper(Optimizer, ABC):
 
     def state_dict(self) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return the state, including that of the wrapped optimizers."""
-        for before in self._optimizer_state_dict_pre_hooks.values():
+        for before in hooks_of(self, "state_dict", "pre"):
             before(self)
         saved = self._save()
-        for after in self._optimizer_state_dict_post_hooks.values():
+        for after in hooks_of(self, "state_dict", "post"):
             saved = after(self, saved) or saved
         return saved
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Load the result of `state_dict`, or raise ValueError if it does not match."""
         saved = dict(state_dict)
-        for before in self._optimizer_load_state_dict_pre_hooks.values():
+        for before in hooks_of(self, "load_state_dict", "pre"):
             saved = before(self, saved) or saved
         self._load(saved)
-        for after in self._optimizer_load_state_dict_post_hooks.values():
+        for after in hooks_of(self, "load_state_dict", "post"):
             after(self)
 
     def __getstate__(self) -> dict[str, Any]:

@@ -10,6 +10,8 @@ from torch import Tensor, nn
 
 from offbeat.util.torch_private import tree_map
 
+from ..util.torch_private import uncompiled
+
 Batch = tuple[Any, Any]
 """Inputs and targets."""
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
@@ -58,7 +60,7 @@ def _forward(model: nn.Module, inputs: Any) -> Any:
     if isinstance(inputs, Tensor):
         return model(inputs)
     # torch.compile hides the signature behind *args and **kwargs.
-    signature = _signature(type(getattr(model, "_orig_mod", model)).forward)
+    signature = _signature(type(uncompiled(model)).forward)
     names = [*signature.args[1:], *signature.kwonlyargs]
     if type(inputs) in (tuple, list):
         return model(*inputs) if signature.varargs or len(signature.args) > 2 else model(inputs)

@@ -20,7 +20,7 @@ from ..runtime.training.world import World
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
 from ..tensors.parameters import trained_parameters
-from ..util.torch_private import tree_leaves
+from ..util.torch_private import Convolution, tree_leaves
 from .layers import forward, stackable_layers
 
 BATCH_BYTES = 4 << 20
@@ -47,7 +47,7 @@ class StackedModel:
         if unused := world.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
         self.layers = stackable_layers(module, train.inputs.ndim)
-        slow = (*SERIAL_UNDER_VMAP, nn.modules.conv._ConvNd)
+        slow = (*SERIAL_UNDER_VMAP, Convolution)
         if self.layers is None and (
             has_sparse_gradients(module) or any(isinstance(m, slow) for m in module.modules())
         ):

@@ -13,7 +13,10 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Callable
 from multiprocessing import forkserver, reduction
+
+from ..util.patches import wrap
 
 _SIGNALS_TO_RESTORE = [
     number
@@ -26,13 +29,14 @@ signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGHUP})
 ORPHANED_SECONDS = 0.2
 """How long to wait for the parent's exit to become visible after its descriptors have closed."""
 _SERVER, _PARENT = os.getpid(), os.getppid()
-_receive = reduction.recvfds
 
 
-def _receive_request(sock: socket.socket, size: int) -> list[int]:
+def _receive_request(
+    original: Callable[..., list[int]], sock: socket.socket, size: int
+) -> list[int]:
     """Receive a request's descriptors. Treat an empty connection as a readiness probe."""
     try:
-        return _receive(sock, size)
+        return original(sock, size)
     except EOFError:
         raise ConnectionAbortedError(errno.ECONNABORTED, "no request") from None
 
@@ -45,7 +49,8 @@ def _freeze() -> None:
 
 def _restore_defaults() -> None:
     gc.enable()
-    reduction.recvfds = _receive
+    if _PATCHES:  # A child's own forks call this again.
+        _PATCHES.pop().remove()
     # Restore the default action, not any handlers inherited from the main process.
     for number in _SIGNALS_TO_RESTORE:
         signal.signal(number, signal.SIG_DFL)
@@ -68,5 +73,5 @@ def remove_listener() -> None:
 
 atexit.register(remove_listener)
 gc.disable()
-reduction.recvfds = _receive_request
+_PATCHES = [wrap(reduction, "recvfds", _receive_request, "Answer probes of the fork server")]
 os.register_at_fork(before=_freeze, after_in_child=_restore_defaults)

@@ -10,12 +10,13 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from multiprocessing import forkserver, resource_tracker, util
 from typing import TYPE_CHECKING, NoReturn
 
 import torch
 
+from ..util.patches import replace
 from .cores import count_open_files, count_threads
 from .platforms import is_linux
 
@@ -141,19 +142,9 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
         importlib.import_module(_COMPILER)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.
         resource_tracker.ensure_running()
-        with _forked_not_executed():
+        reason = "Fork the fork server instead of importing PyTorch again"
+        with replace(util, "spawnv_passfds", _fork, reason):
             start_fork_server(imports)
-
-
-@contextlib.contextmanager
-def _forked_not_executed() -> Generator[None]:
-    """Make multiprocessing fork this process instead of starting a new interpreter."""
-    execute = util.spawnv_passfds
-    util.spawnv_passfds = _fork
-    try:
-        yield
-    finally:
-        util.spawnv_passfds = execute
 
 
 def _fork(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:

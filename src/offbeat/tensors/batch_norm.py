@@ -11,7 +11,8 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 import torch
 from torch import Tensor, nn
 from torch.func import replace_all_batch_norm_modules_
-from torch.nn.modules.batchnorm import _BatchNorm
+
+from ..util.torch_private import BatchNorm
 
 SAMPLES = 2048
 """Training samples from which statistics are estimated, or all if there are fewer."""
@@ -53,14 +54,14 @@ def reestimate_statistics(
                 model((batch if isinstance(batch, Tensor) else batch[0]).to(device))
 
 
-def updated_layers(model: nn.Module) -> list[_BatchNorm]:
+def updated_layers(model: nn.Module) -> list[BatchNorm]:
     """Return the batch norm layers that update their running statistics in their current mode."""
-    layers = (layer for layer in model.modules() if isinstance(layer, _BatchNorm))
+    layers = (layer for layer in model.modules() if isinstance(layer, BatchNorm))
     return [m for m in layers if m.track_running_stats and m.training and m.momentum != 0]
 
 
 @contextlib.contextmanager
-def averaging(layers: Sequence[_BatchNorm]) -> Generator[None]:
+def averaging(layers: Sequence[BatchNorm]) -> Generator[None]:
     """Replace the layers' statistics by their average over the forward passes in the block.
 
     The first update overwrites them, so a layer that `forward` itself freezes keeps its own.
@@ -91,7 +92,7 @@ def _training(model: nn.Module) -> Generator[None]:
             model.train()
             is_trained = any(parameter.requires_grad for parameter in model.parameters())
             for layer in modes:
-                if isinstance(layer, _BatchNorm) and layer.affine and not modes[layer]:
+                if isinstance(layer, BatchNorm) and layer.affine and not modes[layer]:
                     layer.training &= layer.weight.requires_grad or not is_trained
         yield
     finally:
@@ -104,7 +105,7 @@ def _training(model: nn.Module) -> Generator[None]:
 def drop_running_statistics(model: nn.Module) -> None:
     """Remove the statistics that training only writes, since `vmap` cannot update them."""
     for layer in model.modules():
-        if isinstance(layer, _BatchNorm) and layer.training:
+        if isinstance(layer, BatchNorm) and layer.training:
             replace_all_batch_norm_modules_(layer)
 
 
@@ -133,7 +134,7 @@ def require_reestimable(module: nn.Module) -> None:
     """
     for name, layer in module.named_modules():
         tracks = getattr(layer, "track_running_stats", False)
-        if tracks and layer.training and not isinstance(layer, _BatchNorm):
+        if tracks and layer.training and not isinstance(layer, BatchNorm):
             raise ValueError(
                 f"{name or 'the model'} ({type(layer).__name__}) tracks running statistics, which "
                 "is supported only for batch norm; set track_running_stats=False"
@@ -141,4 +142,4 @@ def require_reestimable(module: nn.Module) -> None:
 
 
 def is_batch_norm(layer: nn.Module) -> bool:
-    return isinstance(layer, _BatchNorm)
+    return isinstance(layer, BatchNorm)

@@ -14,6 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from ..util.patches import replace
 from ..util.torch_private import are_unintercepted, has_global_module_hooks, has_module_hooks
 
 try:
@@ -70,7 +71,7 @@ def fuse_conv(model: ModuleT) -> ModuleT:
             layers: list[Any] = list(module)
             starts = [layers[i] for i in range(len(layers)) if fusable_padding(layers[i : i + 3])]
             if any(conv.weight.is_cpu and conv.weight.dtype is torch.float32 for conv in starts):
-                module.forward = partial(_forward, module)
+                replace(module, "forward", partial(_forward, module), "Call the fused kernel")
     return model
 
 

@@ -12,6 +12,7 @@ from torch.optim import SGD, Optimizer
 from ..optim.combined import Combined
 from ..optim.delayed import Delayed
 from ..optim.layerwise import Layerwise
+from ..util.callers import OWN_OPTIMIZERS, marked
 from .fast_paths import functional_step, is_simple_sgd, is_untouched, sgd_step_in_c
 from .fused_parameters import Stepped, is_like, join_neighbours, join_states, own_count
 from .parameters import COPIED, Dense, Layout
@@ -50,7 +51,8 @@ class ParameterOptimizer:
         self._layout = layout
         self._vector = parameters
         self._tensors = [nn.Parameter(view) for view in layout.views(parameters)]
-        self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
+        with marked(OWN_OPTIMIZERS):
+            self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
         self._only_reads = _only_reads(self.inner)
         self.part: slice | None = None

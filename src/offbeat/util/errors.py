@@ -50,6 +50,11 @@ class CaptureError(RunError, ValueError):
     """Raised when saving a node in the middle of a round, or loading a mismatched state."""
 
 
+def is_failure(error: BaseException | None) -> bool:
+    """Return whether a program that ends with this exception has failed."""
+    return error is not None and not (isinstance(error, SystemExit) and error.code in (None, 0))
+
+
 def place_of(error: BaseException) -> str:
     """Where the user's own code was when it was raised, such as " (net.py:12)", if anywhere."""
     frames = traceback.extract_tb(error.__traceback__)

@@ -1,7 +1,7 @@
-"""The private names that offbeat takes from PyTorch's modules, each checked on import.
+"""The private names that offbeat takes from PyTorch. `offbeat doctor` checks them all.
 
-Where one is missing, a fast path is skipped, or the feature that needs it raises a clear error.
-Not listed are attributes of tensors, the `torch._foreach` operators, and the dispatcher calls of
+Where one is missing, a fast path is skipped, or the feature that needs it raises `MissingName`.
+Not listed are `Tensor._version`, the `torch._foreach` operators, and the dispatcher calls of
 `runtime.training.thread_kernels`, which has its own fallback.
 """
 
@@ -9,47 +9,85 @@ from __future__ import annotations
 
 import pkgutil
 from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 from torch.autograd import forward_ad
+from torch.nn.modules.batchnorm import _BatchNorm
+from torch.nn.modules.conv import _ConvNd
+from torch.nn.modules.dropout import _DropoutNd
 from torch.optim import Optimizer
 
-MISSING: list[str] = []
-"""The names that the installed PyTorch lacks."""
+from .private_names import Library
+
+TORCH = Library("torch", "2.6 to 2.16")
+BatchNorm = _BatchNorm
+Convolution = _ConvNd
+Dropout = _DropoutNd
+
+_DDP = "torch.nn.parallel:DistributedDataParallel"
+DDP_INTERNALS = TORCH.declare(
+    _DDP,
+    *("_register_accum_grad_hook", "_use_python_reducer", "_accum_grad_hooks", "modules_buffers"),
+    *("_pre_forward", "_post_forward"),
+)
+"""What disabling a wrapper depends on. Without one of these, DDP would go on averaging."""
+REGISTER_REDUCER_HOOKS, PYTHON_REDUCER, REDUCER_HOOKS, MODULES_BUFFERS, *_ = DDP_INTERNALS
+(SYNC_BUFFERS,) = TORCH.declare(_DDP, "_sync_buffers")
+COMM_HOOKS, DIVIDES_BY_WORLD = TORCH.declare(_DDP, "_comm_hooks", "_divide_by_initial_world_size")
+RESET_STATE, *REDUCER_ENTRIES = TORCH.declare(
+    "torch.distributed:Reducer", "_reset_state", "prepare_for_backward", "_delay_all_reduce"
+)
+JOIN_ENABLED, JOINABLES, JOIN_THROWS = TORCH.declare(
+    "torch.distributed.algorithms.join:Join", "_enable", "_joinables", "_throw_on_early_termination"
+)
+SEQUENCE_NUMBER, ALL_REDUCE, BARRIER = TORCH.declare(
+    "torch.distributed:ProcessGroup", "_get_sequence_number_for_group", "allreduce", "barrier"
+)
+START_COALESCING, END_COALESCING = TORCH.declare(
+    "torch.distributed:ProcessGroup", "_start_coalescing", "_end_coalescing"
+)
+(_GLOO_OPTIONS,) = TORCH.declare("torch.distributed:ProcessGroupGloo", "_Options")
+TORCH.declare("torch.distributed:ProcessGroupGloo._Options", "_devices", "_timeout")
+_SCALER = "torch.amp:GradScaler"
+SCALE, SCALER_STATES = TORCH.declare(_SCALER, "_scale", "_per_optimizer_states")
+FOUND_INF, UNSCALES = TORCH.declare(_SCALER, "_found_inf_per_device", "_step_supports_amp_scaling")
+PREFETCH, KEPT_ITERATOR = TORCH.declare(
+    "torch.utils.data:DataLoader", "_try_put_index", "_iterator"
+)
+WAS_STEPPED, WRAPPED_BY_SCHEDULER = TORCH.declare(
+    "torch.optim.lr_scheduler:LRScheduler", "_opt_called", "_wrapped_by_lr_sched"
+)
+GRADIENT_HOOKS, ACCUMULATION_HOOKS, SPARSE_VALUES = TORCH.declare(
+    "torch:Tensor", "_backward_hooks", "_post_accumulate_grad_hooks", "_values"
+)
+(LOCAL_TENSOR,) = TORCH.declare("torch.distributed.tensor:DTensor", "_local_tensor")
+(ORIGINAL_MODULE,) = TORCH.declare("torch._dynamo:OptimizedModule", "_orig_mod")
+(COMPILED_CALL,) = TORCH.declare("torch.nn:Module", "_compiled_call_impl")
+(_ENGINE,) = TORCH.declare("torch.autograd:Variable", "_execution_engine")
 
 
-def _find(name: str, fallback: Any) -> Any:
+def _find(path: str, fallback: Any = ...) -> Any:
+    """Return a module's attribute. By default, a missing one raises when it is called."""
+    (name,) = TORCH.declare(*path.split(":"))
+
+    def unsupported(*_: Any, **__: Any) -> NoReturn:
+        raise name.error()
+
     try:
-        return pkgutil.resolve_name(name)
+        return pkgutil.resolve_name(path)
     except (ImportError, AttributeError):
-        MISSING.append(name)
-        return fallback
+        return unsupported if fallback is ... else fallback
 
 
-def _require(name: str) -> Any:
-    return _find(name, lambda *_, **__: _unsupported(name))
-
-
-def _unsupported(name: str) -> NoReturn:
-    raise RuntimeError(
-        f"offbeat needs {name} here, which PyTorch {torch.__version__} does not have; "
-        "upgrade offbeat or install an earlier PyTorch"
-    )
-
-
-def require_attributes(kind: type, *names: str) -> None:
-    """Raise RuntimeError unless a class has the methods that are about to be replaced."""
-    for name in names:
-        if not hasattr(kind, name):
-            _unsupported(f"{kind.__name__}.{name}")
-
-
-tree_leaves = _require("torch.utils._pytree:tree_leaves")
-tree_map = _require("torch.utils._pytree:tree_map")
-to_kwargs = _require("torch.distributed.utils:_to_kwargs")
-current_autograd_node = _require("torch._C:_current_autograd_node")
+default_store = _find("torch.distributed.distributed_c10d:_get_default_store")
+tree_leaves = _find("torch.utils._pytree:tree_leaves")
+tree_map = _find("torch.utils._pytree:tree_map")
+to_kwargs = _find("torch.distributed.utils:_to_kwargs")
+current_autograd_node = _find("torch._C:_current_autograd_node")
 disable_dynamo = _find("torch._compile:_disable_dynamo", torch.compiler.disable)
 fused_sgd = _find("torch:_fused_sgd_", None)
 
@@ -59,6 +97,7 @@ OPTIMIZER_HOOKS = tuple(
     for call in ("step", "state_dict", "load_state_dict")
     for when in ("pre", "post")
 )
+(_WRAP_STEP, *_) = TORCH.declare("torch.optim:Optimizer", "_patch_step_function", *OPTIMIZER_HOOKS)
 # What cannot be inspected counts as hooked or intercepted, which selects the regular path.
 _GLOBAL_MODULE = [_find(f"torch.nn.modules.module:_global{name}", True) for name in _MODULE_HOOKS]
 _GLOBAL_PRE = _find("torch.optim.optimizer:_global_optimizer_pre_hooks", True)
@@ -74,6 +113,10 @@ _has_storage = _find("torch._C:_has_storage", lambda _: False)
 def has_module_hooks(module: nn.Module) -> bool:
     """Return whether a module has forward or backward hooks of its own."""
     return any(getattr(module, name, True) for name in _MODULE_HOOKS)
+
+
+def has_gradient_hooks(owner: nn.Module | Tensor) -> bool:
+    return bool(GRADIENT_HOOKS.of(owner) or getattr(owner, "_backward_pre_hooks", None))
 
 
 def has_global_module_hooks() -> bool:
@@ -95,6 +138,40 @@ def reset_hooks(optimizer: Optimizer) -> None:
     """Give an optimizer empty hook tables, as `Optimizer.__init__` does."""
     for name in OPTIMIZER_HOOKS:
         setattr(optimizer, name, OrderedDict[int, Any]())
+
+
+def enable_hooks(optimizer: Optimizer) -> None:
+    """Make hooks work on an optimizer that has skipped `Optimizer.__init__`."""
+    reset_hooks(optimizer)
+    _WRAP_STEP.of(optimizer)()
+
+
+def hooks_of(optimizer: Optimizer, call: str, when: str) -> Iterable[Any]:
+    """Return the "pre" or "post" hooks of a method such as "state_dict"."""
+    return getattr(optimizer, f"_optimizer_{call}_{when}_hooks").values()
+
+
+def after_backward(callback: Callable[[], object]) -> None:
+    """Run a function when the current backward pass ends, after those that were queued before."""
+    _ENGINE.of(torch.autograd.Variable).queue_callback(callback)
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Return the module that `torch.compile` has wrapped, or else the module itself."""
+    is_wrapper = type(module).__module__.startswith("torch._dynamo.")
+    return ORIGINAL_MODULE.of(module) if is_wrapper else module
+
+
+def gloo_options(devices: list[Any], timeout: timedelta) -> Any:
+    options = _GLOO_OPTIONS.of(vars(torch.distributed)["ProcessGroupGloo"])()
+    options._devices, options._timeout = devices, timeout
+    return options
+
+
+def set_timeout(timeout: timedelta, group: Any) -> None:
+    """Change the timeout of a process group, through the public function where there is one."""
+    public = getattr(torch.distributed, "set_timeout", None)
+    (public or _find("torch.distributed.distributed_c10d:_set_pg_timeout"))(timeout, group)
 
 
 def are_unintercepted(*tensors: Tensor) -> bool:

@@ -8,7 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed import all_reduce
 
-from tests.support.runtime import collective_calls, observe_collectives
+from offbeat.util.callers import OWN_COLLECTIVES, marked
+from tests.support.runtime import observe_collectives
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +47,8 @@ def run_as(module, file):
 def test_libraries_are_named_and_other_threads_and_offbeat_are_ignored():
     calls = []
     with observe_collectives(calls.append):
-        run_as("offbeat.runtime.loop", collective_calls.__file__)
+        with marked(OWN_COLLECTIVES):
+            dist.barrier()
         thread = threading.Thread(target=dist.barrier)
         thread.start()
         thread.join()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import io
 import os
 import signal
 import sys
 import threading
 import time
+import traceback
 import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -428,17 +430,33 @@ def train_without_a_with_block(out: Path, ending: str) -> None:
     train(model, optimizer, 2 + 4 * rank)
     if rank == 0 and ending == "raise":
         raise KeyError
+    if rank == 0 and ending == "SystemExit":
+        raise SystemExit(4)
     if rank == 0:
+        with contextlib.redirect_stderr(io.StringIO()):
+            traceback.print_exc()  # Only a call by multiprocessing means a failure.
         sys.exit(int(ending))
     optimizer.close()
     assert isinstance(sys.exit, types.BuiltinFunctionType)
     train(model, sgd)
 
 
-@pytest.mark.parametrize(("ending", "codes"), [("0", [0, 0]), ("3", [3, 1]), ("raise", [1, 1])])
+def spawned(out: Path, _: str) -> None:
+    """Fail inside the function that `mp.spawn` runs in each rank."""
+    run = sys.modules["torch.multiprocessing.spawn"]._wrap
+    run(lambda _: train_without_a_with_block(out, "raise"), 0, (), out / "error")
+
+
+@pytest.mark.parametrize(
+    ("ending", "codes"),
+    [("0", [0, 0]), ("3", [3, 1]), ("raise", [1, 1]), ("SystemExit", [4, 1]), ("spawn", [1, 1])],
+)
 def test_a_rank_that_exits_without_closing_serves_the_others_unless_it_failed(
     ending, codes, tmp_path
 ):
-    ended = run_ranks(train_without_a_with_block, 2, tmp_path, ending)
+    if ending == "SystemExit" and sys.version_info >= (3, 12, 4):
+        pytest.skip("this Python keeps the exit status of a child to itself")
+    job = spawned if ending == "spawn" else train_without_a_with_block
+    ended = run_ranks(job, 2, tmp_path, ending)
     assert [rank.returncode for rank in ended] == codes, ended
     assert ending != "0" or [rank.output for rank in ended] == ["", ""]

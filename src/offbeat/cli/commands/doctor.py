@@ -17,6 +17,7 @@ from ...methods import METHODS
 from ...runtime.training.validation import require_device
 from ...testing import check_device
 from ...testing.jobs import JOB_METHODS, backend_for, check_job
+from ...util.torch_private import TORCH
 from ...util.version import __version__
 from ..errors import UsageError, one_line, usage_errors
 from ..parsers import command_parser, parse_command
@@ -27,6 +28,13 @@ EXTENSIONS = (
     "offbeat.tensors._vectors",
     "offbeat.transport.shm._queues",
 )
+PRIVATE_NAMES = {
+    "accelerate": "offbeat.integrations.accelerate",
+    "lightning": "offbeat.integrations.lightning",
+    "ray": "offbeat.grid.ray_cluster",
+    "transformers": "offbeat.integrations.transformers",
+}
+"""The module that declares the private names of each optional library."""
 LIMIT = 180
 """Seconds after which a check prints the stacks of all threads and ends."""
 Report = Callable[[str, str], None]
@@ -58,7 +66,7 @@ def doctor(options: Sequence[str]) -> int:
     ranks: int | None = parsed.ranks
     if ranks is None:
         ranks = 0 if device.type == "cpu" else min(4, max(2, torch.accelerator.device_count()))
-    passes = _check_methods(parsed.device, report)
+    passes = _check_private_names(report) & _check_methods(parsed.device, report)
     if ranks and sys.platform == "linux":
         passes &= _check_jobs(device.type, ranks, report)
     elif sys.platform == "linux":
@@ -69,6 +77,20 @@ def doctor(options: Sequence[str]) -> int:
         print("\noffbeat's own tests have never run on a GPU, so a report helps even if all is ok.")
     print("\nPaste this into a bug report:", "```", *lines, "```", sep="\n")
     return int(not passes)
+
+
+def _check_private_names(report: Report) -> bool:
+    missing = [str(name.error()) for name in TORCH.missing()]
+    for package, module in PRIVATE_NAMES.items() if sys.platform == "linux" else ():
+        if importlib.util.find_spec(package) is not None:
+            try:
+                importlib.import_module(module).LIBRARY.require_all()
+            except ImportError as error:
+                missing.append(one_line(error))
+    report("private names", "FAILED" if missing else "ok")
+    for text in missing:
+        report("", text)
+    return not missing
 
 
 def _check_methods(device: str, report: Report) -> bool:

@@ -18,8 +18,10 @@ from torch.optim import Optimizer
 from ...runtime.loop import distribute
 from ...runtime.loop.model.buffers import restoring_buffers
 from ...runtime.loop.step.nodes import applies_mean_gradient
+from ...util.callers import OWN_OPTIMIZERS, marked
 from ...util.errors import RunError
 from ...util.notices import say
+from ...util.torch_private import COMM_HOOKS, SCALER_STATES
 from .._common import overridden, parameters_of
 from .environment import Settings
 from .routing import unrouted
@@ -50,6 +52,8 @@ class Block:
                 "it its own optimizer"
             )
         self.owner = weakref.ref(optimizer)
+        self.inner = unrouted(optimizer)
+        """The optimizer that `distribute` steps. It does not keep the script's object alive."""
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
         self._is_like_ddp = applies_mean_gradient(settings.method) and not self.is_sharded
         # The ranks are those of the process group, whatever the launcher's variables say.
@@ -60,7 +64,7 @@ class Block:
                 os.environ.update(RANK="0", WORLD_SIZE="1")
             self.distributed = distribute(
                 model,
-                unrouted(optimizer),
+                self.inner,
                 method=settings.method,
                 tolerate_failures=False,  # The script's process group does not.
                 **settings.options,
@@ -70,10 +74,14 @@ class Block:
         """Whether the script has loaded a state dict into the model since its last step."""
         self._has_stepped = False
 
+    def overlaps(self, optimizer: Optimizer) -> bool:
+        return not parameters_of(optimizer).isdisjoint(parameters_of(self.inner))
+
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         if self._has_stepped:
             return None
-        loss = self.distributed.step(closure)
+        with marked(OWN_OPTIMIZERS):  # The optimizer may create others for its own use.
+            loss = self.distributed.step(closure)
         self.steps += 1
         self.has_loaded_weights = False
         return loss
@@ -85,13 +93,16 @@ class Block:
             optimizer: The one passed to the scaler: this block's optimizer or a wrapper of it.
             step: Calls its `step`, which the script may have patched to learn of skipped steps.
         """
-        state = scaler._per_optimizer_states[id(optimizer)]
+        state = SCALER_STATES.of(scaler)[id(optimizer)]
         if state["stage"] is not OptState.UNSCALED:
             scaler.unscale_(optimizer)
         state["stage"], flags = OptState.STEPPED, state["found_inf_per_device"].values()
         is_own = optimizer is self.owner()
-        with overridden(self.distributed, "found_inf", sum(flags)):
+        vars(self.distributed)["found_inf"] = sum(flags)  # As the scaler would.
+        try:
             result = self.step() if is_own else step()
+        finally:
+            del vars(self.distributed)["found_inf"]
         if self.distributed.step_was_skipped:
             for flag in flags:
                 flag.fill_(1.0)  # All ranks that skip the step lower their scales.
@@ -113,6 +124,9 @@ class Block:
                 stack.enter_context(restoring_buffers(module))
             self.distributed.close()
 
+    def abort(self) -> None:
+        self.distributed.__exit__(RunError, RunError("the script failed"), None)
+
 
 def unwrapped(wrapper: nn.Module) -> nn.Module:
     return wrapper.module if isinstance(wrapper, DistributedDataParallel) else wrapper
@@ -133,5 +147,5 @@ def _require_replaceable(wrapper: DistributedDataParallel, ranks_per_worker: int
         )
     if wrapper.mixed_precision is not None:
         raise RunError("DDP's mixed_precision argument is not supported; use torch.autocast")
-    if wrapper._comm_hooks and dist.get_rank() == 0:
+    if COMM_HOOKS.of(wrapper) and dist.get_rank() == 0:
         say("the method replaces DDP's communication hook, which will not run")

@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import json
 import os
 import re
 import sys
-import traceback
 from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
+from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 
 from ...runtime.loop.model.trained_parameters import EMBEDDED
 from ...runtime.loop.sharing.loop import CannotShare
 from ...runtime.loop.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
+from ...util.callers import is_called_from
 from ...util.errors import RunError, place_of
 from ...util.notices import named, say
+from ...util.patches import wrap
+from ...util.torch_private import default_store
 from .environment import RANKS
 
 _LOST = re.compile(
@@ -36,7 +37,7 @@ _checks = itertools.count()
 
 def note_load(optimizer: Optimizer) -> None:
     """Record that the script loads optimizer state. Accelerate also does so just to move it."""
-    if all(frame.f_code.co_name != "prepare_optimizer" for frame, _ in traceback.walk_stack(None)):
+    if not is_called_from("accelerate.accelerator", through="accelerate.optimizer"):
         _loaded.add(optimizer)
 
 
@@ -59,7 +60,7 @@ class ResumeCheck:
     def __init__(self, group: Any) -> None:
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT")
         prefix = f"offbeat/resume/{attempt}/{group.group_name}/{next(_checks)}"
-        self._store: Any = PrefixStore(prefix, dist.distributed_c10d._get_default_store())
+        self._store: Any = PrefixStore(prefix, default_store())
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
         # A script may also have copied rank 0's state by hand.
@@ -115,22 +116,19 @@ def _explain_loss(error: BaseException) -> bool:
     return text is not None
 
 
-@functools.cache
 def explain_lost_ranks() -> None:
-    """Replace the traceback of a lost rank or a refusal, and advice for other entry points."""
-    previous = sys.excepthook
+    wrap(sys, "excepthook", _print_error, "Print a few lines instead of offbeat's tracebacks")
 
-    def hook(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-        if isinstance(error, CannotShare):
-            say(str(error))
-        elif _explain_loss(error):
-            pass
-        elif kind is RunError and error.__cause__ is None:
-            say(f"error: {error}{place_of(error)}")
-        else:
-            previous(kind, error, trace)
 
-    sys.excepthook = hook
+def _print_error(original: Any, kind: type, error: BaseException, trace: Any) -> None:
+    if isinstance(error, CannotShare):
+        say(str(error))
+    elif _explain_loss(error):
+        pass
+    elif kind is RunError and error.__cause__ is None:
+        say(f"error: {error}{place_of(error)}")
+    else:
+        original(kind, error, trace)
 
 
 def finish_at_exit(finish: Callable[..., None], succeeded: bool) -> None:

@@ -10,7 +10,6 @@ import functools
 import os
 import sys
 import threading
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,9 +21,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from ...util.torch_private import disable_dynamo
+from ...util.callers import OWN_OPTIMIZERS
+from ...util.errors import is_failure
+from ...util.patches import wrap
+from ...util.private_names import require
+from ...util.torch_private import JOIN_ENABLED, SEQUENCE_NUMBER, SYNC_BUFFERS, disable_dynamo
 from .environment import KEEPS_DDP, RANKS, SETTINGS, SHARES_BATCHES, Settings
-from .routing import is_called_from
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -43,27 +45,33 @@ def _session() -> Any:
 
 
 def install() -> None:
-    """Patch torch, if this process belongs to an `offbeat launch` job."""
+    """Patch torch for the rest of this process, if it belongs to an `offbeat launch` job."""
     if SETTINGS not in os.environ:
         return
-    _patch(Optimizer, "__init__", _create_optimizer)
-    _patch(Optimizer, "__setstate__", _create_optimizer)
-    _patch(DistributedDataParallel, "__init__", _create_wrapper)
-    _patch(DistributedDataParallel, "forward", _forward)
+    reason = "Find the script's optimizers"
+    wrap(Optimizer, "__init__", _create_optimizer, reason)
+    wrap(Optimizer, "__setstate__", _restore_optimizer, reason)
+    reason = "Find the script's DDP wrappers, and notice when training begins"
+    wrap(DistributedDataParallel, "__init__", _create_wrapper, reason)
+    wrap(DistributedDataParallel, "forward", _forward, reason)
+    reason = "Finish training while the ranks can still communicate"
     for module in (dist, dist.distributed_c10d):
-        _patch(module, "destroy_process_group", _destroy_process_group)
+        wrap(module, "destroy_process_group", _destroy_process_group, reason)
     if os.environ.get(KEEPS_DDP):
-        _patch(DistributedDataParallel, "_sync_buffers", _sync_buffers)
+        if SYNC_BUFFERS.exists():  # Otherwise a wrapper raises the error, rather than the import.
+            reason = "Measure how long the script waits for other ranks"
+            wrap(DistributedDataParallel, SYNC_BUFFERS.name, _sync_buffers, reason)
         return
-    _patch(nn.Module, "load_state_dict", _load_weights)
-    _patch(GradScaler, "step", _scaler_step)
-    _patch(Join, "__exit__", _exit_join)
+    reason = "Warn about weights that are loaded after the last step"
+    wrap(nn.Module, "load_state_dict", _load_weights, reason)
+    wrap(GradScaler, "step", _scaler_step, "Tell other ranks about an overflow")
+    wrap(Join, "__exit__", _exit_join, "Wait for ranks with more data through the method")
     if os.environ.get(SHARES_BATCHES):
-        _patch(DataLoader, "__iter__", _iterate)
+        wrap(DataLoader, "__iter__", _iterate, "Turn each training epoch into a shared loop")
     if os.environ.get(RANKS):
         from torch.distributed import fsdp
 
-        _patch(fsdp, "fully_shard", _fully_shard)
+        wrap(fsdp, "fully_shard", _fully_shard, "Shard a model only within each worker")
 
 
 def finish(*, succeeded: bool) -> None:
@@ -72,24 +80,24 @@ def finish(*, succeeded: bool) -> None:
         _session().finish(succeeded=succeeded)
 
 
-def _patch(owner: object, name: str, hook: Callable[..., Any]) -> None:
-    """Replace a function with `hook`, which receives the original as its first argument."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def patched(*args: Any, **kwargs: Any) -> Any:
-        return hook(original, *args, **kwargs)
-
-    setattr(owner, name, patched)
-
-
 def _create_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
     original(optimizer, *args, **kwargs)
-    if not is_called_from("offbeat.runtime.", "offbeat.tensors."):  # Methods have their own.
+    if not OWN_OPTIMIZERS.get():
         _session().add_optimizer(optimizer)
 
 
+def _restore_optimizer(original: Any, optimizer: Optimizer, /, state: Any) -> None:
+    """Unpickling calls `__setstate__` on an empty object, and `load_state_dict` on a full one."""
+    if "param_groups" not in vars(optimizer):
+        _create_optimizer(original, optimizer, state)
+        return
+    original(optimizer, state)
+    if os.environ.get(KEEPS_DDP):
+        _session().after_load(optimizer)
+
+
 def _create_wrapper(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
+    require(SYNC_BUFFERS, SEQUENCE_NUMBER)
     original(wrapper, *args, **kwargs)
     _session().add_wrapper(wrapper)
 
@@ -161,14 +169,14 @@ def _scaler_step(
 
 
 def _exit_join(original: Any, join: Join, kind: Any, *error: Any) -> None:
-    if kind is not None or not join._enable or not _session().join(join):
+    if kind is not None or not JOIN_ENABLED.of(join) or not _session().join(join):
         original(join, kind, *error)
 
 
 def _destroy_process_group(original: Any, group: Any = None) -> None:
     if group is None or group is dist.group.WORLD:
-        error = sys.exception()  # In a `finally` clause, the other ranks may never come.
-        succeeded = error is None or (isinstance(error, SystemExit) and not error.code)
+        # After an error, as in a `finally` clause, the other ranks may never come.
+        succeeded = not is_failure(sys.exception())
         finish(succeeded=succeeded)
         if not succeeded and dist.is_initialized() and dist.get_backend() != "gloo":
             # NCCL's shutdown waits for them, and the traceback is printed only afterwards.

@@ -13,8 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._C._distributed_c10d import PrefixStore
-from torch.autograd import Variable
+from torch.distributed import PrefixStore
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -24,6 +23,7 @@ from ...runtime.loop.model.trained_parameters import EMBEDDED
 from ...runtime.loop.monitoring.counters import WAITING
 from ...runtime.loop.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
+from ...util.torch_private import after_backward, default_store, set_timeout
 from .._common import parameters_of, unfrozen
 from .environment import Settings, mark_wrapper
 from .failures import ResumeCheck, explain_lost_ranks, finish_at_exit, note_load, was_loaded
@@ -35,7 +35,7 @@ _JOBS = itertools.count()
 def _job() -> Rank:
     """Return the default process group's ranks and store, without a collective."""
     prefix = f"offbeat/monitor/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_JOBS)}"
-    store = PrefixStore(prefix, dist.distributed_c10d._get_default_store())
+    store = PrefixStore(prefix, default_store())
     return Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
 
 
@@ -67,12 +67,12 @@ class _Model:
             if not self.reductions:  # All ranks pass this before any takes a step.
                 self.resume.announce([*filter(self.is_trained_by, self._optimizers)])
             self.reductions += 1
-            Variable._execution_engine.queue_callback(self._before_wait)
+            after_backward(self._before_wait)
 
     def _before_wait(self) -> None:
         """DDP waits for the mean gradient in a callback that it has queued after this one."""
         WAITING.__enter__()
-        Variable._execution_engine.queue_callback(WAITING.__exit__)
+        after_backward(WAITING.__exit__)
 
     def take_bytes(self) -> int:
         """Return what a ring all-reduce would have sent since the last call."""
@@ -91,10 +91,11 @@ class PlainSession:
         register_optimizer_step_post_hook(self._after_step)
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
-        if optimizer in self._optimizers:  # `load_state_dict` has called `__setstate__`.
-            note_load(optimizer)
-            optimizer.param_groups[0].pop(EMBEDDED, None)  # The state of another method.
         self._optimizers.add(optimizer)
+
+    def after_load(self, optimizer: Optimizer) -> None:
+        note_load(optimizer)
+        optimizer.param_groups[0].pop(EMBEDDED, None)  # The state of another method.
 
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         self._has_wrapper = True
@@ -102,7 +103,7 @@ class PlainSession:
         explain_lost_ranks()
         at_exit.register(self._finish_at_exit)
         if (seconds := self._settings.options.get("timeout")) is not None:
-            dist.distributed_c10d._set_pg_timeout(timedelta(seconds=seconds), wrapper.process_group)
+            set_timeout(timedelta(seconds=seconds), wrapper.process_group)
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
         if not (torch.is_grad_enabled() and dist.is_initialized()):

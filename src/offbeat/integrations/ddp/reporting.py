@@ -20,6 +20,7 @@ from ...util.errors import RunError
 from ...util.files import whole
 from ...util.labels import label
 from ...util.notices import say
+from ...util.torch_private import uncompiled
 from .block import Block
 from .environment import Settings
 from .failures import describe_loss
@@ -101,7 +102,7 @@ class Reporter:
         for module in dict.fromkeys(modules):
             number = self._model_numbers[module]
             path = self._path.with_stem(f"{self._path.stem}.{number}") if number else self._path
-            state = getattr(module, "_orig_mod", module).state_dict()
+            state = uncompiled(module).state_dict()
             for name, value in state.items():
                 state[name] = value.full_tensor().cpu() if is_dtensor(value) else value
             if self._is_first:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copyreg
 import functools
-import traceback
 from collections.abc import Callable
 from types import MethodType
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
+
+from ...util.patches import replace
 
 Router = Callable[..., Any]
 """`router(optimizer, name, *args, **kwargs)` handles a call of the method `name`."""
@@ -19,7 +20,12 @@ ROUTED = ("step", "zero_grad", "state_dict", "load_state_dict", "add_param_group
 
 def route(optimizer: Optimizer, router: Router) -> None:
     """Send the `ROUTED` methods of this optimizer to `router`. Its type becomes a subclass."""
-    optimizer.__class__ = _routed_class(unrouted_class(optimizer), router)
+    reason = "Send the calls of the script's optimizer to the method"
+    replace(optimizer, "__class__", _routed_class(unrouted_class(optimizer), router), reason)
+
+
+def is_routed(optimizer: Optimizer) -> bool:
+    return unrouted_class(optimizer) is not type(optimizer)
 
 
 def unrouted_class(optimizer: Optimizer) -> Any:
@@ -31,12 +37,6 @@ def unrouted(optimizer: Optimizer) -> Optimizer:
     twin = object.__new__(unrouted_class(optimizer))
     twin.__dict__ = vars(optimizer)
     return twin
-
-
-def is_called_from(*packages: str) -> bool:
-    """Return whether a module whose name starts with one of `packages` is on the call stack."""
-    frames = traceback.walk_stack(None)
-    return any(str(frame.f_globals.get("__name__")).startswith(packages) for frame, _ in frames)
 
 
 class _RoutedMethod:

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-import functools
+import contextlib
 import inspect
-import traceback
+from collections.abc import Sequence
+from contextvars import ContextVar
 from typing import Any
 
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from ...runtime.loop import DistributedOptimizer
-from ...runtime.loop.collective_calls import CollectiveCall
+from ...methods import AllReduceSGD
+from ...runtime.loop.collective_calls import CollectiveCall, observe_collectives
+from ...util.callers import marked
 from ...util.errors import RunError
+from ...util.patches import definers, wrap
+from ...util.torch_private import SEQUENCE_NUMBER
+from .block import Block
+from .environment import Settings
+from .reporting import Reporter
+from .routing import is_routed
 
 SYNCHRONIZED_STEPS = 10
 """The number of consecutive steps with a collective after which the user is warned."""
@@ -23,8 +31,79 @@ _INTEGRATIONS = {
     "transformers.trainer": "offbeat.integrations.transformers.OffbeatTrainer",
 }
 """What avoids the collectives of the training loop in each module."""
-_FRAMEWORKS = ("lightning.", "pytorch_lightning.", "accelerate.")
-"""Their optimizer wrappers also run the script's hooks, which may log metrics."""
+_TRUSTED = ("torch.optim.", "offbeat.", "lightning.", "pytorch_lightning.", "accelerate.")
+"""Their optimizers do not communicate, although they may run hooks that log metrics."""
+_STEPPING = ContextVar[Optimizer | None]("stepping", default=None)
+"""The optimizer whose own `step` is running, unless it is running its closure."""
+
+
+class ScriptCollectives:
+    """Watches while blocks are open.
+
+    Args:
+        blocks: The session's list of open blocks.
+    """
+
+    def __init__(self, settings: Settings, reporter: Reporter, blocks: Sequence[Block]) -> None:
+        self._method, self._reporter, self._blocks = settings.method, reporter, blocks
+        self._worker_size: int = settings.options.get("ranks_per_worker", 1)
+        self._lockstep, self._patches = Lockstep(reporter.name), contextlib.ExitStack()
+        self._observed_calls, self._is_watching = 0, False
+
+    def start(self) -> None:
+        """Call this whenever a block has opened. Ranks that step as under DDP need no watching."""
+        self.stop()
+        is_like_ddp = isinstance(self._method, AllReduceSGD) and self._worker_size == 1
+        if dist.get_world_size() == 1 or is_like_ddp:
+            return
+        self._is_watching, enter = True, self._patches.enter_context
+        enter(observe_collectives(self._on_collective, any_thread=True))  # Servers have threads.
+        reason = "Refuse an optimizer that communicates in its step"
+        for kind in definers(Optimizer, "step"):
+            if not kind.__module__.startswith(_TRUSTED):
+                enter(wrap(kind, "step", _step_optimizer, reason))
+
+    def stop(self) -> None:
+        self._is_watching = False
+        self._patches.close()
+
+    def step(self, block: Block, closure: Any) -> Any:
+        """Take a step, and check for collectives that bypass Python."""
+        may_gain = self._method.family != "all-reduce" and block.distributed.world_size > 1
+        for text in self._lockstep.warnings() if may_gain and block is self._blocks[0] else ():
+            self._reporter.say_once(text)
+        observed, issued = self._observed_calls, world_collectives()
+        loss = block.step(closure)
+        is_checked = self._is_watching and closure is None and not block.is_sharded
+        if is_checked and world_collectives() > issued and self._observed_calls == observed:
+            raise communicates(block.inner, "issues a functional or compiled collective in step()")
+        return loss
+
+    def _on_collective(self, call: CollectiveCall) -> None:
+        self._observed_calls += 1
+        try:
+            workers = {r // self._worker_size for r in dist.get_process_group_ranks(call.group)}
+        except KeyError:  # The group was not created by torch.distributed.
+            workers = range(call.group.size())
+        if len(workers) > 1:
+            self._lockstep.calls.setdefault(call.location, call)
+        elif call.group.size() == 1 or any(block.is_sharded for block in self._blocks):
+            return
+        if (optimizer := _STEPPING.get()) is None:
+            return
+        # An optimizer of the script is local if no block has its parameters.
+        if not is_routed(optimizer) or any(block.overlaps(optimizer) for block in self._blocks):
+            raise communicates(optimizer, f"calls {call.operation} in step(), at {call.location}")
+
+
+def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
+    if args or kwargs:
+        call = inspect.signature(original).bind(optimizer, *args, **kwargs)
+        if (closure := call.arguments.get("closure")) is not None:
+            call.arguments["closure"] = marked(_STEPPING, None)(closure)
+        args, kwargs = call.args[1:], call.kwargs
+    with marked(_STEPPING, optimizer):
+        return original(optimizer, *args, **kwargs)
 
 
 class Lockstep:
@@ -63,33 +142,9 @@ class Lockstep:
 
 def world_collectives() -> int:
     """Count the collectives of the default group, including those that bypass Python."""
-    group: Any = dist.group.WORLD
-    try:
-        return group._get_sequence_number_for_group()
-    except (AttributeError, RuntimeError):  # Only some backends count them.
-        return 0
-
-
-def stepping_optimizer() -> Optimizer | None:
-    """Return the optimizer whose own `step` is on the call stack, unless it runs its closure."""
-    called = set[object]()
-    for frame, _ in traceback.walk_stack(None):
-        owner = frame.f_locals.get("self") if frame.f_code.co_name == "step" else None
-        if isinstance(owner, Optimizer):
-            is_front = isinstance(owner, DistributedOptimizer)
-            is_framework = str(frame.f_globals.get("__name__")).startswith(_FRAMEWORKS)
-            in_closure = _code_of(frame.f_locals.get("closure")) in called
-            return None if is_front or is_framework or in_closure else owner
-        called.add(frame.f_code)
-    return None
-
-
-def _code_of(function: Any) -> object:
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return _code_of(function.func)
-    routine = function if inspect.isroutine(function) else type(function).__call__
-    return getattr(routine, "__code__", None)
+    with contextlib.suppress(RuntimeError):  # Only some backends count them.
+        return SEQUENCE_NUMBER.of(dist.group.WORLD)()
+    return 0
 
 
 def communicates(optimizer: Optimizer, how: str) -> RunError:

@@ -10,9 +10,9 @@ from torch.utils.data import DataLoader
 
 from ...runtime.loop.sharing.batches import BatchLoop
 from ...runtime.loop.sharing.loading import SHAREABLE, Prefetcher, shards_of
+from ...util.callers import is_called_from
 from ...util.errors import RunError
 from .._common import LIGHTNING_CANNOT_SHARE
-from .routing import is_called_from
 
 NOTHING_SHARED = (
     f"--share-batches shares nothing, because the script does not train on {SHAREABLE}; for a loop "
@@ -44,6 +44,6 @@ def shared_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
     """Return None if the loader cannot be shared, or is not used for training."""
     if not torch.is_grad_enabled() or (shards := shards_of(loader)) is None:
         return None
-    if is_called_from("lightning.pytorch.", "pytorch_lightning."):
+    if is_called_from(("lightning.pytorch.", "pytorch_lightning.")):
         return iter(_refuse_lightning, None)  # Its teardown would hide an error from `iter`.
     return _SizedIterator(BatchLoop(shards, Prefetcher(loader)))

@@ -30,6 +30,7 @@ from ...core.suspensions import Group, PeerLost
 from ...system.nccl import nccl_backend
 from ...tensors.vectors import mean_of
 from ...transport.wire.addresses import socket_address
+from ...util.torch_private import gloo_options
 from .streams import has_streams, own_stream, synchronize
 
 Tag = tuple[int, int]
@@ -54,7 +55,7 @@ class BackendFailed(Exception):
     """A backend call failed, usually because of a peer failure that the transport has not seen."""
 
 
-class Store(distributed.Store):  # pyright: ignore[reportPrivateImportUsage]
+class Store(distributed.Store):
     """The rendezvous store of one process group, replicated on every member."""
 
     def __init__(self) -> None:
@@ -314,11 +315,9 @@ def _gloo(
     timeout: timedelta | None = None,
 ) -> Any:
     made = distributed.ProcessGroupGloo
-    options = made._Options()  # pyright: ignore[reportAttributeAccessIssue]
-    options._devices = [made.create_device(hostname=ip)]
     is_adjustable = hasattr(made, "set_timeout")  # Not in torch 2.6.
-    options._timeout = timeout or (CONNECT_TIMEOUT if is_adjustable else TRANSFER_TIMEOUT)
-    backend = made(store, index, size, options)
+    initial = timeout or (CONNECT_TIMEOUT if is_adjustable else TRANSFER_TIMEOUT)
+    backend = made(store, index, size, gloo_options([made.create_device(hostname=ip)], initial))
     if is_adjustable:
         backend.set_timeout(timeout or TRANSFER_TIMEOUT)
     return backend

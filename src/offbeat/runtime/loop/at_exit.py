@@ -9,10 +9,13 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from typing import Any, NoReturn
+from multiprocessing.util import Finalize
+from typing import Any
 
-from ...util.errors import RunError
+from ...util.callers import is_called_from
+from ...util.errors import RunError, is_failure
 from ...util.notices import say
+from ...util.patches import wrap
 
 End = Callable[[bool], None]
 """Ends a block, given whether the program has succeeded."""
@@ -23,34 +26,44 @@ class _OpenBlocks:
 
     def __init__(self) -> None:
         self._ends: dict[End, threading.Thread] = {}
-        self._process = os.getpid()
-        self._exit, self._has_failed = sys.exit, False
+        self._process, self._has_failed = os.getpid(), False
+        self._patches = contextlib.ExitStack()
         # `atexit` is too late: Python first waits for the transport thread, and children of
         # multiprocessing do not run it at all.
         register: Any = threading._register_atexit  # pyright: ignore[reportAttributeAccessIssue]
         with contextlib.suppress(RuntimeError):  # Raised if the main thread has already exited.
             register(self._end_all)
+        # Before Python 3.12.4, a child runs its finalizers while its exception propagates.
+        Finalize(None, self._note_exception, exitpriority=0)
 
     def add(self, end: End) -> None:
-        if not self._ends and sys.exit != self._noting_exit:
-            self._exit, self._has_failed = sys.exit, False
-            sys.exit = self._noting_exit
+        if not self._ends:
+            self._has_failed, enter = False, self._patches.enter_context
+            reason = "Learn whether the program has failed, which exit handlers cannot see"
+            enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
+            enter(wrap(traceback, "print_exc", self._print_exception, reason))
         self._ends[end] = threading.current_thread()
 
     def discard(self, end: End) -> None:
         self._ends.pop(end, None)
-        if not self._ends and sys.exit == self._noting_exit:
-            sys.exit = self._exit
+        if not self._ends:
+            self._patches.close()
 
-    def _noting_exit(self, status: Any = None, /) -> NoReturn:
-        """Replace `sys.exit` to record the exit status, which exit handlers cannot read."""
+    def _exit(self, original: Any, status: Any = None, /) -> None:
         self._has_failed = status not in (None, 0)
-        self._exit(status)
+        original(status)
+
+    def _print_exception(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
+        self._has_failed |= is_called_from("multiprocessing.process", through=wrap.__module__)
+        original(*args, **kwargs)
+
+    def _note_exception(self) -> None:
+        self._has_failed |= is_failure(sys.exception())
 
     def _end_all(self) -> None:
         if os.getpid() != self._process:
             return
-        succeeded = not (self._has_failed or _has_raised())
+        succeeded = not (self._has_failed or hasattr(sys, "last_value"))
         for end, thread in reversed(list(self._ends.items())):
             if thread is threading.current_thread() or not thread.is_alive():
                 try:
@@ -58,17 +71,6 @@ class _OpenBlocks:
                 except (RunError, ValueError, KeyboardInterrupt) as error:
                     say(f"distribute() did not finish cleanly at exit: {error!r}")
                     succeeded = False
-
-
-def _has_raised() -> bool:
-    """Return whether an uncaught exception is ending this process."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if (
-            frame.f_globals.get("__name__") == "multiprocessing.process"
-            and "exitcode" in frame.f_locals
-        ):
-            return frame.f_locals["exitcode"] != 0
-    return hasattr(sys, "last_value")
 
 
 @functools.cache

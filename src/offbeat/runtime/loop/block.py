@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from ...core.node import Node
 from ...util.errors import RunError
+from ...util.torch_private import WAS_STEPPED
 from ..host.host import Host
 from .model.ddp import DisabledWrappers
 from .model.inner_optimizer import nested
@@ -93,7 +94,7 @@ class Block(ABC):
     def mark_stepped(self) -> None:
         """Keep schedulers from warning that they are stepped before the optimizer."""
         while self._unstepped:
-            vars(self._unstepped.pop())["_opt_called"] = True
+            vars(self._unstepped.pop())[WAS_STEPPED.name] = True
 
     @property
     def node(self) -> Node:

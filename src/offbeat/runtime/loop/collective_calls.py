@@ -7,21 +7,23 @@ reducer, functional collectives such as DTensor's, and collectives inside a comp
 
 from __future__ import annotations
 
+import functools
+import inspect
 import os
-import sys
 import sysconfig
 import threading
 import traceback
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import torch.distributed as dist
 
-from ...util.torch_private import disable_dynamo
+from ...util.callers import OWN_COLLECTIVES
+from ...util.patches import wrap
+from ...util.private_names import require
+from ...util.torch_private import ALL_REDUCE, BARRIER, disable_dynamo
 
 _OPERATIONS = (
     *("allreduce", "allgather", "_allgather_base", "all_gather", "alltoall", "all_to_all"),
@@ -29,9 +31,6 @@ _OPERATIONS = (
     *("send", "recv", "barrier", "monitored_barrier"),
 )
 """Prefixes of the methods that communicate. Their full names depend on the version of torch."""
-_RUNS_USER_OBJECTS = ("torch.nn.", "torch.optim.", "torch.distributed.optim.")
-"""Calls from these modules count as the user's, even if offbeat called the model or optimizer."""
-_OFFBEAT = f"{Path(__file__).parents[2]}{os.sep}"
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib"), "<frozen ")
 
 
@@ -57,8 +56,6 @@ class CollectiveCall:
 Observer = Callable[[CollectiveCall], None]
 _observers: dict[object, tuple[int | None, Observer]] = {}
 """The thread and the callback of each open block."""
-_originals: dict[str, Any] = {}
-_lock = threading.RLock()
 
 
 @contextmanager
@@ -68,52 +65,45 @@ def observe_collectives(observer: Observer, *, any_thread: bool = False) -> Gene
     If `observer` raises, the call is not issued. Blocks may nest and may end in any order.
     With `any_thread`, the calls of other threads are reported too, in those threads.
     """
-    key = object()
-    with _lock:
-        if not _observers:
-            for name, method in list(vars(dist.ProcessGroup).items()):
-                if name.startswith(_OPERATIONS):
-                    _originals[name] = method
-                    setattr(dist.ProcessGroup, name, _observed(name, method))
+    require(ALL_REDUCE, BARRIER)
+    key, reason = object(), "See the script's collectives, which make ranks wait for each other"
+    with ExitStack() as stack:
+        for name, hook in _hooks().items():
+            stack.enter_context(wrap(dist.ProcessGroup, name, hook, reason, disable_dynamo))
         _observers[key] = None if any_thread else threading.get_ident(), observer
-    try:
+        stack.callback(_observers.pop, key)
         yield
-    finally:
-        with _lock:
-            del _observers[key]
-            while _originals and not _observers:
-                setattr(dist.ProcessGroup, *_originals.popitem())
 
 
-def _observed(name: str, original: Any) -> Callable[..., Any]:
-    @disable_dynamo
-    def method(group: dist.ProcessGroup, /, *args: Any, **kwargs: Any) -> Any:
-        thread = threading.get_ident()
-        observers = [each for owner, each in list(_observers.values()) if owner in (thread, None)]
-        if observers and (call := _describe(name, group, sys._getframe(1))):
-            for observer in reversed(observers):
-                observer(call)
-        return original(group, *args, **kwargs)
-
-    return method
+@functools.cache
+def _hooks() -> dict[str, Callable[..., Any]]:
+    names = [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
+    return {name: functools.partial(_observe, name) for name in names}
 
 
-def _describe(operation: str, group: dist.ProcessGroup, caller: FrameType) -> CollectiveCall | None:
-    """Describe a call and its source line, or return None if offbeat itself made it."""
-    location, library, entry, is_users = "an unknown line", None, "", False
-    for frame, line in traceback.walk_stack(caller):
+def _observe(name: str, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> Any:
+    thread = threading.get_ident()
+    observers = [each for owner, each in list(_observers.values()) if owner in (thread, None)]
+    if observers and not OWN_COLLECTIVES.get():
+        call = _describe(name, group)
+        for observer in reversed(observers):
+            observer(call)
+    return original(group, *args, **kwargs)
+
+
+def _describe(operation: str, group: dist.ProcessGroup) -> CollectiveCall:
+    """Name a call and its source line, for messages."""
+    location, library, entry = "an unknown line", None, ""
+    for frame, line in traceback.walk_stack(inspect.currentframe()):
         file, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
-        if module == "torch.distributed.distributed_c10d" and not is_users:
+        if module == "torch.distributed.distributed_c10d" and library is None:
             operation = frame.f_code.co_name
-        elif module.startswith("torch."):
-            is_users |= module.startswith(_RUNS_USER_OBJECTS)
-        elif file.startswith(_OFFBEAT):
-            if not is_users:
-                return None
+        elif module.startswith(("torch.", "offbeat.")):
+            continue
         elif {"site-packages", "dist-packages"} & {*file.split(os.sep)}:
             entry = module
             if library is None:
-                location, library, is_users = f"{file}:{line}", module.partition(".")[0], True
+                location, library = f"{file}:{line}", module.partition(".")[0]
         elif not file.startswith(_STANDARD_LIBRARY):
             return CollectiveCall(operation, group, f"{file}:{line}", library, entry)
     return CollectiveCall(operation, group, location, library, entry)

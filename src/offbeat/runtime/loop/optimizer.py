@@ -18,7 +18,8 @@ from ...core.method import Method
 from ...core.node import Node
 from ...methods.elastic import min_workers_of
 from ...util.errors import RunError
-from ...util.torch_private import has_step_hooks, is_profiling, reset_hooks
+from ...util.private_names import require
+from ...util.torch_private import UNSCALES, enable_hooks, has_step_hooks, hooks_of, is_profiling
 from ..host.host import Host
 from ..rendezvous.rendezvous import Rendezvous
 from ..rendezvous.separate import as_one_job
@@ -64,11 +65,11 @@ class DistributedOptimizer(Optimizer):
         self, module: nn.Module, optimizer: Optimizer, method: Method, **options: Any
     ) -> None:
         checked = Options(method=method, **options)
+        require(UNSCALES)
         self._user = optimizer
         # The base class's constructor would create new groups and state.
         self.defaults = getattr(optimizer, "defaults", {})
-        reset_hooks(self)
-        self._patch_step_function()
+        enable_hooks(self)
         self._block, ranks = _open_block(module, optimizer, self, checked)
         self.rank, self.world_size = self._block.rank, self._block.size
         self._sharing = SharingJob(
@@ -129,6 +130,11 @@ class DistributedOptimizer(Optimizer):
     def node(self) -> Node:
         """The worker node of this rank."""
         return self._block.node
+
+    @property
+    def rendezvous(self) -> Rendezvous | None:
+        """All ranks of the job and their store, or None if the method has `min_workers`."""
+        return self._sharing.ranks
 
     @property
     def inner(self) -> Optimizer:
@@ -339,10 +345,10 @@ class DistributedOptimizer(Optimizer):
             return self._user.state_dict()
         if exact:
             require_outside_loop("state_dict(exact=True)")
-        for before in self._optimizer_state_dict_pre_hooks.values():
+        for before in hooks_of(self, "state_dict", "pre"):
             before(self)
         saved = self._block.state_dict(exact=exact)
-        for after in self._optimizer_state_dict_post_hooks.values():
+        for after in hooks_of(self, "state_dict", "post"):
             saved = after(self, saved) or saved
         return saved
 
@@ -363,11 +369,11 @@ class DistributedOptimizer(Optimizer):
             return
         require_outside_loop("load_state_dict()")
         block = self._current("load_state_dict()")
-        for before in self._optimizer_load_state_dict_pre_hooks.values():
+        for before in hooks_of(self, "load_state_dict", "pre"):
             state_dict = dict(state_dict)
             state_dict = before(self, state_dict) or state_dict
         block.load_state_dict(state_dict)
-        for after in self._optimizer_load_state_dict_post_hooks.values():
+        for after in hooks_of(self, "load_state_dict", "post"):
             after(self)
 
     def register_state(self, name: str, stateful: Stateful) -> None:

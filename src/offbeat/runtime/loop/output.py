@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from ...util.patches import wrap
+
 LOGS = ("tensorboard", "wandb", "wandb-online")
 _NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|nan|inf)", re.IGNORECASE)
 _TAKEN = (
@@ -57,9 +59,9 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
     compiled = {name: re.compile(pattern) for name, pattern in patterns.items()}
 
     def watch(stream: Any) -> None:
-        original, unfinished = stream.write, ""
+        unfinished = ""
 
-        def write(text: str) -> int:
+        def write(original: Callable[[str], int], text: str) -> int:
             nonlocal unfinished
             *lines, unfinished = re.split(r"[\r\n]", unfinished[-10_000:] + text)
             for line in (line for line in lines if not line.startswith("offbeat: ")):
@@ -69,7 +71,8 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
                         on_value(name, float(number[0]) if number else None)
             return original(text)
 
-        stream.write = write  # Logging handlers already hold the stream.
+        # Logging handlers already hold the stream, so it cannot be replaced as a whole.
+        wrap(stream, "write", write, "Find the values of `--metric` in the script's output")
 
     for stream in (sys.stdout, sys.stderr):
         watch(stream)

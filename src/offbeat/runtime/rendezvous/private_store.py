@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
 
-from torch._C._distributed_c10d import Store
-from torch.distributed import DistNetworkError, DistStoreError
+from torch.distributed import DistNetworkError, DistStoreError, Store
 
 from ...encoding import EncodingError, decode, encode
 from ...transport.acceptor import Acceptor

@@ -14,7 +14,7 @@ from datetime import timedelta
 from typing import Any
 
 import torch
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
+from torch.distributed import PrefixStore, Store, TCPStore
 
 from ...transport.wire.framing import Kind, header
 from ...transport.wire.handshake import NONCE_BYTES, HandshakeError

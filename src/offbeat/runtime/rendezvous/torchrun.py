@@ -17,13 +17,13 @@ from datetime import timedelta
 from ipaddress import ip_address
 from pathlib import Path
 
-from torch._C._distributed_c10d import HashStore, PrefixStore, Store
-from torch.distributed import distributed_c10d
+from torch.distributed import HashStore, PrefixStore, Store, distributed_c10d
 from torch.distributed.rendezvous import rendezvous
 
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
 from ...util.notices import noticed
+from ...util.torch_private import default_store
 from .launchers import TORCHRUN, current_launcher
 
 VARIABLES = TORCHRUN.required
@@ -268,7 +268,7 @@ def from_process_group(timeout: float) -> Rank | None:
     if size == 1:
         return None
     with awaited(rank, "the ranks of the job"):
-        store = distributed_c10d._get_default_store()
+        store = default_store()
         # A clone leaves the process group's timeout unchanged; torch 2.6 has none.
         if clone := getattr(store, "clone", None):
             store = clone()

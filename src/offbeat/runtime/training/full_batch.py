@@ -12,6 +12,7 @@ from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm
 from ...tensors.fast_paths import gradients
 from ...tensors.missing import MISSING, marked_gradients, missing_parameters
+from ...util.torch_private import Dropout
 from .determinism import fork_generators
 from .gradient_backends import EvaluationBuffer, Evaluator, Job, seed_generators
 from .loading import BatchLoader
@@ -35,7 +36,7 @@ def chunk_size(
             n * itemsize for n, itemsize in saved_sizes(module, next(checked.batches(size)))
         )
         for layer in module.modules():
-            if isinstance(layer, nn.modules.dropout._DropoutNd):
+            if isinstance(layer, Dropout):
                 layer.eval()  # Random losses could not be compared.
         if any(is_batch_norm(layer) and layer.training for layer in module.modules()):
             reason = "batch norm normalizes each chunk separately"

@@ -30,6 +30,7 @@ from ...tensors.parameters import (
 )
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
+from ...util.torch_private import Convolution
 from .thread_checks import global_generator_forbidden, global_random_state, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
 
@@ -345,6 +346,6 @@ def choose_evaluator(
     layers = list(module.modules())
     if has_sparse_gradients(module) or any(isinstance(m, SERIAL_UNDER_VMAP) for m in layers):
         return "pool" if on_cpu else "serial"
-    convolutional = any(isinstance(m, nn.modules.conv._ConvNd) for m in layers)
+    convolutional = any(isinstance(m, Convolution) for m in layers)
     large = sum(p.numel() for p in module.parameters()) > 200_000
     return "pool" if on_cpu and (convolutional or large) else "vmap"

@@ -11,6 +11,7 @@ from ...problems import Problem
 from ...tensors.checks import require_alike
 from ...tensors.conv_pool import fuse_conv
 from ...tensors.parameters import trained_parameters
+from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
 from .determinism import fork_generators
 from .gradient_backends import seed_generators
 from .thread_checks import is_compiled
@@ -115,7 +116,7 @@ def _copy_hooks(original: nn.Module, module: nn.Module) -> None:
     """Copy the parameters' hooks, which `deepcopy` leaves out."""
     for theirs, own in zip(original.parameters(), module.parameters(), strict=True):
         if own is not theirs and own.requires_grad:
-            for hook in (theirs._backward_hooks or {}).values():
+            for hook in (GRADIENT_HOOKS.of(theirs) or {}).values():
                 own.register_hook(hook)
-            for hook in (theirs._post_accumulate_grad_hooks or {}).values():
+            for hook in (ACCUMULATION_HOOKS.of(theirs) or {}).values():
                 own.register_post_accumulate_grad_hook(hook)

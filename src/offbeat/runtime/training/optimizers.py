@@ -14,12 +14,14 @@ from ...optim.combined import Combined
 from ...optim.delayed import Delayed, NormalDelay
 from ...tensors.flat_optimizer import UNUSABLE
 from ...tensors.parameters import Layout
+from ...util.callers import OWN_OPTIMIZERS, marked
 
 
 def takes_names(factory: Callable[..., Any]) -> bool:
     return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
 
 
+@marked(OWN_OPTIMIZERS)
 def make_optimizer(
     experiment: Experiment,
     layout: Layout,

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from ...problems import call_model
 from ...problems.batch import Batch
 from ...problems.seeding import GlobalRandomState
+from ...util.torch_private import COMPILED_CALL, uncompiled
 
 MIN_MEAN_ELEMENTS = 10_000
 """With smaller tensors on average, threads mostly wait for the GIL."""
@@ -52,8 +53,7 @@ def saved_sizes(module: nn.Module, batch: Batch) -> list[tuple[int, int]]:
 
 def is_compiled(module: nn.Module) -> bool:
     return any(
-        hasattr(layer, "_orig_mod") or getattr(layer, "_compiled_call_impl", None)
-        for layer in module.modules()
+        uncompiled(layer) is not layer or COMPILED_CALL.of(layer) for layer in module.modules()
     )
 
 

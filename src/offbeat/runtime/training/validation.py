@@ -16,6 +16,7 @@ from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.checks import require_separate, require_shapes
 from ...tensors.parameters import trained_parameters
 from ...util.errors import place_of
+from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
 from .loading import BatchLoader
 from .side_effects import ValueReads, differentiated, python_numbers, written_parameters
@@ -117,7 +118,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
     reasons += [
         f"{n or 'the model'} has a gradient hook"
         for n, part in (*trained, *module.named_modules())
-        if part._backward_hooks or getattr(part, "_backward_pre_hooks", None)
+        if has_gradient_hooks(part)
     ]
     used = {id(p): tuple(p.shape) for p in differentiated(loss) if isinstance(p, nn.Parameter)}
     own = {*map(id, module.parameters())}
@@ -141,7 +142,7 @@ def require_effective(problem: Problem, module: nn.Module, behavior: Behavior) -
                 "max_norm and in-place clamping do, but it runs on a copy; compute the "
                 "constrained value out of place, for example with torch.nn.utils.parametrize"
             )
-        if parameter._post_accumulate_grad_hooks:
+        if ACCUMULATION_HOOKS.of(parameter):
             raise ValueError(
                 f"{type(problem).__name__}: {name} has a post-accumulate-grad hook, which would "
                 "never run because gradients are not stored in .grad; use register_hook"

@@ -10,22 +10,18 @@ DCP calls the ordinary `state_dict()`, but has requirements that would be wastef
 
 from __future__ import annotations
 
-import sys
-import traceback
 from typing import Any
 
 import torch
 
+from ....util.callers import is_called_from
 from ..step.nodes import LoopNode
 from .outer_state import before_first_step
 
 
 def is_calling() -> bool:
     """Return whether DCP is on the call stack. It passes nothing that would identify it."""
-    return any(
-        frame.f_globals.get("__name__") == "torch.distributed.checkpoint.state_dict"
-        for frame, _ in traceback.walk_stack(sys._getframe())
-    )
+    return is_called_from("torch.distributed.checkpoint.state_dict")
 
 
 def initial_states(worker: LoopNode) -> dict[str, dict[str, Any]]:

@@ -17,6 +17,7 @@ from .... import methods
 from ....core.method import Method
 from ....core.node import Node
 from ....tensors.flat_optimizer import OuterOptimizer
+from ....util.callers import OWN_OPTIMIZERS, marked
 from ...engine.node_state import NodeState
 
 ROUND = "round"
@@ -70,7 +71,8 @@ def _buffers(outer: OuterOptimizer) -> dict[str, Any]:
     """Return an outer optimizer's buffers, or their initial values before its first step."""
     if buffers := outer._optimizer.remembered()[0]:
         return buffers
-    scratch = copy.deepcopy(outer._optimizer.inner)
+    with marked(OWN_OPTIMIZERS):
+        scratch = copy.deepcopy(outer._optimizer.inner)
     (parameter,) = scratch.param_groups[0]["params"]
     parameter.data.zero_()
     parameter.grad = torch.zeros_like(parameter)

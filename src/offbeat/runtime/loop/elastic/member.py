@@ -10,8 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import torch
-from torch._C._distributed_c10d import Store
-from torch.distributed import DistError
+from torch.distributed import DistError, Store
 
 from ....collectives.elastic import Request, Verdict
 from ....collectives.elastic.quorum import ADMIT

@@ -14,7 +14,7 @@ from .dtensors import broadcast_replicated, fsdp_modules, is_dtensor, local, wor
 
 DEVICE_ALIGNMENT = 16
 """The alignment in bytes that compiled GPU kernels assume for a tensor at storage offset zero."""
-_copy_all, _add_all, _sub_all = torch._foreach_copy_, torch._foreach_add_, torch._foreach_sub_  # pyright: ignore[reportPrivateImportUsage]
+_copy_all, _add_all, _sub_all = torch._foreach_copy_, torch._foreach_add_, torch._foreach_sub_
 
 
 class Binding:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import weakref
 from collections.abc import Callable, Collection
@@ -12,11 +11,12 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch._C._distributed_c10d import Reducer
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from ....util.torch_private import disable_dynamo, require_attributes, to_kwargs
+from ....util import torch_private as private
+from ....util.patches import replace, wrap
+from ....util.private_names import require
 from .buffers import SharedBuffers
 
 _BLOCKS = weakref.WeakKeyDictionary[DistributedDataParallel, list["DisabledWrappers"]]()
@@ -44,6 +44,7 @@ class DisabledWrappers:
         self._parameters = set(parameters)
         self._on_found, self.on_forward, self.join = on_found, on_forward, join
         self.broadcast_buffers = SharedBuffers(self._find_buffers)
+        self._patches = contextlib.ExitStack()
         for wrapper in _existing_wrappers():
             self._disable(wrapper, "module", getattr(wrapper, "module", None), is_new=False)
         self._hook = register_module_module_registration_hook(self._disable)
@@ -62,15 +63,14 @@ class DisabledWrappers:
 
     def restore(self) -> None:
         self._hook.remove()
+        self._patches.close()
         self.broadcast_buffers = SharedBuffers()  # Breaks a reference cycle.
         for wrapper, blocks in list(_BLOCKS.items()):
             blocks[:] = [block for block in blocks if block is not self]
             if not blocks:
                 del _BLOCKS[wrapper]
-                for name in _OVERRIDES:
-                    del vars(wrapper)[name]
-                if getattr(wrapper, "_use_python_reducer", False):
-                    wrapper._register_accum_grad_hook()
+                if getattr(wrapper, private.PYTHON_REDUCER.name, False):
+                    private.REGISTER_REDUCER_HOOKS.of(wrapper)()
 
     def _disable(
         self, wrapper: nn.Module, name: str, module: nn.Module | None, *, is_new: bool = True
@@ -78,48 +78,46 @@ class DisabledWrappers:
         if not isinstance(wrapper, DistributedDataParallel) or name != "module" or module is None:
             return
         if not self._parameters.isdisjoint(module.parameters()):
-            require_attributes(DistributedDataParallel, *_OVERRIDES)
+            require(*private.DDP_INTERNALS)
             _BLOCKS.setdefault(wrapper, []).append(self)
-            vars(wrapper).update({key: new.__get__(wrapper) for key, new in _OVERRIDES.items()})
+            self._patch(wrapper)
             _disarm(wrapper)
             assert wrapper.process_group is not None
             self._on_found(wrapper.process_group.size(), is_new)
 
+    def _patch(self, wrapper: DistributedDataParallel) -> None:
+        enter = self._patches.enter_context
+        reason = "Keep DDP from averaging gradients, since the method communicates instead"
+        for function in (_pre_forward, _post_forward, join, _register_accum_grad_hook):
+            # Pickle stores a bound method by its name, so a saved wrapper gets DDP's own.
+            enter(replace(wrapper, function.__name__, function.__get__(wrapper), reason))
+        reason = "Lightning and Accelerate call DDP's reducer outside the wrapper's forward pass"
+        for entry in private.REDUCER_ENTRIES:
+            enter(wrap(dist.Reducer, entry.name, _arm_reducer, reason, private.disable_dynamo))
+
 
 def _disarm(wrapper: Any) -> None:
     """Keep the wrapper's reducers from averaging in later backward passes."""
-    _intercept_reducers()
     if hasattr(wrapper, "reducer"):  # It stays active after a forward pass without backward.
-        wrapper.reducer._reset_state()
-    while hooks := getattr(wrapper, "_accum_grad_hooks", None):
+        private.RESET_STATE.of(wrapper.reducer)()
+    while hooks := getattr(wrapper, private.REDUCER_HOOKS.name, None):
         hooks.pop().remove()
 
 
-@functools.cache
-def _intercept_reducers() -> None:
-    """Lightning and Accelerate call the reducer directly, outside the wrapper's forward pass."""
-
-    def intercepted(original: Any) -> Any:
-        @disable_dynamo
-        def method(reducer: Any, *args: Any) -> None:
-            owners = (each for each in _BLOCKS if vars(each).get("reducer") is reducer)
-            blocks = [block for wrapper in owners for block in _BLOCKS[wrapper]]
-            for block in blocks:
-                block.on_forward(True)
-            if not blocks:
-                original(reducer, *args)
-
-        return method
-
-    for name in ("prepare_for_backward", "_delay_all_reduce"):
-        setattr(Reducer, name, intercepted(getattr(Reducer, name)))
+def _arm_reducer(original: Any, reducer: Any, /, *args: Any) -> None:
+    owners = (each for each in _BLOCKS if vars(each).get("reducer") is reducer)
+    blocks = [block for wrapper in owners for block in _BLOCKS[wrapper]]
+    for block in blocks:
+        block.on_forward(True)
+    if not blocks:
+        original(reducer, *args)
 
 
 def _broadcasts_buffers(wrapper: Any) -> bool:
     name = (
         "forward_sync_buffers" if hasattr(wrapper, "forward_sync_buffers") else "broadcast_buffers"
     )
-    return bool(getattr(wrapper, "modules_buffers", ()) and getattr(wrapper, name))
+    return bool(getattr(wrapper, private.MODULES_BUFFERS.name, ()) and getattr(wrapper, name))
 
 
 def _existing_wrappers() -> list[DistributedDataParallel]:
@@ -146,7 +144,7 @@ def _pre_forward(self: Any, *inputs: Any, **kwargs: Any) -> tuple[Any, Any]:
     if not self.device_ids:
         return inputs, kwargs
     device = torch.device(self.device_type, self.device_ids[0])
-    moved_inputs, moved_kwargs = to_kwargs(inputs, kwargs, device, False)
+    moved_inputs, moved_kwargs = private.to_kwargs(inputs, kwargs, device, False)
     return moved_inputs[0], moved_kwargs[0]
 
 
@@ -170,6 +168,3 @@ def join(
 
 def _register_accum_grad_hook(self: Any) -> None:
     """Do nothing. `restore` registers the hooks of DDP's Python reducer."""
-
-
-_OVERRIDES = {f.__name__: f for f in (_pre_forward, _post_forward, join, _register_accum_grad_hook)}

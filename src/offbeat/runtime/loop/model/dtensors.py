@@ -13,6 +13,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ....util.callers import OWN_COLLECTIVES, marked
+from ....util.torch_private import LOCAL_TENSOR
+
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.tensor import DTensor
@@ -24,7 +27,7 @@ def is_dtensor(value: object) -> TypeGuard[DTensor]:
 
 def local(tensor: Tensor) -> Tensor:
     """Return this rank's data. Writing to it does not change the tensor's version counter."""
-    return (tensor._local_tensor if is_dtensor(tensor) else tensor).data
+    return (LOCAL_TENSOR.of(tensor) if is_dtensor(tensor) else tensor).data
 
 
 def local_gradient(gradient: Tensor, parameter: Tensor) -> Tensor:
@@ -83,7 +86,8 @@ def broadcast_replicated(parameters: Sequence[Tensor], mesh: DeviceMesh) -> None
             placed = zip(parameter.device_mesh.get_all_groups(), parameter.placements, strict=True)
             groups = [group for group, placement in placed if placement.is_replicate()]
         for group in groups:
-            dist.broadcast(local(parameter), dist.get_global_rank(group, 0), group)
+            with marked(OWN_COLLECTIVES):
+                dist.broadcast(local(parameter), dist.get_global_rank(group, 0), group)
 
 
 def fsdp_modules(module: nn.Module) -> list[Any]:

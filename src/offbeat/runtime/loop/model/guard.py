@@ -8,8 +8,11 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from ....util.errors import RunError
+from ....util.patches import Patch, replace
+from ....util.torch_private import OPTIMIZER_HOOKS
 from .dtensors import local
 from .inner_optimizer import nested
 from .trained_parameters import TrainedParameters
@@ -44,10 +47,10 @@ class Guard:
         self._checksums: Tensor | None = None
         self._entered: list[None] = []
         _OPEN[self] = set(trained.parameters)
-        self._hooks = [
+        self._hooks: list[RemovableHandle | Patch] = [
             hook
             for member in nested(optimizer)
-            if hasattr(member, "_optimizer_state_dict_pre_hooks")  # Some wrappers have no hooks.
+            if hasattr(member, OPTIMIZER_HOOKS[0])  # Some wrappers have no hooks.
             for hook in (
                 member.register_step_pre_hook(self._refuse_step),
                 member.register_state_dict_pre_hook(self._refuse_state),
@@ -55,7 +58,8 @@ class Guard:
             )
         ]
         if copy_reason is not None and hasattr(optimizer, "eval"):
-            vars(optimizer)["eval"] = self._refuse_eval
+            reason = "Refuse a switch of modes that the stepping copies would not see"
+            self._hooks.append(replace(optimizer, "eval", self._refuse_eval, reason))
 
     def __enter__(self) -> None:
         self._entered.append(None)
@@ -66,10 +70,8 @@ class Guard:
     def remove(self) -> None:
         """Stop watching."""
         _OPEN.pop(self, None)
-        for hook in self._hooks:
-            hook.remove()
-        if vars(self._optimizer).get("eval") == self._refuse_eval:
-            del vars(self._optimizer)["eval"]
+        while self._hooks:
+            self._hooks.pop().remove()
 
     def record_checksums(self) -> None:
         """Remember the parameters that the module has just been given."""

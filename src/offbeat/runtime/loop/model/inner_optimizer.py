@@ -16,7 +16,7 @@ from ....tensors.flat_optimizer import UNUSABLE, OptimizerFactory
 from ....tensors.missing import missing_parameters, to_sparse
 from ....tensors.mixed_precision import MixedPrecisionOptimizer
 from ....tensors.parameters import Dense, Layout
-from ....util.torch_private import reset_hooks
+from ....util.torch_private import WRAPPED_BY_SCHEDULER, reset_hooks
 from .dtensors import local
 
 
@@ -48,7 +48,9 @@ def has_replaced_step(optimizer: Optimizer) -> bool:
     """Return whether anything but a scheduler has replaced `step` on this instance."""
     replaced = vars(optimizer).get("step")
     is_wrapper = getattr(replaced, "__wrapped__", None) is type(optimizer).step
-    return replaced is not None and not (is_wrapper and hasattr(replaced, "_wrapped_by_lr_sched"))
+    return replaced is not None and not (
+        is_wrapper and hasattr(replaced, WRAPPED_BY_SCHEDULER.name)
+    )
 
 
 def require_copyable(optimizer: Optimizer, user: str) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import math
 import threading
 import time
@@ -13,6 +12,7 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from ....core.node import Recorded, mean_recorded
+from ....util.patches import Patch, wrap
 from ...host.host import Host
 
 STEP_OBSERVERS: list[Callable[[Optimizer, int, int, dict[str, float]], None]] = []
@@ -39,18 +39,16 @@ class WaitClock:
 WAITING = WaitClock()
 
 
-@functools.cache
-def count_script_collectives() -> None:
-    """From now on, also count the main thread's waits for `torch.distributed` operations."""
-    original = dist.Work.wait
+def count_script_collectives() -> Patch:
+    """Also count the main thread's waits for `torch.distributed` operations."""
+    return wrap(dist.Work, "wait", _wait, "Measure how long the script waits for other ranks")
 
-    def wait(work: dist.Work, *args: Any, **kwargs: Any) -> bool:
-        if threading.current_thread() is not threading.main_thread():
-            return original(work, *args, **kwargs)
-        with WAITING:
-            return original(work, *args, **kwargs)
 
-    dist.Work.wait = wait  # pyright: ignore[reportAttributeAccessIssue]
+def _wait(original: Any, /, *args: Any, **kwargs: Any) -> bool:
+    if threading.current_thread() is not threading.main_thread():
+        return original(*args, **kwargs)
+    with WAITING:
+        return original(*args, **kwargs)
 
 
 def _recorded(host: Host) -> dict[str, float]:

@@ -88,7 +88,7 @@ class Monitor:
             status = Status(workers, unit, method.synchronous, has_resumed)
             mailboxes = [Mailbox(job.store, each) for each in range(workers)]
             self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
-        count_script_collectives()
+        self._waits = count_script_collectives()
         self.follow(optimizer)
         self._losses = None if output is None else LossReader(self._after_backward)
         self._totals, self._stop = Totals(seconds=self._now), threading.Event()
@@ -182,6 +182,7 @@ class Monitor:
             self._unread.clear()  # A collective may hold the device's stream forever.
         self.send_last_report()
         STEP_OBSERVERS.remove(self.on_step)
+        self._waits.remove()
         self._stop.set()
         self._thread.join(5)
         self._coordinates = None  # Releases the parameters without waiting for garbage collection.

@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from torch._C._distributed_c10d import Store
+from torch.distributed import Store
 
 from ....encoding import decode, encode
 from .coordinates import Sample

@@ -21,6 +21,7 @@ from ....core.messages import codec_of, message
 from ....core.method import Method
 from ....core.suspensions import Group, Meet
 from ....topology import Neighbors
+from ....util.torch_private import END_COALESCING, START_COALESCING
 from ...engine.tasks import Task
 from ...host.process_groups import ip_of
 from ...rendezvous.rendezvous import Rendezvous
@@ -163,13 +164,13 @@ class Native(Backends):
         host.records.bytes_sent += sum(tensor.nbytes for _, tensor in sends)
 
         def issue(backend: Any) -> Any:
-            backend._start_coalescing()  # As `batch_isend_irecv` does for a registered group.
+            START_COALESCING.of(backend)()  # As `batch_isend_irecv` does for a registered group.
             for to, tensor in sends:
                 backend.send([tensor], to, 0)
             for source, fields in received.items():
                 for tensor in fields.values():
                     backend.recv([tensor], source, 0)
-            return backend._end_coalescing()
+            return END_COALESCING.of(backend)()
 
         if not (sends or received):
             return lambda: None

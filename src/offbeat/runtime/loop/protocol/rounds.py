@@ -19,6 +19,7 @@ from ....core.messages import message
 from ....core.node import Node
 from ....encoding import EncodingError
 from ....util.errors import RunError
+from ....util.torch_private import ORIGINAL_MODULE
 from ...engine.mailbox import Mailbox
 from ...engine.node_state import CaptureError, NodeState, capture, read_state, restore
 from ...engine.scheduler import Scheduler
@@ -201,7 +202,7 @@ def match_prefix(saved: Mapping[str, Tensor], names: Collection[str]) -> dict[st
 
 def _wrapper_prefix(names: Collection[str]) -> str:
     """Return what DDP and `torch.compile` have put in front of all of these parameter names."""
-    for prefix in ("module.", "_orig_mod."):
+    for prefix in ("module.", f"{ORIGINAL_MODULE.name}."):
         if names and all(name.startswith(prefix) for name in names):
             return prefix + _wrapper_prefix([name.removeprefix(prefix) for name in names])
     return ""

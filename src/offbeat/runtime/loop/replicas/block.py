@@ -21,6 +21,7 @@ from ....encoding import decode, encode
 from ....tensors.batch_norm import set_synchronizer
 from ....tensors.parameters import Layout
 from ....util.errors import Diverged, RunError, TrainingFinished
+from ....util.torch_private import FOUND_INF
 from ...host.host import Host
 from ...rendezvous.rendezvous import Rendezvous
 from ..block import Block, Phase
@@ -270,7 +271,7 @@ class ReplicaBlock(Block):
             self._share_model()
             self._share_objects(self._objects)
         if not is_taken and found is not None and (scaler := self.options.scaler) is not None:
-            for flag in scaler._found_inf_per_device(self._proxy).values():
+            for flag in FOUND_INF.of(scaler)(self._proxy).values():
                 flag.fill_(1.0)
         return is_taken
 

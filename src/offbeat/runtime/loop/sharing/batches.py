@@ -15,12 +15,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ....util.callers import user_line
 from ....util.notices import say
 from ..model.trained_parameters import from_json, settings_of, to_json
 from .claims import Shard
 from .job import EARLY_EXIT, SharingJob
 from .loading import Prefetcher, Shards
-from .loop import OBSERVED_STEPS, CannotShare, SharedLoop, user_line
+from .loop import OBSERVED_STEPS, CannotShare, SharedLoop
 
 _FINISH_LOOP = (
     "ranks take different numbers of batches, so iterate until the loader ends, or use "

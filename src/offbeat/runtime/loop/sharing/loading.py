@@ -11,6 +11,9 @@ from weakref import WeakKeyDictionary
 
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
+from ....util.private_names import require
+from ....util.torch_private import KEPT_ITERATOR, PREFETCH
+
 SHAREABLE = "a plain DataLoader with a DistributedSampler"
 _PERSISTENT = WeakKeyDictionary[DataLoader[Any], DataLoader[Any]]()
 """The copy of each loader whose worker processes outlive an epoch."""
@@ -70,8 +73,9 @@ class Prefetcher:
     def __init__(self, loader: DataLoader[Any]) -> None:
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
         if (own := _PERSISTENT.get(loader)) is None:
+            require(KEPT_ITERATOR)
             own = copy.copy(loader)
-            vars(own).update({name: _Requests(), "in_order": True, "_iterator": None})
+            vars(own).update({name: _Requests(), "in_order": True, KEPT_ITERATOR.name: None})
             if loader.persistent_workers:
                 _PERSISTENT[loader] = own
         self.depth: int = loader.num_workers * (loader.prefetch_factor or 0)
@@ -87,7 +91,7 @@ class Prefetcher:
             self._pending += 1
         # The iterator prefetches only one batch per batch consumed, so refill a drained pipeline.
         while self._requests and self._pending - len(self._requests) < self.depth:
-            self._iterator._try_put_index()  # pyright: ignore[reportAttributeAccessIssue]
+            PREFETCH.of(self._iterator)()
 
     def cancel(self) -> None:
         """Drop all requested batches."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import functools
-import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, Generic, TypeVar
 
@@ -14,7 +12,9 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ....util.callers import user_line
 from ....util.errors import RunError
+from ....util.patches import definers, wrap
 from ..collective_calls import CollectiveCall, observe_collectives
 from .job import LoopStore, SharingJob, require_shareable
 
@@ -62,7 +62,9 @@ class SharedLoop(ABC, Generic[T]):
         self.job, self.store, self.has_joined = job, job.open(), True
         self._cleanup.callback(self.store.close)
         self._cleanup.enter_context(observe_collectives(self._on_collective))
-        _follow_schedulers(LRScheduler)
+        reason = "Advance schedules by the job's progress instead of this rank's steps"
+        for kind in definers(LRScheduler, "step"):
+            self._cleanup.enter_context(wrap(kind, "step", _step_scheduler, reason))
 
     def _on_collective(self, call: CollectiveCall) -> None:
         ranks, size = dist.get_process_group_ranks(call.group), self.store.worker_size
@@ -128,29 +130,9 @@ def require_outside_loop(collective: str) -> None:
         raise loop.collective_refusal(collective, user_line())
 
 
-def user_line() -> str:
-    """Return `file:line` of the innermost frame outside offbeat and installed packages."""
-    for frame, line in traceback.walk_stack(None):
-        module, file = str(frame.f_globals.get("__name__")), frame.f_code.co_filename
-        if not (module.startswith(("offbeat.", "contextlib")) or "-packages/" in file):
-            return f"{file}:{line}"
-    return "an unknown line"
-
-
-def _follow_schedulers(kind: type[LRScheduler]) -> None:
-    """Patch `step` of a class and its subclasses. Outside shared loops this has no effect."""
-    original: Callable[..., None] | None = vars(kind).get("step")
-    if original is not None and not hasattr(original, "follows_shared_loops"):
-
-        @functools.wraps(original)
-        def step(scheduler: LRScheduler, *args: Any, **kwargs: Any) -> None:
-            if (loop := current_loop()) is None or loop.in_scheduler:
-                original(scheduler, *args, **kwargs)
-            elif loop.allows_scheduler(scheduler, has_arguments=bool(args or kwargs)):
-                with loop.stepping_schedulers():
-                    original(scheduler, *args, **kwargs)
-
-        vars(step)["follows_shared_loops"] = True
-        kind.step = step  # pyright: ignore[reportAttributeAccessIssue]
-    for subclass in kind.__subclasses__():
-        _follow_schedulers(subclass)
+def _step_scheduler(original: Any, scheduler: LRScheduler, /, *args: Any, **kwargs: Any) -> None:
+    if (loop := current_loop()) is None or loop.in_scheduler:
+        original(scheduler, *args, **kwargs)
+    elif loop.allows_scheduler(scheduler, has_arguments=bool(args or kwargs)):
+        with loop.stepping_schedulers():
+            original(scheduler, *args, **kwargs)

@@ -9,13 +9,12 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch.autograd import Variable
 from torch.utils.hooks import RemovableHandle
 
 from ....tensors.missing import missing_tensors
 from ....tensors.parameters import PiecewiseVector
 from ....util.notices import say
-from ....util.torch_private import current_autograd_node
+from ....util.torch_private import ACCUMULATION_HOOKS, after_backward, current_autograd_node
 from ...host.devices import without_autocast
 from ..model.buffers import BufferBroadcast, SharedBuffers
 from ..model.trained_parameters import TrainedParameters
@@ -124,7 +123,7 @@ class BackwardAverager(ABC):
         if self._versions is not None and parameter.grad is not None:
             self._versions[parameter] = parameter.grad._version
         if self._automatic and not (self._paused or self._wrapper_paused):
-            self._queue_average()
+            after_backward(self._after_backward)
             if self._reducer is not None and self._reducer.overlaps:
                 self._overlap(self._reducer, index, parameter)
 
@@ -132,7 +131,7 @@ class BackwardAverager(ABC):
         self._begin()
         if self._deferred is not None:
             reducer.mark_ready(self._deferred)
-        has_other_hooks = len(parameter._post_accumulate_grad_hooks or ()) > 1
+        has_other_hooks = len(ACCUMULATION_HOOKS.of(parameter) or ()) > 1
         self._deferred = index if has_other_hooks else None
         if not has_other_hooks:
             reducer.mark_ready(index)
@@ -142,10 +141,6 @@ class BackwardAverager(ABC):
         if self._reducer is not None and not self._has_begun:
             with self._communicating():
                 self._has_begun = True
-
-    def _queue_average(self) -> None:
-        engine: Any = Variable._execution_engine
-        engine.queue_callback(self._after_backward)
 
     def _after_backward(self) -> None:
         """Average, unless this pass is nested in another, as in reentrant checkpointing."""
@@ -158,7 +153,7 @@ class BackwardAverager(ABC):
 
         def queue_in_outer_pass(_: object) -> None:
             handle.remove()
-            self._queue_average()
+            after_backward(self._after_backward)
 
         handle = following.register_prehook(queue_in_outer_pass)
 

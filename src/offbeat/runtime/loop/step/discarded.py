@@ -11,6 +11,7 @@ from torch.utils.hooks import RemovableHandle
 
 from ....tensors.vectors import are_finite, are_surely_finite
 from ....util.errors import Diverged
+from ....util.torch_private import SPARSE_VALUES
 from ..model.dtensors import local
 from ..model.trained_parameters import TrainedParameters
 
@@ -22,7 +23,7 @@ def _values(tensor: Tensor) -> Tensor:
     if type(tensor) is not Tensor:
         tensor = local(tensor)
     if tensor.is_sparse:
-        tensor = tensor._values()
+        tensor = SPARSE_VALUES.of(tensor)()
     return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 

@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from ....tensors.missing import missing_tensors
 from ....tensors.parameters import COPIED, PiecewiseVector
 from ....util.errors import RunError
+from ....util.torch_private import FOUND_INF
 from ..model.dtensors import is_dtensor, like
 from ..model.inner_optimizer import InnerOptimizer
 from ..model.trained_parameters import TrainedParameters
@@ -69,7 +70,7 @@ class UserGradients:
         anywhere = self._overflow_anywhere(self.scaled_steps, overflow)
         if anywhere and not overflow and self._scaler is not None:
             # This tells the scaler's `update()` that the step was skipped.
-            for own in self._scaler._found_inf_per_device(self._stepped).values():
+            for own in FOUND_INF.of(self._scaler)(self._stepped).values():
                 own.fill_(1.0)
         return anywhere
 

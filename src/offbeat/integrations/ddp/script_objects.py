@@ -1,0 +1,99 @@
+"""The DDP wrappers and optimizers that a script has created, and which of them belong together."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable
+from dataclasses import dataclass
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ...util.errors import RunError
+from .._common import parameters_of
+from .block import unwrapped
+from .script_collectives import communicates
+
+
+@dataclass
+class Wrapper:
+    """What is known about a DDP wrapper, or about an outermost module that FSDP2 has sharded."""
+
+    trainable: list[Tensor]
+    """The parameters that required gradients when DDP was created."""
+    seen_optimizers: int = -1
+    """The number of optimizers that the script had created when this was last matched."""
+    forwards: int = 0
+    checksum: Tensor | None = None
+
+    def require_unchanged(self, wrapper: nn.Module) -> None:
+        """Call this in forward passes while no distributed optimizer holds the parameters."""
+        if self.forwards.bit_count() != 1:  # A frozen model may run for a long time.
+            return
+        sums = [p.detach().sum(dtype=torch.float32).cpu() for p in trainable_parameters(wrapper)]
+        before, self.checksum = self.checksum, torch.stack(sums) if sums else None
+        if before is not None and self.checksum is not None and not before.equal(self.checksum):
+            raise RunError(
+                f"the parameters of {type(unwrapped(wrapper)).__name__} change, but no torch.optim."
+                "Optimizer holds them, so they would train with plain DDP; use an optimizer"
+            )
+
+
+class ScriptObjects:
+    """Refers to wrappers and optimizers weakly, so that the script can still drop them."""
+
+    def __init__(self) -> None:
+        self.wrappers = WeakKeyDictionary[nn.Module, Wrapper]()
+        self.optimizers = WeakKeyDictionary[Optimizer, bool]()
+        """In the order of creation, with whether a forward pass may still distribute each."""
+        self._created_optimizers = 0
+
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        self.optimizers[optimizer] = True
+        self._created_optimizers += 1
+
+    def wrappers_of(self, optimizer: Optimizer) -> list[nn.Module]:
+        """Return one wrapper for each module that has parameters in the optimizer."""
+        own = parameters_of(optimizer)
+        by_module = {unwrapped(wrapper): wrapper for wrapper in self.wrappers}
+        return [each for each in by_module.values() if not own.isdisjoint(each.parameters())]
+
+    def initially_trainable(self, wrappers: Iterable[nn.Module]) -> list[Tensor]:
+        return [parameter for each in wrappers for parameter in self.wrappers[each].trainable]
+
+    def take_new_optimizers(self, wrapper: nn.Module) -> list[Optimizer]:
+        """Return the optimizers of this wrapper that no earlier call has, the newest first."""
+        known = self.wrappers[wrapper]
+        if known.seen_optimizers == self._created_optimizers:
+            return []
+        known.seen_optimizers = self._created_optimizers
+        # A dropped optimizer may be in a reference cycle, such as with its scheduler. All ranks
+        # must return the same ones, whenever their garbage collectors last ran.
+        gc.collect()
+        trainable = {*known.trainable, *trainable_parameters(wrapper)}
+        new = [
+            optimizer
+            for optimizer, is_new in self.optimizers.items()
+            if is_new
+            and not parameters_of(optimizer).isdisjoint(trainable)
+            and not inner_optimizers(optimizer)
+        ]
+        self.optimizers.update(dict.fromkeys(new, False))
+        return new[::-1]
+
+
+def trainable_parameters(wrapper: nn.Module) -> list[Tensor]:
+    return [parameter for parameter in wrapper.parameters() if parameter.requires_grad]
+
+
+def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers that a wrapper such as SAM or Lookahead steps."""
+    values = vars(optimizer).values()
+    items = (item for v in values for item in (v if isinstance(v, list | tuple) else [v]))
+    inner = {id(i): i for i in items if isinstance(i, Optimizer) and i is not optimizer}.values()
+    others = parameters_of(optimizer).difference(*map(parameters_of, inner))
+    if inner and any(parameter.requires_grad for parameter in others):
+        raise communicates(optimizer, "gives only some parameters to the optimizer that it wraps")
+    return [*inner]

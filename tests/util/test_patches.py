@@ -1,0 +1,135 @@
+"""The registry of patches, and that the source and the documentation agree with it."""
+
+import ast
+import itertools
+import re
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+import offbeat
+from offbeat.util.patches import active, replace, wrap
+from tests.support.patches import documented
+
+SOURCE = Path(offbeat.__file__).parent
+
+
+@pytest.fixture
+def kind():
+    class Base:
+        def call(self):
+            return "original"
+
+    return type("Derived", (Base,), {})
+
+
+def adding(letter):
+    return lambda original, *args: letter + original(*args)
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations("abc")), ids="".join)
+def test_patches_nest_and_end_in_any_order(kind, order):
+    patches = {letter: wrap(kind, "call", adding(letter), "test") for letter in "abc"}
+    for letter in order:
+        assert kind().call() == "".join(reversed(patches)) + "original"
+        patches.pop(letter).remove()
+    assert "call" not in vars(kind)
+
+
+def test_users_of_one_hook_share_a_patch_until_the_last_one_leaves(kind):
+    hook = adding("a")
+    with wrap(kind, "call", hook, "test"):
+        with pytest.raises(KeyError), wrap(kind, "call", hook, "test"):
+            raise KeyError
+        assert kind().call() == "aoriginal"
+    assert kind().call() == "original"
+
+
+def test_a_patch_of_another_library_stays_and_ours_passes_through(kind):
+    hook = adding("a")
+    with wrap(kind, "call", hook, "test"):
+        ours = kind.call
+        kind.call = theirs = lambda self: "theirs " + ours(self)
+    assert kind.call is theirs
+    assert kind().call() == "theirs original"
+    with wrap(kind, "call", hook, "test"):
+        assert kind().call() == "atheirs original"
+    assert kind.call is theirs
+
+
+def test_values_and_descriptors_of_one_object_are_restored(kind):
+    one, other = kind(), type("Other", (kind,), {})
+    one.value = 1
+    with replace(one, "value", 2, "test"), replace(one, "__class__", other, "test"):
+        with replace(one, "value", 1, "test"), replace(one, "call", str, "test"):
+            assert (one.value, one.call(), kind().call()) == (1, "", "original")
+        assert (one.value, type(one)) == (2, other)
+    assert (vars(one), type(one)) == ({"value": 1}, kind)
+
+
+def test_threads_patch_one_attribute_at_once(kind):
+    shared, missed = adding("s"), []
+
+    def work(letter):
+        for _ in range(300):
+            with wrap(kind, "call", shared, "test"), wrap(kind, "call", adding(letter), "test"):
+                if not {letter, "s"} <= set(kind().call()):
+                    missed.append(letter)
+
+    threads = [threading.Thread(target=work, args=(letter,)) for letter in "WXYZ"]
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    try:
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+    finally:
+        sys.setswitchinterval(interval)
+    assert not missed
+    assert "call" not in vars(kind)
+    assert not [patch for patch in active() if patch.owner is kind]
+
+
+@pytest.fixture(scope="module")
+def sources():
+    return {str(path.relative_to(SOURCE)): path.read_text("utf-8") for path in SOURCE.rglob("*.py")}
+
+
+def reasons(text):
+    """Yield the reason of each patch: a literal, or the latest one assigned to `reason`."""
+    nodes = [node for node in ast.walk(ast.parse(text)) if hasattr(node, "lineno")]
+    for node in sorted(nodes, key=lambda node: (node.lineno, node.col_offset)):
+        if isinstance(node, ast.Assign) and re.search(r"\breason\)?$", ast.unparse(node.targets)):
+            *_, assigned = getattr(node.value, "elts", [node.value])
+        elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("wrap", "replace"):
+            yield (assigned if isinstance(node.args[3], ast.Name) else node.args[3]).value
+
+
+def test_the_reference_page_lists_exactly_the_patches_of_the_source(sources):
+    users = [text for text in sources.values() if re.search(r"\bpatches import ", text)]
+    assert {reason for text in users for reason in reasons(text)} == set(documented())
+
+
+def test_no_module_assigns_to_an_attribute_of_a_library(sources):
+    found = set()
+    for text in sources.values():
+        names = re.findall(r"^\s*import (?:\S+ as )?(\w+)", text, re.M)
+        for imported in re.findall(r"^\s*from \w\S* import (.*)", text, re.M):
+            names += re.findall(r"(\w+)(?:,|$)", imported)
+        owner = rf"(?:{'|'.join(names) or '$^'})(?:\.\w+)*"
+        found.update(re.findall(rf"^\s*({owner}\.\w+) = ", text, re.M))
+        found.update(re.findall(rf"\b(?:setattr|patch\.object)\(({owner}),", text))
+    assert found == {"sys.argv"}
+
+
+def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources):
+    inspects = re.compile(r"co_name|f_locals|__code__|_getframe|currentframe|walk_stack|f_back")
+    assert {name for name, text in sources.items() if inspects.search(text)} == {
+        "util/callers.py",  # Matches modules, and finds the user's line.
+        "runtime/loop/collective_calls.py",  # Names a call in messages.
+        "experiments/digest.py",
+        "core/messages.py",
+    }
