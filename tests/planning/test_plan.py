@@ -43,7 +43,7 @@ def test_suggestions_are_the_smallest_sufficient_settings():
 
 
 def test_no_setting_makes_up_for_a_straggler():
-    cluster = replace(CLUSTER, slow={0: 10.0})
+    cluster = replace(CLUSTER, slow={0: 10.0}, timed_batch_size=1)  # Too small to balance.
     for row in plan([m.LocalSGD(), m.AllReduceSGD()], cluster=cluster, utilization=0.9).rows:
         assert row.bottleneck == "stragglers"
         assert [suggestion.reached for suggestion in row.suggestions] == [False]
@@ -91,7 +91,10 @@ def test_the_winner_depends_on_bandwidth_and_stragglers():
     winners = {(cell.bandwidth_factor, cell.straggler): cell.winner for cell in result.cells}
     assert winners[0.01, 1] == winners[1, 1] == result.best.name == "DiLoCo"
     assert winners[100, 1] == "AllReduceSGD"
-    assert winners[100, 4] == "ADPSGD"
+    assert winners[100, 4] == "AllReduceSGD"
+    for cell in result.cells:
+        balanced = {name for name, p in cell.predictions.items() if p.is_balanced}
+        assert balanced == ({"AllReduceSGD", "DiLoCo"} if cell.straggler > 1 else set())
 
 
 def test_the_worker_that_hosts_the_server_does_not_inflate_throughput():

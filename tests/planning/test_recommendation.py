@@ -151,7 +151,7 @@ def test_an_elastic_plan_includes_the_commits():
 
 def test_an_unreachable_goal_is_reported_without_harsher_settings():
     cluster = Cluster(workers=2, bandwidth="100Gbit/s", parameters="1B", slow={0: 2.0})
-    result = plan(cluster=cluster, step_seconds=1)
+    result = plan(cluster=replace(cluster, timed_batch_size=1), step_seconds=1)
     assert [row.deployment.method.local_steps for row in result.rows if row.is_tuned] == [16]
     result = plan(cluster=replace(HOMES, workers=2, bandwidth="1Mbit/s"), step_seconds=1)
     assert "No published setting reaches 90%" in text.recommendation(result)
@@ -176,3 +176,32 @@ def test_long_links_pay_for_the_window_and_for_the_buckets_that_run():
         assert low < result[name].prediction.step_seconds == pytest.approx(seconds, rel=0.01)
         assert high > seconds
     assert all(links.connections(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
+
+
+def test_a_worker_that_is_always_slow_gets_balanced_batches_first():
+    cluster = Cluster(workers=4, slow={0: 4}, parameters="1M", network="measured", latency=0)
+    cluster = replace(cluster, bandwidth="1Tbit/s", timed_batch_size=13)
+    result = plan([m.AsyncSGD(), m.AllReduceSGD()], cluster=cluster, step_seconds=1)
+    assert {row.name for row in result.rows} == {"AsyncSGD", "AllReduceSGD", result.best.name}
+    assert result.best.name == "AllReduceSGD (balanced)"
+    assert result.best.prediction.step_seconds == pytest.approx(4 / (3 + 1 / 4), rel=1e-3)
+    assert result.command.endswith(" --balance-batches train.py")
+    assert "optimizer.balance(loader)" in result.snippet
+    assert "first: it makes DDP 3.25 times as fast" in text.recommendation(result)
+
+    # With two samples per GPU, the slow one still takes 2 s, and asynchrony wins.
+    methods, coarse = [m.AsyncSGD(), m.AllReduceSGD()], replace(cluster, timed_batch_size=2)
+    result = plan(methods, cluster=coarse, step_seconds=1)
+    first, second, *_ = (command for _, command in text.next_steps(result))
+    assert "--balance-batches" in first
+    assert "--share-batches" in second
+
+    # Slow links need local steps as well, and leave balanced DDP too little to gain.
+    result = plan(cluster=replace(HOMES, slow={0: 4}), step_seconds=4)
+    assert result.best.title == "Tuned StreamingDiLoCo (balanced)"
+    assert "--balance-batches --method" in result.command
+    assert result.balanced_baseline is None
+
+    for settings in ({"min_workers": 2}, {"cluster": replace(cluster, timed_batch_size=1)}):
+        result = plan([m.AllReduceSGD()], **{"cluster": cluster, **settings}, step_seconds=1)
+        assert len(result.rows) == 1

@@ -82,6 +82,11 @@ class Cluster:
             receives another.
         network: what `plan` assumes about the links, which simulations take as given. "tcp" and
             "rdma" mean nominal bandwidths, and "measured" achieved ones. Default: inferred.
+        balance_batches: time each step as if its samples were divided in proportion to the
+            workers' mean speeds, as by `offbeat launch --balance-batches`. Asynchronous methods
+            keep equal batches.
+        timed_batch_size: the samples per worker that `balance_batches` divides. Defaults to the
+            problem's batch size.
     """
 
     workers: int = 16
@@ -109,6 +114,8 @@ class Cluster:
     decompress_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     transfer_seconds: Quantity = field(default=0.0, metadata=OMIT_DEFAULT)
     network: NetworkKind | None = field(default=None, metadata=OMIT_DEFAULT)
+    balance_batches: bool = field(default=False, metadata=OMIT_DEFAULT)
+    timed_batch_size: int | None = field(default=None, metadata=OMIT_DEFAULT)
 
     def __post_init__(self) -> None:
         convert_fields(self, "cluster.", parse_seconds, "latency", "server_work", *WORK_FIELDS)
@@ -165,6 +172,8 @@ class Cluster:
                 raise ValueError(f"cluster.shapes contains {shape}; sizes must not be negative")
         if self.shapes and not 1 <= (size := sum(map(math.prod, self.shapes))) <= MAX_PARAMETERS:
             raise ValueError(f"cluster.shapes has {size} parameters; it must have from 1 to 10T")
+        if (batch_size := self.timed_batch_size) is not None and batch_size < 1:
+            raise ValueError(f"cluster.timed_batch_size is {batch_size}; it must be at least 1")
         if not 0 <= self.backward <= 1:
             raise ValueError(
                 f"cluster.backward is {self.backward:g}; it must be a fraction from 0 to 1, "
@@ -263,9 +272,9 @@ class Cluster:
         own = comings_and_goings(self.faults, rank)
         return bool(own) and own[0].kind == "join"
 
-    def compute_times(self, rank: int, seed: int) -> Iterator[float]:
-        """Yield a worker's seconds per gradient, excluding slowdowns caused by faults."""
+    def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:
+        """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""
         rng = np.random.default_rng([seed, rank, 0x7157])
-        factor = self.slow.get(rank, 1.0)
+        factor = self.slow.get(rank, 1.0) * share
         times = self.computes.get(rank, self.compute).stream(rng)
         return (seconds * factor for seconds in times)

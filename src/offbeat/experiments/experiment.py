@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from ..cluster import Cluster
 from ..cluster.catalogue import preset
+from ..cluster.speeds import batch_shares
 from ..core.method import Method
 from ..methods.elastic import supports_min_workers
 from ..optim import Delayed
@@ -271,6 +272,16 @@ class Experiment:
             )
             return fitting
         return int(size)
+
+    def compute_times(self, rank: int) -> Iterator[float]:
+        """Yield a worker's seconds per gradient, excluding slowdowns caused by faults."""
+        return self.cluster.compute_times(rank, self.seed, self._batch_shares[rank])
+
+    @functools.cached_property
+    def _batch_shares(self) -> list[float]:
+        if not self.method.synchronous:
+            return [1.0] * self.cluster.workers
+        return batch_shares(self.cluster, self.batch_size)
 
     @property
     def sample_budget(self) -> int | None:

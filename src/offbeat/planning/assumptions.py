@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ..cluster import Cluster
+from ..cluster.speeds import mean_seconds
 from ..methods import DESLOC
 from ..methods.elastic import min_workers_of
 from ..methods.outer_compression import OuterCompression
-from .clusters import has_jitter, last_event, lowest_bandwidth, mean_seconds
+from .clusters import has_jitter, last_event, lowest_bandwidth
 from .deployment import compresses, is_baseline, model_dtype, runs_in_loop
 from .dry_run import assumed_states
 from .links import BACKEND_CONNECTIONS, longest_latency, window_rate
+from .loss import outer_settings
 from .results import Row
 from .search import MAX_COMPRESSING
 
@@ -33,6 +35,17 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
         )
     if cluster.workers > MAX_COMPRESSING and any(row.is_tuned for row in rows):
         yield f"The search tries compression only on up to {MAX_COMPRESSING} machines."
+    if balanced := [row.deployment.cluster for row in rows if row.prediction.is_balanced]:
+        yield (
+            "Balanced batches assume a loss that is a mean over samples, a time proportional to "
+            f"the batch size, and {balanced[0].timed_batch_size} samples per GPU; set yours with "
+            "--cluster.timed_batch_size."
+        )
+    if outer_settings(cluster) and any(row.is_tuned for row in rows):
+        yield (
+            "The tuned method's outer settings are a starting point: they come from another "
+            "model, so tune outer_lr and outer_momentum for yours."
+        )
     has_faults = bool(cluster.faults or cluster.outages)
     if has_faults:
         yield (

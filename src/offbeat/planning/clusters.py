@@ -6,12 +6,11 @@ import math
 from dataclasses import replace
 from typing import Any
 
-import numpy as np
-
 from ..cluster import Cluster, Fault
 from ..cluster.catalogue import preset_config, preset_names
 from ..cluster.compute import ComputeTime, Constant, Normal, Recorded
 from ..cluster.description import WORK_FIELDS
+from ..cluster.speeds import mean_seconds, worker_seconds
 
 
 def parameter_count(cluster: Cluster) -> int:
@@ -35,19 +34,6 @@ def with_model(
     resized = replace(cluster, parameters=parameters, shapes=shapes)
     factor = parameter_count(resized) / measured if measured else 1.0
     return replace(resized, **{name: getattr(cluster, name) * factor for name in WORK_FIELDS})
-
-
-def mean_seconds(compute: ComputeTime) -> float:
-    """Return the mean time per gradient."""
-    seconds = getattr(compute, "seconds", None)
-    return float(np.mean(seconds or compute.sample(np.random.default_rng(0), 4096)))
-
-
-def worker_seconds(cluster: Cluster) -> list[float]:
-    """Return each worker's mean time per gradient."""
-    usual = mean_seconds(cluster.compute)
-    own = {rank: mean_seconds(compute) for rank, compute in cluster.computes.items()}
-    return [own.get(rank, usual) * cluster.slow.get(rank, 1.0) for rank in range(cluster.workers)]
 
 
 def has_jitter(cluster: Cluster) -> bool:

@@ -56,7 +56,8 @@ def train_proxy(
         if result.interrupted:
             raise KeyboardInterrupt
         entries += result.entries
-        done(f"{row.name}, trained")
+        if not row.prediction.is_balanced:  # Progress counts each method once.
+            done(f"{row.name}, trained")
     values = sorted((e.target for e in entries if math.isfinite(e.target)), reverse=goal.sign > 0)
     if values:
         goal = replace(goal, value=values[len(values) // 2])

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import torch
 
 from ..cluster import Cluster
+from ..cluster.speeds import mean_seconds
 from ..collectives import BACKENDS
 from ..collectives.bucketed import IN_FLIGHT, LARGE, bucket_count
 from ..compression import Compressor, Identity
@@ -18,7 +19,7 @@ from ..methods import AllReduceSGD, DeMo, LocalSGD, PowerSGD, SparseLoCo, Stream
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..util.labels import label
 from . import links
-from .clusters import has_jitter, mean_seconds, parameter_count, scale_bandwidth, scale_latency
+from .clusters import has_jitter, parameter_count, scale_bandwidth, scale_latency
 from .dry_run import settings_of
 from .source import arguments_of, source_of
 
@@ -53,6 +54,12 @@ class Deployment:
         if not _can_overlap(self.method):
             return None
         return "FSDP" if self.sharding else "DDP"
+
+    @property
+    def can_balance(self) -> bool:
+        """Whether the job could divide each step's samples by the speeds of its ranks."""
+        is_fixed = self.method.synchronous and min_workers_of(self.method) is None
+        return is_fixed and runs_in_loop(self.method) and self.sharding is None
 
     @property
     def _all_reduce(self) -> str | None:
@@ -143,6 +150,8 @@ class Deployment:
             lines.append(f"with offbeat.distribute(model, optimizer, {arguments}) as optimizer:")
             if self.shares_batches:
                 lines.append("    for batch in optimizer.share(loader):")
+            if self.cluster.balance_batches:
+                lines.append("    for batch in optimizer.balance(loader):")
         return "\n".join([*sorted(imports), *lines])
 
     def _sharding_code(self, imports: set[str]) -> list[str]:
@@ -170,7 +179,8 @@ class Deployment:
     @property
     def command(self) -> str | None:
         """The shell command for each machine. Unless it is `offbeat launch`, it needs `code`."""
-        if self.keeps or not runs_in_loop(self.method):
+        balances = self.cluster.balance_batches
+        if (self.keeps and not balances) or not runs_in_loop(self.method):
             return None
         machines, ranks = self.cluster.workers, f"--nproc-per-node {self.gpus}"
         if min_workers_of(self.method) is not None:
@@ -179,7 +189,9 @@ class Deployment:
         job = f'--nnodes {machines} {ranks} --node-rank "$NODE_RANK" --master-addr "$MASTER_ADDR"'
         if not self.is_launchable:
             return f"torchrun {job} train.py"
-        words = ["offbeat launch", job]
+        words = ["offbeat launch", job, *["--balance-batches"] * balances]
+        if self.keeps:
+            return " ".join([*words, "train.py"])
         for name, value in self.options.items():
             words.append(f"--{name.replace('_', '-')}")
             if value is not True:

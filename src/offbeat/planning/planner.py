@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
@@ -13,6 +14,7 @@ from typing import Literal
 import torch
 
 from ..cluster import Cluster
+from ..cluster.speeds import worker_seconds
 from ..cluster.units import parse_bytes, parse_count, parse_seconds
 from ..collectives.bucketed import gradient_bucket_size
 from ..compare import HALF_DECADES
@@ -45,7 +47,7 @@ from .deployment import Deployment, deploy, model_dtype
 from .hugging_face import model_settings
 from .memory import fit
 from .prediction import Prediction, default_steps, predict
-from .results import MapCell, Plan, Row, winner
+from .results import BALANCED, TIE, MapCell, Plan, Row, winner
 from .search import search
 from .suggestions import suggest
 
@@ -59,6 +61,8 @@ SEARCHED = "Tuned StreamingDiLoCo"
 """The name of the search, until it has a result."""
 UNEVEN = 1.1
 """A prediction needs shared batches if the slowest worker's steps take this many times the mean."""
+BATCH_SIZE = 32
+"""The samples per GPU that balanced batches are assumed to divide."""
 MAX_WORKERS = 1 << 14
 MAX_STEPS = 10_000_000
 """The limit on the measured steps of all workers together."""
@@ -110,7 +114,8 @@ def plan(
 
     Nothing is trained unless `problem` is given. For language model pretraining, published runs
     or the `communication` benchmark give an estimate of the additional steps that the DiLoCo
-    family needs to reach DDP's loss.
+    family needs to reach DDP's loss. If a worker is always slow, each method that gains from
+    balanced batches gets a second row with them.
 
     Args:
         methods: The methods, as a list or keyed by display name, which are planned as given.
@@ -177,7 +182,8 @@ def plan(
     if steps is not None and steps > (most := MAX_STEPS // cluster.workers):
         raise ValueError(f"steps is {steps:,}; the limit for {cluster.workers} workers is {most:,}")
     cluster = _with_steps(_with_model(cluster, parameters, model, problem), step_seconds, overlap)
-    cluster = _with_buckets(replace(cluster, network=links.network_of(cluster)), bucket_size)
+    cluster = replace(cluster, network=links.network_of(cluster), balance_batches=False)
+    cluster = _with_buckets(cluster, bucket_size)
     if optimizer is None:
         sgd = functools.partial(torch.optim.SGD, lr=0.1)
         optimizer = torch.optim.AdamW if problem is None else sgd
@@ -194,6 +200,7 @@ def plan(
         winner_map=winner_map,
         steps=steps or default_steps(cluster),
         seed=seed,
+        batch_size=cluster.timed_batch_size or int(problem.batch_size if problem else BATCH_SIZE),
     )
     tasks: list[tuple[str, Method | None]] = list(named.items())
     if methods is None and utilization is not None:
@@ -207,8 +214,8 @@ def plan(
             for name, outcome, grid in share(job, tasks):
                 if isinstance(outcome, str):
                     failures[name] = outcome
-                elif all(row.name != name for row in rows):  # The search may find a default.
-                    rows.append(outcome)
+                else:  # The search may find a default.
+                    rows += [new for new in outcome if all(new.name != row.name for row in rows)]
                 if grid:
                     grids[name] = grid
                 done(name)
@@ -322,19 +329,39 @@ class _Job:
     winner_map: bool
     steps: int
     seed: int
+    batch_size: int
 
-    def __call__(self, task: tuple[str, Method | None]) -> tuple[str, Row | str, list[Prediction]]:
-        """Plan a method, or search for one if it is None."""
+    def __call__(
+        self, task: tuple[str, Method | None]
+    ) -> tuple[str, list[Row] | str, list[Prediction]]:
+        """Return a method's name, its rows or why it cannot run, and its predictions on the map."""
         name, method = task
         try:
-            if method is not None:
-                return name, *self._simulate(name, method, is_tuned=False)
-            method = deploy(self._search(), self.cluster).method
-            return label(method), *self._simulate(label(method), method, is_tuned=True)
+            row, grid = self._plan(name, method)
+            balanced = self._balanced(self.cluster)
+            if row.deployment.can_balance and balanced.balance_batches:
+                other, _ = replace(self, cluster=balanced, winner_map=False)._plan(name, method)
+                if other.deployment.can_balance and _gains(other.prediction, row.prediction):
+                    return row.name, [row, replace(other, name=other.name + BALANCED)], grid
+            return row.name, [row], grid
         except (RunError, ValueError) as error:
             return name, " ".join(str(error).split()), []
         except OverflowError:
             return name, "its steps take years; check the unit of the bandwidth", []
+
+    def _plan(self, name: str, method: Method | None) -> tuple[Row, list[Prediction]]:
+        """Plan a method, or search for one if it is None."""
+        if method is not None:
+            return self._simulate(name, method, is_tuned=False)
+        method = deploy(self._search(), self.cluster).method
+        return self._simulate(label(method), method, is_tuned=True)
+
+    def _balanced(self, cluster: Cluster) -> Cluster:
+        """Return the cluster with balanced batches, if one worker is slower than the rest."""
+        seconds = worker_seconds(cluster)
+        if max(seconds) <= (1 + TIE) * statistics.harmonic_mean(seconds):
+            return cluster
+        return replace(cluster, balance_batches=True, timed_batch_size=self.batch_size)
 
     def _place(self, method: Method) -> tuple[Deployment, float]:
         if self.min_workers is not None and min_workers_of(method) is None:
@@ -407,10 +434,16 @@ class _Job:
             clusters.with_straggler(clusters.scale_bandwidth(reliable, factor), slowdown)
             for slowdown, factor in (GRID if self.winner_map else ())
         )
+        if deployment.can_balance:
+            variations = map(self._balanced, variations)
         try:
             return row, [vary(method, where, math.ceil(self.steps / 4)) for where in variations]
         except (RunError, ValueError, OverflowError) as error:
             return _noted(row, f"left out of the map, where a simulation failed ({error})"), []
+
+
+def _gains(balanced: Prediction, plain: Prediction) -> bool:
+    return plain.step_seconds > (1 + TIE) * balanced.step_seconds
 
 
 def _noted(row: Row, note: str) -> Row:

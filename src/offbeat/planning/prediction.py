@@ -40,6 +40,7 @@ class Prediction:
         busiest_link: "worker", "server" or "backbone".
         messages_per_round: Messages simulated for one gradient of every worker.
         notes: Caveats about this prediction.
+        is_balanced: Whether the batches are balanced.
     """
 
     step_seconds: float
@@ -52,6 +53,7 @@ class Prediction:
     busiest_link: str
     messages_per_round: float
     notes: tuple[str, ...] = ()
+    is_balanced: bool = False
 
 
 def default_steps(cluster: Cluster) -> int:
@@ -227,6 +229,7 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
         busiest_link=link,
         messages_per_round=len(messages) * workers / run.computed,
         notes=notes,
+        is_balanced=cluster.balance_batches and run.method.synchronous,
     )
 
 

@@ -22,6 +22,8 @@ TIE = 0.05
 """Step times within this fraction of the shortest count as a tie."""
 MARGIN = 0.2
 """The gain in throughput below which a method without a loss estimate is not worth its risk."""
+BALANCED = " (balanced)"
+"""Ends the name of a row with balanced batches."""
 _PREDICTED = (
     "step_seconds",
     "throughput",
@@ -98,7 +100,8 @@ class Row:
     @property
     def title(self) -> str:
         """The name for tables, which omits the many settings of a tuned method."""
-        return f"Tuned {type(self.deployment.method).__name__}" if self.is_tuned else self.name
+        tuned = f"Tuned {type(self.deployment.method).__name__}"
+        return tuned + BALANCED * self.prediction.is_balanced if self.is_tuned else self.name
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,7 +112,7 @@ class MapCell:
         bandwidth_factor: The multiplier of every link's bandwidth.
         bandwidth: The resulting bandwidth of the slowest link, in bytes per second.
         straggler: The multiplier of the slowest worker's compute time.
-        predictions: Predictions by method name.
+        predictions: Predictions by method name, with balanced batches if a worker is slow.
         winner: The name of the method to recommend, as for `Plan.best`.
     """
 
@@ -197,6 +200,11 @@ class Plan:
         return winner(self.rows, {row.name: row.prediction for row in self.rows}, self.utilization)
 
     @property
+    def balanced_baseline(self) -> Row | None:
+        """DDP with balanced batches, if that is faster than plain DDP."""
+        return next((r for r in self.rows if r.is_baseline and r.prediction.is_balanced), None)
+
+    @property
     def alternative(self) -> Row | None:
         """The method to weigh against DDP: the recommended one, or else the most promising."""
         if not self.best.is_baseline:
@@ -262,9 +270,25 @@ class Plan:
         if self.cells:
             write_rows(
                 directory / "map.csv",
-                ("bandwidth", "straggler", "method", "step_seconds", "utilization", "winner"),
                 (
-                    (c.bandwidth, c.straggler, name, p.step_seconds, p.utilization, c.winner)
+                    "bandwidth",
+                    "straggler",
+                    "method",
+                    "step_seconds",
+                    "utilization",
+                    "winner",
+                    "balanced",
+                ),
+                (
+                    (
+                        c.bandwidth,
+                        c.straggler,
+                        name,
+                        p.step_seconds,
+                        p.utilization,
+                        c.winner,
+                        p.is_balanced,
+                    )
                     for c in self.cells
                     for name, p in c.predictions.items()
                 ),

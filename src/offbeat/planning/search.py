@@ -10,6 +10,7 @@ from itertools import product
 import torch
 
 from ..cluster import Cluster
+from ..cluster.speeds import batch_shares, worker_seconds
 from ..collectives import ALGORITHMS
 from ..compression import E3M0, Compressor, Half, Identity
 from ..compression.timed import compressed_bytes
@@ -19,7 +20,7 @@ from ..methods.elastic import min_workers_of
 from ..runtime.engine.clock import SECOND
 from ..runtime.simulator.network import network_of
 from ..runtime.simulator.timing.sizes import transformer_shapes
-from .clusters import parameter_count, worker_seconds
+from .clusters import parameter_count
 from .deployment import deploy, model_dtype
 from .links import longest_latency
 from .prediction import Prediction
@@ -50,7 +51,8 @@ def search(
     predict: Callable[[Method], Prediction],
 ) -> Method:
     """Return the first stage that reaches `goal`, or else the first that ties with the fastest."""
-    compute = max(worker_seconds(cluster)) + cluster.optimizer_seconds
+    pairs = zip(worker_seconds(cluster), batch_shares(cluster), strict=True)
+    compute = max(seconds * share for seconds, share in pairs) + cluster.optimizer_seconds
     tried: list[tuple[Method, float]] = []
     hidden: set[int] = set()  # With these local steps, more compression gains nothing.
     for method, stall, is_hidden in _stages(cluster, compute, min_workers):

@@ -9,14 +9,9 @@ from dataclasses import fields, replace
 from typing import Any
 
 from ..cluster import Cluster
+from ..cluster.speeds import mean_seconds
 from ..core.method import Method
-from .clusters import (
-    lowest_bandwidth,
-    mean_seconds,
-    parameter_count,
-    scale_bandwidth,
-    without_faults,
-)
+from .clusters import lowest_bandwidth, parameter_count, scale_bandwidth, without_faults
 from .cycles import merge_local_steps
 from .deployment import Deployment, is_baseline
 from .prediction import Prediction

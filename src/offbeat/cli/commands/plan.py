@@ -103,7 +103,7 @@ def plan(options: Sequence[str]) -> int:
     _print(result)
     print(f"\nsaved in {directory}\nreport   {page}\n")
     print(text.recommendation(result))
-    for sentence, code in [*text.instructions(result.best), *text.measurement(result)]:
+    for sentence, code in [*text.next_steps(result), *text.measurement(result)]:
         print(f"\n{sentence}\n\n{code}")
     return 0
 

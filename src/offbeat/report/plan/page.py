@@ -12,7 +12,7 @@ from ...exhibits import palette
 from ...exhibits.model import Chart, Mark, Panel, Series
 from ...planning import MapCell, Plan, Row
 from ...planning.bottlenecks import CAUSES
-from ...planning.results import MARGIN
+from ...planning.results import BALANCED, MARGIN
 from ..html.document import embed, write_document
 from . import text
 
@@ -51,7 +51,7 @@ def _cell(cell: MapCell, styles: Mapping[str, Any], titles: Mapping[str, str]) -
     ranked = sorted(cell.predictions.items(), key=lambda item: item[1].step_seconds)
     return {
         "bandwidth": text.bandwidth(cell.bandwidth),
-        "winner": titles[cell.winner],
+        "winner": titles[cell.winner] + BALANCED * cell.predictions[cell.winner].is_balanced,
         "color": styles[cell.winner].color,
         "seconds": text.number(cell.predictions[cell.winner].step_seconds),
         "is_given": cell.bandwidth_factor == cell.straggler == 1,

@@ -7,12 +7,13 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from ...cluster.speeds import mean_seconds, worker_seconds
 from ...experiments.description import has_staleness
 from ...methods.elastic import min_workers_of
 from ...planning import Plan, Row, Suggestion
-from ...planning.clusters import mean_seconds, parameter_count, worker_seconds
+from ...planning.clusters import parameter_count
 from ...planning.links import network_of
-from ...planning.results import TIE
+from ...planning.results import BALANCED, TIE
 
 MAX_LOCAL_WORKERS = 16
 """The most workers that a printed command starts on one machine."""
@@ -25,8 +26,8 @@ EVIDENCE = {
     ),
     "benchmark": (
         "offbeat's communication benchmark",
-        "That is the training loss of one small GPT with a tuned learning rate, warm-up and "
-        "gradient clipping. The range covers only its seeds.",
+        "That is one small GPT with a tuned learning rate, warm-up and gradient clipping. The "
+        "range covers only its seeds.",
     ),
 }
 """The name of each source of loss estimates, and what it assumes."""
@@ -128,10 +129,9 @@ def recommendation(plan: Plan) -> str:
     best = plan.best
     if best.seconds_to_target is not None:
         verdict = f"{best.name} reaches {plan.target} first, in {number(best.seconds_to_target)} s."
-        return " ".join([verdict, *_trade_off(plan)])
-    keeps = best.deployment.keeps
-    verdict = f"Keep {keeps}" if keeps else f"Use {best.name}"
-    sentences = [f"{verdict}: {_speed(best)}.", *_trade_off(plan)]
+        return " ".join([*_balancing(plan), verdict, *_trade_off(plan)])
+    verdict = f"Keep {_name(best)}" if best.deployment.keeps else f"Use {best.name}"
+    sentences = [*_balancing(plan), f"{verdict}: {_speed(best)}.", *_trade_off(plan)]
     if best.is_tuned and plan.utilization and best.prediction.utilization < plan.utilization:
         sentences.append(
             f"No published setting reaches {plan.utilization:.0%}; the limit is {best.bottleneck}."
@@ -146,6 +146,21 @@ def recommendation(plan: Plan) -> str:
     return " ".join(sentences)
 
 
+def _name(row: Row) -> str:
+    keeps = row.deployment.keeps
+    return keeps + " with balanced batches" * row.prediction.is_balanced if keeps else row.name
+
+
+def _balancing(plan: Plan) -> Iterator[str]:
+    """Recommend balanced batches first, since they cost nothing in loss."""
+    if row := plan.balanced_baseline:
+        plain = plan[row.name.removesuffix(BALANCED)].prediction.step_seconds
+        yield (
+            "A worker is always slow, so try --balance-batches first: it makes DDP "
+            f"{number(plain / row.prediction.step_seconds)} times as fast with the same updates."
+        )
+
+
 def _trade_off(plan: Plan) -> Iterator[str]:
     """Weigh the gain per step of the best alternative to DDP against its additional steps."""
     if (row := plan.alternative) is None:
@@ -153,7 +168,7 @@ def _trade_off(plan: Plan) -> Iterator[str]:
     subject, verb = ("It", "is") if row is plan.best else (row.title, "would be")
     if baseline := next((each for each in plan.rows if each.is_baseline), None):
         gain = baseline.prediction.step_seconds / row.prediction.step_seconds
-        speed = f"{number(gain)} times as fast as {baseline.deployment.keeps or baseline.name}"
+        speed = f"{number(gain)} times as fast as {_name(baseline)}"
         yield f"{subject} is {speed} per step, so it {verb} " + (
             f"worth it unless it needs over {number(gain)} times as many steps."
             if gain > 1
@@ -195,6 +210,15 @@ def measurement(plan: Plan) -> list[tuple[str, str]]:
         command += f" --step_seconds {mean_seconds(cluster.compute):g}"
     sentence = "To measure the cost in loss, set ARGS to your script's arguments for a short run:"
     return [(sentence, command)]
+
+
+def next_steps(plan: Plan) -> list[tuple[str, str]]:
+    """Return the `instructions` of the recommendation, after those of balanced DDP if it gains."""
+    row = plan.balanced_baseline
+    if row is None or row is plan.best or not row.deployment.is_launchable:
+        return instructions(plan.best)
+    (sentence, command), *_ = instructions(row)
+    return [(f"First try balanced batches. {sentence}", command), *instructions(plan.best)]
 
 
 def instructions(row: Row) -> list[tuple[str, str]]:

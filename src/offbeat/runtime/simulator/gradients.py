@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -40,9 +39,9 @@ class Gradients:
         self._computer = self._make_evaluator()
         self._jobs: dict[GradientRequest, Job] = {}
         self._draws = [0] * cluster.workers
-        self._compute_times = LazyList(
-            cluster.workers, partial(cluster.compute_times, seed=experiment.seed)
-        )
+        self._compute_times = LazyList(cluster.workers, experiment.compute_times)
+        if cluster.balance_batches and not experiment.method.synchronous:
+            world.notes.append("cluster.balance_batches has no effect on an asynchronous method")
 
     def _make_evaluator(self) -> Evaluator:
         world = self._world

@@ -31,7 +31,7 @@ class DelayInjector:
         """The factor of the slow fault currently in effect."""
         self.delay_counts: dict[int, DelayCounts] = {}
         self._inject = experiment.inject
-        self._cluster, self._seed = experiment.cluster, experiment.seed
+        self._compute_times = experiment.compute_times
         self._times: dict[int, Iterator[float]] = {}
         self._disabled = threading.Event()
 
@@ -40,7 +40,7 @@ class DelayInjector:
         if not self._inject:
             return None
         if rank not in self._times:
-            self._times[rank] = self._cluster.compute_times(rank, self._seed)
+            self._times[rank] = self._compute_times(rank)
             self.delay_counts[rank] = DelayCounts()
         return nanoseconds(next(self._times[rank]) * self.slowdown)
 

@@ -1,0 +1,49 @@
+"""The workers' mean speeds, and batch sizes that balance them."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Sequence
+
+import numpy as np
+
+from .compute import ComputeTime
+from .description import Cluster
+
+
+def mean_seconds(compute: ComputeTime) -> float:
+    """Return the mean time per gradient."""
+    seconds = getattr(compute, "seconds", None)
+    return float(np.mean(seconds or compute.sample(np.random.default_rng(0), 4096)))
+
+
+def worker_seconds(cluster: Cluster) -> list[float]:
+    """Return each worker's mean time per gradient, with equal batches."""
+    usual = mean_seconds(cluster.compute)
+    own = {rank: mean_seconds(compute) for rank, compute in cluster.computes.items()}
+    return [own.get(rank, usual) * cluster.slow.get(rank, 1.0) for rank in range(cluster.workers)]
+
+
+def balanced_sizes(seconds: Sequence[float], batch_size: int) -> list[int]:
+    """Divide `batch_size` samples per worker so that the last worker finishes soonest.
+
+    Each worker gets at least one. `seconds` are the workers' times for equal batches.
+    """
+    total, speed = batch_size * len(seconds), sum(1 / time for time in seconds)
+    # Start just below the proportional sizes, and give each other sample to its earliest finisher.
+    sizes = [max(1, int((total - len(seconds)) / speed / time)) for time in seconds]
+    finishes = [((sizes[rank] + 1) * time, rank) for rank, time in enumerate(seconds)]
+    heapq.heapify(finishes)
+    for _ in range(total - sum(sizes)):
+        _, rank = finishes[0]
+        sizes[rank] += 1
+        heapq.heapreplace(finishes, ((sizes[rank] + 1) * seconds[rank], rank))
+    return sizes
+
+
+def batch_shares(cluster: Cluster, batch_size: int = 1) -> list[float]:
+    """Return each worker's batch size relative to the mean, `timed_batch_size` or `batch_size`."""
+    if not cluster.balance_batches:
+        return [1.0] * cluster.workers
+    mean = cluster.timed_batch_size or batch_size
+    return [size / mean for size in balanced_sizes(worker_seconds(cluster), mean)]
