@@ -3,8 +3,7 @@ import lzma
 import pytest
 import torch
 
-from offbeat.problems import CharacterText, DataError
-from offbeat.problems.tasks import state_of_the_union
+from offbeat.problems import CharacterText, DataError, state_of_the_union
 from offbeat.problems.text import shuffled, windows
 from tests.support.published import REAL_DATA, one_line
 

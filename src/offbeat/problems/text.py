@@ -15,7 +15,7 @@ from offbeat.problems.classification import Classification
 from offbeat.problems.fetch import PublishedFile, folders_of, obtain, present
 from offbeat.problems.holdout import check_fraction
 from offbeat.problems.problem import Data, DataError, Split, Summary
-from offbeat.problems.tasks.state_of_the_union import read_addresses
+from offbeat.problems.state_of_the_union import read_addresses
 from offbeat.textio.text import read_text
 from offbeat.util.fields import OMIT_DEFAULT
 from offbeat.util.file_cache import file_cache
