@@ -7,7 +7,7 @@ import pytest
 
 from offbeat.cli import main
 from offbeat.hogwild import load
-from offbeat.report.hogwild.figures import charts
+from offbeat.report.hogwild.figures import charts, hogwild_exhibits
 from offbeat.report.hogwild.table import rows
 
 SMALL = "SparseSVM(rows=300,features=2000,nonzeros=10)"
@@ -62,7 +62,7 @@ def test_simulated_workers_and_their_pictures(tmp_path, capsys):
         vertices = 2000 if "features=2000" in one.problem else 300
         assert len(one.collisions.updates) == vertices
     page = (out / "report.html").read_text()
-    for text in ("Collisions by coordinate", "Netflix", "2569.1", "collided"):
+    for text in ("Collisions by parameter", "Netflix", "2569.1", "gradients collided", "Omega is"):
         assert text in page
 
 
@@ -103,6 +103,12 @@ def test_results_are_read_back_as_they_were(unrendered, tmp_path):
     assert one.collisions.mean_lag == written[1]["collisions"]["mean_lag"]
     with np.load(out / "collisions.npz") as arrays:
         assert np.array_equal(arrays["collided_1"], one.collisions.collided)
+    by_parameter = hogwild_exhibits([one]).charts["collisions"].panels[0].series[0]
+    assert by_parameter.marks[-1].mean == pytest.approx(100 * one.collisions.collision_rate)
+    for saved in written:  # Earlier versions did not count whole gradients.
+        del saved["collisions"]["gradient_collision_rate"]
+    (out / "hogwild.json").write_text(json.dumps(written))
+    assert "gradients collided" not in hogwild_exhibits(load(out)).tables["results-1"].head
 
 
 def test_the_report_of_saved_results(unrendered, tmp_path, capsys):

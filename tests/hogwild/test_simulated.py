@@ -91,6 +91,7 @@ def test_two_equal_workers_write_over_each_other():
     assert x.tolist() == [1, 1, 1]
     assert met.updates.tolist() == [2, 2, 2]
     assert met.lost.tolist() == [1, 1, 1]
+    assert met.gradient_collision_rate == 0.5
     assert met.collided.tolist() == [1, 1, 1]
 
 
@@ -188,6 +189,11 @@ def test_collisions_grow_with_density_and_with_workers():
     assert rates[5, 10] < 0.05
     dense = simulate(Perceptron(hidden=4), Settings(workers=10, epochs=1)).collisions
     assert dense.collision_rate > 0.8
+    # With uniform features, the writes of a gradient collide almost independently.
+    uniform = SparseLeastSquares(rows=2000, features=2000, nonzeros=20)
+    met = simulate(uniform, Settings(workers=4, epochs=1)).collisions
+    expected = 1 - np.exp(-20 * met.collision_rate)
+    assert met.gradient_collision_rate == pytest.approx(expected, rel=0.15)
 
 
 def test_hogwild_is_before_locked_is_before_round_robin():

@@ -282,6 +282,7 @@ def test_what_is_watched():
     assert 0 <= met.mean_lag <= met.max_lag <= 5000
     alone = train(problem, Settings(scheme="serial", workers=1, watch=True, epochs=1)).collisions
     assert alone.collided.sum() == alone.lost.sum() == alone.max_lag == 0
+    assert alone.gradient_collision_rate == 0
     assert any("slows down" in note for note in found.notes)
 
 
@@ -337,7 +338,7 @@ def test_dense_costs_collide_where_sparse_ones_do_not():
     settings = Settings(watch=True, epochs=3, delay=50e-6, workers=4)
     dense = train(Perceptron(), settings).collisions
     sparse = train(SparseSVM(rows=1500, nonzeros=5), settings).collisions
-    assert dense.collided.sum() > 0
+    assert 1 >= dense.gradient_collision_rate >= dense.collision_rate > 0
     assert dense.collision_rate > 10 * sparse.collision_rate
 
 

@@ -12,7 +12,6 @@ import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import RendererAgg
-from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
@@ -270,13 +269,8 @@ def _log_ticks(axis: Any, low: float, high: float) -> None:
 
 
 def _map(axes: Axes, chart: Chart, panel: Panel, room: int) -> Any:
-    """Draw a heat map, contour plot or image, and return the owner of its color scale."""
+    """Draw a heat map or contour plot, and return the owner of its color scale."""
     low, high = chart.limits or _range(chart.panels)
-    if chart.kind == "image":
-        axes.set(xticks=[], yticks=[])
-        colors = mpl.colormaps["magma_r"].with_extremes(bad="#dfe3e8")
-        pixels = np.maximum(panel.pixels, low)
-        return axes.imshow(pixels, cmap=colors, norm=LogNorm(low, high), interpolation="nearest")
     rows, columns, cells = panel.grid()
     values = np.full((len(rows), len(columns)), math.nan)
     for cell, mark in cells.items():

@@ -19,7 +19,7 @@ Spec = dict[str, Any]
 
 
 def plotly_figure(chart: Chart) -> Spec:
-    """Return the `data` and `layout` of lines, curves, a contour plot or an image.
+    """Return the `data` and `layout` of lines, curves or a contour plot.
 
     The `meta` of each trace is the index of its series.
     """
@@ -35,9 +35,6 @@ def plotly_figure(chart: Chart) -> Spec:
         y |= {"tickformat": "~%", "hoverformat": ".2%"}
     if limits := panel.limits:
         y["range"] = list(map(math.log10, limits)) if panel.has_log_y else limits
-    if chart.kind == "image":
-        x = {"visible": False, "constrain": "domain"}
-        y = x | {"scaleanchor": "x", "autorange": "reversed"}
     if chart.is_map:
         data = [_map(chart, panel)]
     else:
@@ -117,13 +114,6 @@ def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
 def _map(chart: Chart, panel: Panel) -> Spec:
     low, high = chart.limits or (0, 1)
     bar: Spec = {"title": {"text": escape(chart.value), "side": "right"}, "thickness": 12}
-    if chart.kind == "image":
-        ticks = np.arange(math.log10(low), math.log10(high) + 1).tolist()
-        bar |= {"tickvals": ticks, "ticktext": [f"{10**tick:g}" for tick in ticks]}
-        z = np.log10(np.maximum(panel.pixels, low)).round(3).tolist()
-        look = {"type": "heatmap", "colorscale": "Electric", "reversescale": True}
-        look |= {"zmin": ticks[0], "zmax": ticks[-1], "hovertemplate": "10^%{z}<extra></extra>"}
-        return look | {"z": list(map(_plain, z)), "colorbar": bar}
     rows, columns, cells = panel.grid()
     z = [_plain(cells[r, c].mean for c in range(len(columns))) for r in range(len(rows))]
     look = {"type": "contour", "colorscale": "Viridis", "ncontours": 20, "zmin": low, "zmax": high}

@@ -20,7 +20,7 @@ from .summary import Summary
 EXHIBITS = "exhibits.json"
 
 Position = str | bool | int | float
-Kind = Literal["line", "bar", "scatter", "heatmap", "curve", "contour", "image"]
+Kind = Literal["line", "bar", "scatter", "heatmap", "curve", "contour"]
 NONE = "\u2013"
 """The text of a table cell without a value."""
 
@@ -101,7 +101,6 @@ class Panel:
     Args:
         percent: whether the values are fractions that are labeled as percentages.
         references: the heights of dashed horizontal lines, by name.
-        pixels: the rows of an image, whose color scale is logarithmic.
     """
 
     title: str = ""
@@ -112,7 +111,6 @@ class Panel:
     percent: bool = False
     limits: tuple[float, float] | None = None
     references: dict[str, float] = field(default_factory=dict[str, float])
-    pixels: list[list[float]] = field(default_factory=list[list[float]])
 
     @cached_property
     def positions(self) -> list[Any]:
@@ -171,7 +169,7 @@ class Chart:
 
     @property
     def is_map(self) -> bool:
-        return self.kind in ("heatmap", "contour", "image")
+        return self.kind in ("heatmap", "contour")
 
     @cached_property
     def names(self) -> list[Position]:

@@ -48,8 +48,10 @@ class Collisions:
             int64.
         lost: updates overwritten by another worker; (vertices,) int64. Exact in simulation; with
             threads, estimated from counters incremented alongside x.
-        mean_lag: mean number of updates by other workers during one update.
-        max_lag: maximum number of such updates.
+        mean_lag: mean staleness: the number of updates by other workers during one update.
+        max_lag: maximum staleness.
+        gradient_collision_rate: fraction of the nonzero gradients that collided in at least one
+            vertex. None in results saved by offbeat 0.4.0 or earlier.
     """
 
     updates: NDArray[np.int64]
@@ -57,6 +59,7 @@ class Collisions:
     lost: NDArray[np.int64]
     mean_lag: float
     max_lag: int
+    gradient_collision_rate: float | None = None
 
     @property
     def collision_rate(self) -> float:
@@ -129,7 +132,7 @@ class Outcome:
 
 
 _PLAIN = ("problem", "simulated", "edges", "width", "optimum", "machine", "notes")
-_LAG = ("mean_lag", "max_lag")
+_OVERALL = ("mean_lag", "max_lag", "gradient_collision_rate")
 _BY_VERTEX = ("updates", "collided", "lost")
 
 
@@ -141,7 +144,7 @@ def _to_json(outcome: Outcome) -> dict[str, Any]:
         "settings": asdict(outcome.settings),
         "sparsity": asdict(outcome.sparsity),
         "epochs": [asdict(epoch) for epoch in outcome.epochs],
-        "collisions": None if met is None else {name: getattr(met, name) for name in _LAG},
+        "collisions": None if met is None else {name: getattr(met, name) for name in _OVERALL},
     }
     return _finite(found)
 

@@ -178,6 +178,7 @@ class Interleaved:
             lost=by_vertex(memory["stores"] - memory["kept"]),
             mean_lag=float(counts["lag"] / max(counts["updates"], 1)),
             max_lag=int(counts["most"]),
+            gradient_collision_rate=float(counts["collided"] / max(counts["updates"], 1)),
         )
 
 

@@ -123,12 +123,14 @@ def _watch(instance: Instance, settings: Settings) -> Watch:
 
 def _collisions(watch: Watch) -> Collisions:
     made = watch.made.sum(0)
+    finished, collided = watch.finished[:, :2].sum(0)
     return Collisions(
         updates=made,
         collided=watch.collisions.sum(0),
         lost=made - watch.counted,
-        mean_lag=float(watch.lag[:, 0].sum() / max(watch.finished[:, 0].sum(), 1)),
+        mean_lag=float(watch.lag[:, 0].sum() / max(finished, 1)),
         max_lag=int(watch.lag[:, 1].max()),
+        gradient_collision_rate=float(collided / max(finished, 1)),
     )
 
 

@@ -52,6 +52,7 @@ WORKER = np.dtype(
         ("touched", np.int64),  # how many they are
         ("vertex", np.int64),  # to how many of them that was done
         ("moves", np.int64),  # whether the gradient moves anything
+        ("collided", np.int64),  # whether the update has collided in any vertex
         ("kept", np.int64),  # the vertex's when it was loaded
         ("waits_for", np.int64),  # a lock
         ("since", np.int64),  # counted in waits
@@ -71,6 +72,7 @@ COUNTS = np.dtype(
         ("had", np.int64),  # who had the lock of all of x, or the turn, last
         ("has", np.int64),  # who has it
         ("updates", np.int64),
+        ("collided", np.int64),  # updates that collided in at least one vertex
         ("lag", np.int64),  # the sum over all updates
         ("most", np.int64),  # the largest lag
     ]
@@ -258,7 +260,9 @@ def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any
     j, w, wide = me.vertex, me.number, width(costs)
     at = me.base + costs.vertices[me.first + j]
     vertex = memory[at]
-    vertex.collided += vertex.stores != workers.stamps[w, j]
+    if vertex.stores != workers.stamps[w, j]:
+        vertex.collided += 1
+        me.collided = 1
     if atomic:
         me.kept = vertex.kept
     else:
@@ -282,6 +286,8 @@ def leave(
     """The edge is done with: unlock what is locked, and go on to the next one."""
     count = len(workers.state)
     counts.left += 1
+    counts.collided += me.collided
+    me.collided = 0
     if locked == TURNS:
         wake(workers, counts.left % count, now)
     elif me.moves and locked == EDGE:

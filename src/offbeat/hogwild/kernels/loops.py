@@ -66,7 +66,7 @@ class Watch(NamedTuple):
     collisions: NDArray[np.int64]  # (threads, vertices)
     made: NDArray[np.int64]  # (threads, vertices)
     counted: NDArray[np.int64]  # (vertices,)
-    finished: NDArray[np.int64]  # (threads, 8) updates, in the first column; a cache line each
+    finished: NDArray[np.int64]  # (threads, 8) updates and collided ones; a cache line each
     lag: NDArray[np.int64]  # (threads, 2) sum and maximum over a thread's updates
 
 
@@ -185,10 +185,12 @@ def watched_write(
     """The same, noting what happens."""
     wide, first, threads = width(costs), begin(costs, edge), len(watch.finished)
     number = (watch.finished[thread, 0] + 1) * threads + thread
+    collided = 0
     for j in range(end(costs, edge) - first):
         vertex = costs.vertices[first + j]
         if watch.last[vertex] != stamps[j]:
             watch.collisions[thread, vertex] += 1
+            collided = 1
         watch.made[thread, vertex] += 1
         if rules.atomic:
             for k in range(wide):
@@ -198,6 +200,7 @@ def watched_write(
             update(costs, x, vertex * wide, change, j * wide, step)
             watch.counted[vertex] += 1
         watch.last[vertex] = number
+    watch.finished[thread, 1] += collided
 
 
 @part

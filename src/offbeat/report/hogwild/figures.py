@@ -4,30 +4,32 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 
 import numpy as np
 
 from ...exhibits.model import Chart, Exhibits, Mark, Panel, Series, Table
 from ...hogwild import Outcome
-from .table import Row, about, by_problem, columns, rows
+from .table import Row, about, by_problem, columns, key, rows
 
-MAPPED = 4
-"""Runs whose collisions are mapped."""
+PERCENTILES = (1, 2, 5, 10, 20, 50, 100)
+"""The shares of the most often written parameters for which collisions are plotted."""
+WRITES, GRADIENTS = "collided writes (%)", "collided gradients (%)"
 
 
 def hogwild_exhibits(outcomes: Sequence[Outcome]) -> Exhibits:
     """Return the charts, and a table for each problem."""
-    every = rows(outcomes)
-    mapped = {"collisions": found} if (found := collision_maps(every)).panels else {}
     tables = {
-        f"results-{k}": Table(problem, *columns(group), f"{about(group[0].outcome)}.", stub=2)
+        f"results-{k}": Table(
+            problem, *columns(group), " ".join([f"{about(group[0].outcome)}.", *key(group)]), stub=2
+        )
         for k, (problem, group) in enumerate(by_problem(outcomes).items(), 1)
     }
-    return Exhibits(charts(every) | mapped, tables, "Hogwild!")
+    return Exhibits(charts(rows(outcomes)), tables, "Hogwild!")
 
 
 def charts(rows: Sequence[Row]) -> dict[str, Chart]:
-    """Return the line charts that have data, by the stems of their file names."""
+    """Return the charts that have data, by the stems of their file names."""
     problems = dict.fromkeys(row.outcome.problem for row in rows)
     found = {
         "objective" + f"-{k}" * (len(problems) > 1): _progress(
@@ -36,24 +38,27 @@ def charts(rows: Sequence[Row]) -> dict[str, Chart]:
         for k, problem in enumerate(problems, 1)
     }
     found |= {"delay": _delays(rows), "speed-up": _workers(rows)}
+    found["collisions"] = _collisions_by_parameter(rows)
     found["collisions-by-workers"] = _collisions_by_workers(rows)
     found["collisions-by-sparsity"] = _collisions_by_sparsity(rows)
     return {name: chart for name, chart in found.items() if chart.names}
 
 
-def collision_maps(rows: Sequence[Row]) -> Chart:
-    """Map the lock-free runs: the largest of each problem, or all of a single problem."""
-    met = [
-        row
-        for row in rows
-        if row.outcome.collisions is not None and row.outcome.settings.scheme == "hogwild"
-    ]
-    met.sort(key=_workers_of)
-    most = list({row.outcome.problem: row for row in met}.values())
-    panels = [_map(row) for row in (most if len(most) > 1 else met)[-MAPPED:]]
-    title = "Collisions by coordinate"
+def _collisions_by_parameter(rows: Sequence[Row]) -> Chart:
+    """Return a panel for each problem, with a line for each of its lock-free runs."""
+    lines: dict[str, list[Series]] = {}
+    for row in _met(rows):
+        if row.outcome.settings.scheme == "hogwild":
+            name = row.outcome.label.removeprefix("hogwild, ")
+            lines.setdefault(row.outcome.problem, []).append(_line(name, _by_frequency(row)))
     return Chart(
-        kind="image", title=title, x="", panels=panels, value="collision rate", limits=(1e-4, 1)
+        title="Collisions by parameter",
+        caption="Each point shows how often writes to that share of the most often written "
+        "parameters collide. Parameters that were never written are left out.",
+        x="most often written parameters (%)",
+        panels=[Panel(title=name, y=WRITES, series=own, log=True) for name, own in lines.items()],
+        log=True,
+        discrete=True,
     )
 
 
@@ -93,9 +98,12 @@ def _workers(rows: Sequence[Row]) -> Chart:
 
 
 def _collisions_by_workers(rows: Sequence[Row]) -> Chart:
-    lines = _grouped(_met(rows), _run_of, _workers_of, _percent)
-    title = "Collision rate vs. workers"
-    return _chart(title, "workers", "collided (%)", lines)
+    title, met = "Collision rate vs. workers", _met(rows)
+    writes = _chart(title, "workers", WRITES, _grouped(met, _run_of, _workers_of, _percent))
+    known = [row for row in met if not math.isnan(_gradient_percent(row))]
+    lines = _grouped(known, _run_of, _workers_of, _gradient_percent)
+    gradients = _chart(title, "workers", GRADIENTS, lines).panels if lines else []
+    return replace(writes, panels=[*gradients, *writes.panels], discrete=True)
 
 
 def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
@@ -110,9 +118,9 @@ def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
         lambda row: row.outcome.sparsity.rho,
         _percent,
     )
-    axis = "rho: maximum fraction of edges that intersect one edge"
+    axis = "rho: largest share of samples that overlap one sample"
     title = "Collision rate vs. rho"
-    return _chart(title, axis, "collided (%)", lines)
+    return _chart(title, axis, WRITES, lines)
 
 
 def _chart(title: str, x: str, y: str, lines: list[Series], *, log: bool = True) -> Chart:
@@ -147,16 +155,22 @@ def _percent(row: Row) -> float:
     return 0.0 if met is None else 100 * met.collision_rate
 
 
+def _gradient_percent(row: Row) -> float:
+    met = row.outcome.collisions
+    rate = None if met is None else met.gradient_collision_rate
+    return math.nan if rate is None else 100 * rate
+
+
 def _grouped(
     rows: Sequence[Row],
-    key: Callable[[Row], tuple[object, ...]],
+    line_of: Callable[[Row], tuple[object, ...]],
     x: Callable[[Row], float],
     y: Callable[[Row], float],
 ) -> list[Series]:
     """Lines of at least two points with different x, in the order of their x."""
     groups: dict[tuple[object, ...], list[Row]] = {}
     for row in rows:
-        groups.setdefault(key(row), []).append(row)
+        groups.setdefault(line_of(row), []).append(row)
     lines = list[Series]()
     for parts, group in groups.items():
         points = sorted((x(row), y(row)) for row in group)
@@ -172,17 +186,14 @@ def _words(part: object) -> str:
     return f"{part} workers" if isinstance(part, int) else str(part)
 
 
-def _map(row: Row) -> Panel:
-    """Return the collision rate of each vertex in a square, most updated first, row by row."""
+def _by_frequency(row: Row) -> Iterable[tuple[float, float]]:
+    """Yield each percentile, and the percentage of the writes to its vertices that collided."""
     met = row.outcome.collisions
     assert met is not None
-    side = math.isqrt(len(met.updates) - 1) + 1
-    rates = np.full(side * side, np.nan)
-    order = np.argsort(-met.updates, kind="stable")
-    with np.errstate(invalid="ignore"):
-        rates[: len(order)] = met.collided[order] / met.updates[order]
-    title = f"{row.outcome.problem}, {row.outcome.label}"
-    return Panel(title=title, y="", series=[], pixels=rates.reshape(side, side).tolist())
+    order = np.argsort(-met.updates, kind="stable")[: np.count_nonzero(met.updates)]
+    for percentile in PERCENTILES:
+        if len(group := order[: len(order) * percentile // 100]):
+            yield percentile, float(100 * met.collided[group].sum() / met.updates[group].sum())
 
 
 def _workers_of(row: Row) -> int:

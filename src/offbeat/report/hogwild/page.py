@@ -12,8 +12,8 @@ from ...exhibits.images import save_figure
 from ...hogwild import Outcome
 from ..html.document import embed, write_document
 from . import published
-from .figures import charts, collision_maps, hogwild_exhibits
-from .table import about, by_problem, columns, notes, rows
+from .figures import charts, hogwild_exhibits
+from .table import about, by_problem, columns, key, notes, rows
 
 
 def write_pages(outcomes: Sequence[Outcome], directory: Path | str, command: str) -> list[Path]:
@@ -36,8 +36,6 @@ def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | Non
         OSError: the file cannot be written.
     """
     path = Path(path)
-    every = rows(outcomes)
-    maps = collision_maps(every)
     groups = list[dict[str, Any]]()
     for problem, group in by_problem(outcomes).items():
         titles, lines = columns(group)
@@ -47,15 +45,18 @@ def write_page(outcomes: Sequence[Outcome], path: Path | str, command: str | Non
                 "about": about(group[0].outcome),
                 "titles": titles,
                 "lines": lines,
-                "notes": notes(group),
+                "notes": [" ".join(key(group)), *notes(group)],
             }
         )
     return write_document(
         "offbeat.report.hogwild",
         path,
         groups=groups,
-        charts=[(chart, embed(chart)) for chart in charts(every).values()],
-        maps=[(panel.title, embed(replace(maps, panels=[panel]))) for panel in maps.panels],
+        charts=[
+            (chart, panel.title, embed(replace(chart, panels=[panel])))
+            for chart in charts(rows(outcomes)).values()
+            for panel in chart.panels
+        ],
         published=published,
         command=command,
     )

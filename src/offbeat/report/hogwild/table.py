@@ -6,6 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
 from rich.console import Console
 from rich.markup import escape
 
@@ -36,10 +37,16 @@ class Row:
         cells |= {name: f"{value:.4g}" for name, value in outcome.errors.items()}
         met = outcome.collisions
         if met is not None:
-            cells["collided"] = f"{met.collision_rate:.3%}"
-            cells["lost"] = f"{met.loss_rate:.4%}"
-            cells["lag"] = f"{met.mean_lag:.2f}"
+            gradients = met.gradient_collision_rate
+            cells["gradients collided"] = "" if gradients is None else _percentage(gradients)
+            cells["writes collided"] = _percentage(met.collision_rate)
+            cells["writes lost"] = _percentage(met.loss_rate)
+            cells["staleness"] = f"{met.mean_lag:.2f}"
         return cells
+
+
+def _percentage(fraction: float) -> str:
+    return f"{np.format_float_positional(100 * fraction, 3, fractional=False, trim='-')}%"
 
 
 def rows(outcomes: Sequence[Outcome]) -> list[Row]:
@@ -83,7 +90,23 @@ def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
 def about(outcome: Outcome) -> str:
     """How large and how sparse the problem is."""
     optimum = "" if outcome.optimum is None else f", optimal objective {outcome.optimum:.4g}"
-    return f"{outcome.edges:,} edges, {outcome.sparsity}{optimum}"
+    return f"{outcome.edges:,} samples, {outcome.sparsity}{optimum}"
+
+
+def key(group: Sequence[Row]) -> list[str]:
+    """Return the definitions of a table's symbols and columns."""
+    symbols = (
+        "Omega is the largest number of parameters that one sample touches. Delta is the largest "
+        "share of samples that touch one parameter, and rho the largest that overlap one sample."
+    )
+    if any(row.outcome.width > 1 for row in group):
+        symbols += " A block of parameters that is always updated together counts as one."
+    collisions = (
+        "A write to one parameter collides if another worker wrote it after it was read, and is "
+        "lost if it is overwritten. A gradient collides if any of its writes does. Staleness is "
+        "the mean number of updates that other workers finish during one update."
+    )
+    return [symbols, collisions] if any(row.outcome.collisions for row in group) else [symbols]
 
 
 def notes(group: Sequence[Row]) -> list[str]:
@@ -95,7 +118,7 @@ def notes(group: Sequence[Row]) -> list[str]:
             "simulated workers report virtual seconds, based on the access times in --times"
         )
     if any(row.outcome.settings.adds == "plain" and _lost_by_threads(row) for row in group):
-        said.append("lost updates of threads are estimated from counters incremented alongside x")
+        said.append("lost writes of threads are estimated from counters incremented alongside x")
     said += [note for row in group for note in row.outcome.notes]
     return list(dict.fromkeys(said))
 
@@ -110,12 +133,14 @@ def print_outcomes(outcomes: Sequence[Outcome], out: Console) -> None:
         # A setting may hold brackets, which are no markup.
         out.print(f"[bold]{escape(problem)}[/bold]: {about(group[0].outcome)}", highlight=False)
         titles, lines = columns(group)
-        head, *rest = (
+        scheme, workers, *rest = (
             Column(title=title, cells=cells, justify="left" if title == "scheme" else "right")
             for title, cells in zip(titles, zip(*lines, strict=True), strict=True)
         )
-        for table in fitted([head], rest, out.width):
+        for table in fitted([scheme, workers], rest, out.width):
             out.print(table)
         for note in notes(group):
             out.print(f"({note})", markup=False, highlight=False, soft_wrap=True)
         out.print()
+    for text in key(rows(outcomes)):
+        out.print(text, markup=False, highlight=False)

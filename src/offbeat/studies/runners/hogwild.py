@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import tempfile
 import time
 from collections.abc import Sequence
@@ -65,6 +66,7 @@ class HogwildRunner(Runner):
         hogwild.save([outcome], folder)
         history = [
             {"epoch": index, "seconds": epoch.seconds, "loss": epoch.objective}
+            | {"test_error": math.nan}
             | {name.replace(" ", "_"): value for name, value in epoch.errors.items()}
             for index, epoch in enumerate(outcome.epochs)
         ]
@@ -72,6 +74,7 @@ class HogwildRunner(Runner):
         summary["parameters"] = outcome.x.size
         if (collisions := outcome.collisions) is not None:
             summary["collision_rate"] = collisions.collision_rate
+            summary["gradient_collision_rate"] = collisions.gradient_collision_rate
             summary["lost_rate"] = collisions.loss_rate
             summary["staleness_mean"] = collisions.mean_lag
             summary["staleness_max"] = collisions.max_lag
