@@ -10,8 +10,16 @@ import torch
 from offbeat.cli import main
 from offbeat.experiments.runs import load_run
 from offbeat.problems import Split, Supervised
-from offbeat.studies import StudyError, estimate_cost, for_own_problem, load_study, run_study
+from offbeat.studies import (
+    StudyError,
+    estimate_cost,
+    for_own_problem,
+    load_results,
+    load_study,
+    run_study,
+)
 from offbeat.studies.cells import Planner
+from offbeat.studies.loading import with_fallback
 from offbeat.studies.measures import Measurements, Observation
 from offbeat.studies.runners.base import Record, Speed
 from offbeat.studies.validation import example_cells
@@ -162,6 +170,57 @@ def test_a_function_needs_no_batch_size_argument(path, tmp_path, capsys):
     )
     table = pd.read_csv(tmp_path / "out/results.csv").query("part == 'main'")
     assert list(table.samples / table.steps) == [2, 4]
+
+
+SHORT = """
+question: Q
+settings: {let: {target: 0.001}, workers: 2, budget.samples: 64, problem.batch_size: 8}
+measures: {late: "at('loss', 'train_loss', target)"}
+parts:
+  main:
+    arms: {Steps: {method: AllReduceSGD}, Frozen: {method: AllReduceSGD, optimizer.lr: 0.0}}
+    measures: {at_target: late}
+  more: {optional: true, settings: {method: AsyncSGD}}
+claims:
+  - {claim: It hurts, otherwise: It helps, measure: loss, of: {arm: Steps}, is: higher, than: 99}
+  - {claim: C, measure: loss, of: {arm: Frozen}, is: lower, than: 99}
+"""
+
+
+def test_a_study_names_the_data_answers_first_and_marks_runs_that_fall_short(tmp_path, capsys):
+    (tmp_path / "short.yaml").write_text(SHORT)
+    table = tmp_path / "students.csv"
+    table.write_text("x,passed\n" + "".join(f"{k / 7},{'ny'[k % 2]}\n" for k in range(80)))
+    own = {"problem": "CSV", "problem.path": str(table), "problem.target": "passed"}
+    options = [f"--{name}={value}" for name, value in own.items()]
+    assert (
+        main(["study", str(tmp_path / "short.yaml"), *options, "--jobs=1", f"--out={tmp_path}/o"])
+        == 0
+    )
+    out = capsys.readouterr().out
+    assert "\nQ\nIt helps (on students.csv).\n" in out
+    assert "of 6 runs, 3 missed the target and 3 never updated; train longer or" in out
+    assert "Held (provisional): “C”" in out
+    result = load_results(load_study(tmp_path / "short.yaml", overrides=own), tmp_path / "o")
+    assert list(result.study.parts) == ["main"]
+    steps, frozen = result.table().rows
+    assert steps[-1] == "missed the target"
+    assert frozen[1].endswith("[never updated]")
+    assert result.table().note.startswith("Problem: students.csv.")
+    assert list(load_study(tmp_path / "short.yaml", parts="more").parts) == ["more"]
+
+
+def test_a_missing_package_selects_the_fallback_problem_and_says_so(tmp_path):
+    path = tmp_path / "fallback.yaml"
+    path.write_text(
+        STUDY + "fallback: {without: absent_package, problem: Digits, note: Install it.}"
+    )
+    study = with_fallback(load_study(path, seeds=2, variables={"epochs": 3}, parts="tuned"))
+    assert (study.overrides, study.changes[0]) == ({"problem": "Digits"}, "Install it.")
+    assert (study.seeds, study.variables, study.selected) == (2, {"epochs": 3}, ["tuned"])
+    assert with_fallback(own := load_study(path, overrides={"problem": "MNIST"})) is own
+    path.write_text(path.read_text().replace("absent_package", "torch"))
+    assert not with_fallback(load_study(path)).overrides
 
 
 def test_variables_that_describe_the_data_follow_the_problem():

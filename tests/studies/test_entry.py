@@ -3,10 +3,24 @@
 from math import inf, isnan, nan
 
 import pytest
+from numpy import isfinite
 
 from offbeat.cli import main
-from offbeat.studies import for_own_problem, load_results, load_study, ranking, run_entry, run_study
+from offbeat.studies import (
+    check_study,
+    for_own_problem,
+    load_results,
+    load_study,
+    ranking,
+    run_entry,
+    run_study,
+    study_names,
+)
+from offbeat.studies.cells import Planner
 from offbeat.studies.curves import cost_to_finish
+from offbeat.studies.entry import entered_parts, with_entry
+from offbeat.studies.grid import points
+from offbeat.studies.validation import example_cells
 from offbeat.textio.csv_output import read_rows
 
 STUDY = """
@@ -94,6 +108,29 @@ def test_a_method_file_is_ranked_in_communication(tmp_path, monkeypatch, capsys)
     assert sent["Entry", "Muon"] == sent["Entry", "AdamW"] == 2 * sent["DiLoCo", "AdamW"]
     assert all(row["step_ratio"] and row["medium"] for row in rows)
     assert (tmp_path / "all" / "results.csv").read_bytes() == before
+
+
+@pytest.mark.parametrize("name", sorted(set(study_names()) - {"delay-rule", "hogwild"}))
+def test_an_entry_fits_a_built_in_study_and_its_included_results(name):
+    saved = load_results(name)
+    study, part = saved.study, entered_parts(saved.study)[0]
+    assert check_study(with_entry(study, {"method": "DANA"}, {}))[part][1] >= 3
+    by = study.entry.by or study.parts[part].tune.by
+    assert all(isfinite(saved.data.values(part, p, by)).any() for p in points(study.parts[part]))
+
+
+def test_a_study_without_entries_names_those_that_take_them(capsys):
+    assert main(["study", "hogwild", "--enter", "DANA", "--check"]) == 2
+    assert (
+        "--enter works with bandwidth, communication, compensation, delay, l"
+        in capsys.readouterr().err
+    )
+
+
+@pytest.mark.parametrize(("method", "workers"), [("SGD", 1), ("DANA", 8)])
+def test_a_serial_entry_gets_one_worker(method, workers):
+    study = with_entry(load_study("minima"), {"method": method}, {})
+    assert example_cells(Planner(study), "main")[0].settings["workers"] == workers
 
 
 @pytest.mark.parametrize(

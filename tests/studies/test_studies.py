@@ -54,7 +54,9 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     result = run_study(write(edited + "figures: {bars: {kind: bar, x: arm, y: accuracy}}"), out)
     assert (result.computed, result.verdict) == (0, Verdict.DID_NOT_HOLD)
     page = (out / "report.html").read_text(encoding="utf-8")
-    assert re.search(f"&lt;training&gt; help\\?</h1>(\\s*<[^>]*>)*{re.escape(result.answer)}", page)
+    assert re.search(f"&lt;training&gt; help\\?</h1>(\\s*<[^>]*>)*{result.conclusion}", page)
+    assert result.conclusion == "These runs do not support the claim “It helps”."
+    assert result.answer in page
 
     second = "  - {claim: Low, headline: true, measure: loss, is: lower, than: 0}"
     assert re.match("Held: .* Did not hold: “Low”", run_study(write(STUDY + second), out).answer)

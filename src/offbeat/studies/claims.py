@@ -10,15 +10,15 @@ from enum import StrEnum
 import numpy as np
 from scipy import stats
 
+from ..experiments.outcome import MISSED_TARGET
 from .effects import MIN_SEEDS, Effect, Values, estimate
 from .formatting import finite_mean, number, summarize
 from .grid import axis_of, describe, select, short, varying
-from .measures import Measurements
+from .measures import Measurements, Observation
 from .schema import MAX_SEEDS, Claim, Point, Study, StudyError
 
 Group = list[tuple[str, Point]]
 """The parts and points of one comparison: one, a pair, or those of a trend."""
-_TO_TARGET = re.compile(r"\b(at|time_to)\(")
 
 
 class Verdict(StrEnum):
@@ -146,6 +146,10 @@ def decide(data: Measurements, claim: Claim) -> Finding:
             check = replace(check, advice=_advice(data, group, claim.measure))
         checks.append(check)
         caveats += [text for member in group for text in data.caveats(*member, claim.measure)]
+        shortfalls = {run.record.shortfall for member in group for run in data.runs(*member)}
+        caveats += [
+            f"some runs {text}" for text in sorted(shortfalls - {MISSED_TARGET}, key=str) if text
+        ]
     limits = [
         f"{side} {number(limit, measure.unit)}"
         for side, limit in zip(("above", "below"), _limits(claim), strict=True)
@@ -173,10 +177,14 @@ def _advice(data: Measurements, group: Group, measure: str) -> str:
         return ""
     if any(run.record.status == "diverged" for run in lacking):
         return "Runs diverged: lower the learning rates."
-    study, cell = data.study, lacking[0].cell
-    expressions = " ".join([measure, *(m.value for m in study.measures_of(cell.part).values())])
-    if math.isnan(data.value(lacking[0], measure)) and not _TO_TARGET.search(expressions):
+    if math.isnan(data.value(lacking[0], measure)) and not data.shortfall(lacking[0]):
         return ""
+    return f"Runs missed the target: {remedy(data.study, lacking[0], measure)}."
+
+
+def remedy(study: Study, run: Observation, measure: str = "") -> str:
+    """Say how a run could reach its target, in terms of the study's variables."""
+    cell = run.cell
     settings = study.settings | study.parts[cell.part].settings
     settable = cell.variables.keys() - {"seed", *map(short, cell.point)}
 
@@ -187,7 +195,7 @@ def _advice(data: Measurements, group: Group, measure: str) -> str:
     target = variables(study.measure(cell.part, measure).value)
     target = [name for name in (*target, *sorted(settable)) if "target" in name]
     longer, easier = (f" (--set {names[0]}=...)" if names else "" for names in (budget, target))
-    return f"Runs missed the target: train longer{longer} or choose an easier target{easier}."
+    return f"train longer{longer} or choose an easier target{easier}"
 
 
 def judge(claim: Claim, effect: Effect) -> Verdict:

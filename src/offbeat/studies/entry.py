@@ -12,15 +12,17 @@ import numpy as np
 from ..exhibits.model import Exhibits, Table
 from ..grid.executor import Execution
 from ..util.progress import count_runs
-from .cells import Planner
+from .adapting.parts import with_parts
+from .cells import Planner, mapping_in
 from .effects import MIN_SEEDS, Values, estimate
 from .execute import run_part
-from .formatting import number, summarize
+from .formatting import number, setup_of, summarize
 from .grid import describe, select
+from .loading import load_study, study_names
 from .measures import Measurements
 from .results import StudyResult, reported_measures
 from .saved import save_results
-from .schema import Settings, Study, StudyError
+from .schema import Entry, Settings, Study, StudyError, Tuning
 from .store import open_store
 from .validation import check_study, located
 
@@ -30,32 +32,49 @@ OWN_SETTINGS = ("method", "optimizer")
 """What an entry may choose. Everything else is the study's."""
 
 
-def _ranked_part(study: Study) -> str:
-    """Return the part that answers the study's question, which is that of its first claim."""
-    return study.part_of(study.claims[0].of if study.claims else {})
+def entered_parts(study: Study) -> list[str]:
+    """Return the parts that an entry joins, the ranked one first, or none if it cannot enter.
+
+    By default, these are the part of the first claim and the others that have the same arms.
+    """
+    if study.entry is None:
+        return []
+    if study.entry.parts:
+        return [study.part_of({"part": name}) for name in study.entry.parts]
+    main = study.part_of(study.claims[0].of if study.claims else {})
+    arms = study.parts[main].arms.keys()
+    same = [name for name, part in study.parts.items() if arms and part.arms.keys() == arms]
+    return sorted(same, key=lambda name: name != main)
+
+
+def check_enterable(study: Study) -> None:
+    """Raise StudyError, and name the studies that take entries, if this one does not."""
+    names = entered_parts(study)
+    if not names or not all(study.parts[name].arms for name in names):
+        others = ", ".join(name for name in study_names() if entered_parts(load_study(name)))
+        raise StudyError(f"{study.name} does not rank methods; --enter works with {others}")
+    if any(ENTRY in study.parts[name].arms for name in names):
+        raise StudyError(f"{study.name} already has an arm called {ENTRY}; rename it")
 
 
 def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
-    """Return the study with the entry as the only arm of each part that has the ranked arms.
+    """Return the study with the entry as the only arm of each part that it joins.
 
-    Those parts are `selected`. The others remain for their tuned values, and are not to be run.
+    Those parts are `selected`. Their prerequisites remain for their tuned values, and are not to
+    be run.
     """
-    main = _ranked_part(study)
-    if not study.parts[main].arms or ENTRY in study.parts[main].arms:
-        raise StudyError(f"to be entered, part {main} needs arms, and none may be called {ENTRY}")
+    check_enterable(study)
     for key in (*settings, *tune):
         if key.partition(".")[0] not in OWN_SETTINGS:
             raise StudyError(f"an entry may choose only its method and optimizer, not {key}")
-    if tune and study.parts[main].tune.trials is None:
-        raise StudyError(f"part {main} has no limit on trials, so an entry cannot tune {min(tune)}")
-    spaces = dict.fromkeys(settings) | tune  # What the entry sets is not tuned.
-    arms = dict.fromkeys(study.parts, settings) | {main: settings | {"tune": spaces}}
-    parts = {
-        name: part.model_copy(update={"arms": {ENTRY: arms[name]}})
-        for name, part in study.parts.items()
-        if part.arms.keys() == study.parts[main].arms.keys()
-    }
-    update = {"parts": study.parts | parts, "selected": list(parts)}
+    names, base = entered_parts(study), (study.entry or Entry()).settings
+    variables = mapping_in(base, "let") | {"serial": settings.get("method") == "SGD"}
+    spaces = mapping_in(base, "tune") | dict.fromkeys(settings)  # What the entry sets is not tuned.
+    parts = with_parts(study, names).parts
+    for name in names:
+        own = {"let": variables, "tune": spaces | (tune if name == names[0] else {})}
+        parts[name] = parts[name].model_copy(update={"arms": {ENTRY: base | settings | own}})
+    update = {"parts": parts, "selected": [name for name in parts if name in names]}
     return study.model_copy(update=update | {"claims": [], "figures": {}, "published": []})
 
 
@@ -74,7 +93,7 @@ def run_entry(
         saved: The result of `load_results`. Its runs are not repeated.
         settings: The method, and optionally the optimizer, such as `{"method": "mine.py:Mine"}`.
         directory: Holds the entry's runs, and the result files of all arms in `ranking`.
-        tune: Values to search for more of these settings, within the study's limit on trials.
+        tune: Values to search for more of these settings, within any limit on trials.
         progress: As for `run_study`.
         execution: `jobs`, `backend`, `replicas` and `early_stopping`, as for `run_study`.
 
@@ -83,10 +102,10 @@ def run_entry(
     """
     study, alone = saved.study, with_entry(saved.study, settings, tune or {})
     counts = check_study(alone, load_data=True)
-    parts = {
-        name: part.model_copy(update={"arms": part.arms | alone.parts[name].arms})
-        for name, part in study.parts.items()
-    }
+    parts = dict(study.parts)
+    for name in alone.selected:
+        arms = parts[name].arms | alone.parts[name].arms
+        parts[name] = parts[name].model_copy(update={"arms": arms})
     planner, data = Planner(alone), Measurements(alone.model_copy(update={"parts": parts}))
     for run in saved.data.all_runs():
         planner.set_tuned(run.cell.part, run.cell.point, {})
@@ -123,9 +142,11 @@ def run_entry(
 
 
 def ranking(result: StudyResult) -> list[Table]:
-    """Rank the arms of `run_entry` by the tuning measure, at each value of the other axes."""
-    study, data, name = result.study, result.data, _ranked_part(result.study)
+    """Rank the arms of `run_entry` by one measure, at each value of the other axes."""
+    study, data, name = result.study, result.data, entered_parts(result.study)[0]
     tuning = study.parts[name].tune
+    if study.entry and study.entry.by:
+        tuning = Tuning(by=study.entry.by)
     by, sign = study.measure(name, tuning.by), tuning.sign
     own_first = [tuning.by, *study.parts[name].measures, *reported_measures(study, name)]
     measures = list(dict.fromkeys(own_first))
@@ -145,7 +166,7 @@ def ranking(result: StudyResult) -> list[Table]:
             cells = [summarize(data, name, point, measure) for measure in measures]
             difference = "" if point == own else _difference(*pair, by.unit)
             rows.append([str(rank), point["arm"], *cells, difference, trials])
-        tables.append(Table(describe(study, own, axes) or name, head, rows))
+        tables.append(Table(describe(study, own, axes) or name, head, rows, setup_of(data, name)))
     return tables
 
 

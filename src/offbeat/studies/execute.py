@@ -16,7 +16,7 @@ from .claims import Finding, decide
 from .curves import tail
 from .effects import MIN_SEEDS
 from .grid import describe, points
-from .loading import load_study
+from .loading import load_study, reloaded, with_fallback
 from .measures import Measurements, Observation
 from .report import write_report
 from .results import StudyResult, reported_measures
@@ -33,15 +33,7 @@ def as_saved(study: Study, directory: Path) -> Study:
     if not is_default or kept_settings(directory).get("data_version") != 1:
         return study
     say(f"{directory} is from version 0.2.0, so it resumes as --scale quick")
-    default = load_study(study.name)
-    return load_study(
-        study.name,
-        "quick",
-        overrides=study.overrides,
-        seeds=None if study.seeds == default.seeds else study.seeds,
-        variables=study.variables,
-        parts=study.selected or None,
-    )
+    return reloaded(study, "quick", {})
 
 
 def run_study(
@@ -76,7 +68,7 @@ def run_study(
     except ValueError as error:
         raise StudyError(str(error)) from error
     study = study if isinstance(study, Study) else load_study(study)
-    study = for_own_problem(as_saved(study, Path(directory)))
+    study = for_own_problem(with_fallback(as_saved(study, Path(directory))))
     counts = check_study(study, load_data=True, kept=kept_settings(Path(directory)))
     total = sum(map(sum, counts.values()))
     planner, data = Planner(study), Measurements(study)

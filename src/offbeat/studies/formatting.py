@@ -5,15 +5,17 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from typing import Any
+from pathlib import PurePath
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..exhibits.summary import Summary
+from ..experiments.outcome import tally
+from ..util.call_syntax import config_of, is_call
 from ..util.labels import label
 from .measures import Measurements
-from .schema import Point
+from .schema import Point, Settings
 
 
 def number(value: float, unit: str = "", digits: int = 3) -> str:
@@ -30,8 +32,15 @@ def finite_mean(values: NDArray[np.float64]) -> float:
     return Summary(values).finite.mean
 
 
-def problem_text(setting: Any) -> str:
-    """Return the name of a problem that is given as text or as an object, without its file."""
+def problem_text(settings: Settings) -> str:
+    """Return the name of the problem's data file, or else that of its class or function."""
+    setting = settings["problem"]
+    fields = vars(setting.problem) if hasattr(setting, "problem") else {}
+    if isinstance(setting, str) and is_call(setting):
+        fields = config_of(setting).get("init_args", {})
+    for name in ("path", "text", "train"):
+        if isinstance(path := settings.get(f"problem.{name}", fields.get(name)), str | PurePath):
+            return PurePath(path).name or str(path)
     if isinstance(setting, str):
         return re.sub(r"^[^()]*\.py:", "", setting)
     problem = getattr(setting, "problem", setting)
@@ -46,34 +55,45 @@ def setup_of(data: Measurements, part: str) -> str:
     defaults = {"problem": "Digits", "partition": "IID"} if is_training else {}
     sentences: list[str] = []
     for key in ("problem", "cluster", "workers", "partition"):
-        values = [cell.settings.get(key, defaults.get(key)) for cell in cells]
-        text = problem_text if key == "problem" else label
-        names = list(dict.fromkeys(text(value) for value in values if value is not None))
+        given = [own for cell in cells if key in (own := defaults | cell.settings)]
+        texts = (problem_text(own) if key == "problem" else label(own[key]) for own in given)
+        names = list(dict.fromkeys(texts))
         if 0 < len(names) <= 4:
             kind = (
                 "Simulated workers" if (key, cells[0].runner) == ("workers", "simulation") else key
             )
             sentences.append(f"{kind.capitalize()}: {' or '.join(names)}.")
+    if short := shortfalls(data, part):
+        sentences.append(f"{short}.")
     seeds = len(data.study.seeds_of(part))
     return " ".join(sentences + [f"Mean ± standard deviation over {seeds} seeds."] * (seeds > 1))
+
+
+def shortfalls(data: Measurements, part: str) -> str:
+    """Count the runs of a part that fell short, as in "Of 12 runs, 3 missed the target"."""
+    labels = [data.shortfall(run) for run in data.all_runs() if run.cell.part == part]
+    counts = [f"{count} {text}" for text, count in Counter(filter(None, labels)).items()]
+    return f"Of {len(labels)} run{'s' * (len(labels) > 1)}, {' and '.join(counts)}" * bool(counts)
 
 
 def summarize(
     data: Measurements, part: str, point: Point, measure: str, *, spread: bool = True
 ) -> str:
-    """Format the mean over seeds, and count the runs that have no value."""
+    """Format the mean over seeds, and count the runs that have no value or that fell short."""
     unit = data.study.measure(part, measure).unit
     values = data.values(part, point, measure)
-    missing = Counter[str]()
+    marks: list[str | None] = []
     for run, value in zip(data.runs(part, point), values, strict=True):
-        if not math.isfinite(value):
-            reason = "n/a" if math.isnan(value) else "not reached"
-            missing[reason if run.record.status == "ok" else run.record.status] += 1
+        if math.isfinite(value):
+            marks.append(run.record.shortfall)
+        elif run.record.status != "ok":
+            marks.append(run.record.status)
+        else:
+            marks.append((data.shortfall(run) or "n/a") if math.isnan(value) else "not reached")
     finite = Summary(values).finite
     if not finite.values:
-        return " or ".join(missing)
+        return " or ".join(dict.fromkeys(filter(None, marks)))
     text = number(finite.mean, unit)
     if spread and finite.deviation > 1e-9 * abs(finite.values[0]):
         text += f" ± {number(finite.deviation * (100 if unit == '%' else 1), digits=2)}"
-    counts = ", ".join(f"{count} of {len(values)} {why}" for why, count in missing.items())
-    return f"{text} [{counts}]" if counts else text
+    return f"{text} [{counts}]" if (counts := tally(marks)) else text

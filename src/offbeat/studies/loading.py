@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Collection
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -46,17 +47,45 @@ def load_study(
             The problem may also be a `Problem` object.
         seeds: The number of seeds for every part. Default: as in the file.
         variables: New values for the study's `let` constants, such as `{"epochs": 10}`.
-        parts: The parts to run, in addition to those that they depend on. Default: all.
+        parts: The parts to run, in addition to those that they depend on. Default: all that
+            are not optional.
 
     Raises:
         StudyError: If the file is missing or invalid.
     """
     study = _read(source, scale, given_objects(overrides or {}), seeds)
     study = with_variables(study, variables or {})
+    changes = study.changes
     if parts is not None:
         study = with_parts(study, [parts] if isinstance(parts, str) else parts)
+    elif any(part.optional for part in study.parts.values()):
+        study = with_parts(study, [name for name, p in study.parts.items() if not p.optional])
+        study = study.model_copy(update={"selected": [], "changes": changes})
     # With another problem, `for_own_problem` first decides which parts remain.
     return study if "problem" in study.overrides else described(study)
+
+
+def reloaded(study: Study, scale: str, overrides: Settings) -> Study:
+    """Read a study again at another scale or with more overrides, and keep the other choices."""
+    default = load_study(study.path, study.scale, parts=study.selected or None)
+    own_seeds = any(study.seeds_of(name) != default.seeds_of(name) for name in study.parts)
+    return load_study(
+        study.path,
+        scale,
+        overrides=overrides | study.overrides,
+        seeds=study.seeds if own_seeds else None,
+        variables=study.variables,
+        parts=study.selected or None,
+    )
+
+
+def with_fallback(study: Study) -> Study:
+    """Switch to the study's fallback problem if its own needs a package that is missing."""
+    fallback = study.fallback
+    if fallback is None or "problem" in study.overrides or find_spec(fallback.without):
+        return study
+    study = reloaded(study, study.scale, {"problem": fallback.problem})
+    return study.model_copy(update={"changes": [fallback.note, *study.changes]})
 
 
 def _read(source: str | Path, scale: str, overrides: Settings, seeds: int | None) -> Study:

@@ -6,6 +6,7 @@ import dataclasses
 import functools
 import math
 import pkgutil
+import re
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -17,6 +18,7 @@ from numpy.typing import NDArray
 from ..experiments.experiment import Experiment
 from ..experiments.inputs import inputs_of
 from ..experiments.metrics import higher_is_better
+from ..experiments.outcome import MISSED_TARGET
 from ..experiments.runs import Run, load_run
 from ..util.userfile import import_path, is_reference
 from .cells import Cell, beside
@@ -28,6 +30,8 @@ from .runners import runner_named
 from .runners.base import Record
 from .schema import Point, Study, StudyError, unknown
 from .store import save_record
+
+_TO_TARGET = re.compile(r"\b(at|time_to)\(")
 
 
 @dataclass(eq=False)
@@ -88,6 +92,14 @@ class Measurements:
         runs = self.runs(part, point)
         used = [*runs, *(other for run in runs for other in run.sources.get(measure, ()))]
         return [text for run in used for text in run.caveats]
+
+    def shortfall(self, run: Observation) -> str | None:
+        """Return how a run fell short of its budget, or of the target of one of its measures."""
+        if run.record.shortfall or run.record.status != "ok":
+            return run.record.shortfall
+        lacking = (name for name, value in run.values.items() if not math.isfinite(value))
+        expressions = (self.study.measure(run.cell.part, name).value for name in lacking)
+        return MISSED_TARGET if any(map(_TO_TARGET.search, expressions)) else None
 
     def value(self, run: Observation, measure: str) -> float:
         """Evaluate a named measure, a metric or an expression."""

@@ -9,9 +9,10 @@ from pathlib import Path
 import pandas as pd
 
 from ..exhibits.model import Table
+from ..experiments.outcome import MISSED_TARGET
 from ..util.labels import label
-from .claims import Finding, Verdict
-from .formatting import setup_of, summarize
+from .claims import Finding, Verdict, remedy
+from .formatting import problem_text, setup_of, shortfalls, summarize
 from .grid import axis_of, points
 from .measures import Measurements
 from .schema import Study
@@ -65,6 +66,39 @@ class StudyResult:
     def other_findings(self) -> list[Finding]:
         """The findings that are not headlines."""
         return [finding for finding in self.findings if finding not in self.headlines]
+
+    @property
+    def conclusion(self) -> str:
+        """The verdict on the first claim as one plain sentence, or "" if there is none."""
+        if not self.findings:
+            return ""
+        finding, claim = self.findings[0], self.study.claims[0]
+        quoted = f"the claim “{claim.claim.rstrip('.')}”"
+        if finding.verdict is Verdict.HELD:
+            text = claim.claim
+        elif finding.verdict is Verdict.INCONCLUSIVE:
+            text = f"These runs cannot decide {quoted}"
+        else:
+            text = claim.otherwise or f"These runs do not support {quoted}"
+        own = problem_text(self.study.overrides) if "problem" in self.study.overrides else ""
+        notes = [f"on {own}"] * (own not in text)
+        notes += [f"no effect larger than {finding.negligible}"] * (
+            finding.verdict is Verdict.NO_EFFECT
+        )
+        notes += ["provisional"] * bool(finding.caveats)
+        return text.rstrip(".") + f" ({'; '.join(notes)})" * bool(notes) + "."
+
+    @property
+    def shortfalls(self) -> list[str]:
+        """A sentence for each part with runs that fell short of their budget or target."""
+        sentences: list[str] = []
+        for name in self.study.parts:
+            runs = (run for run in self.data.all_runs() if run.cell.part == name)
+            missed = next((r for r in runs if self.data.shortfall(r) == MISSED_TARGET), None)
+            if text := shortfalls(self.data, name):
+                advice = f"; {remedy(self.study, missed)}" if missed else ""
+                sentences.append(f"Part {name}: {text[0].lower()}{text[1:]}{advice}.")
+        return sentences
 
     @property
     def answer(self) -> str:
@@ -141,6 +175,7 @@ class StudyResult:
                 final = (record.history[-1] if record.history else {}) | record.summary
                 row |= {name: value for name, value in final.items() if name not in row}
             row |= {m: run.values[m] for m in self.study.measures_of(cell.part) if m in run.values}
+            row |= {"shortfall": record.shortfall} if record.shortfall else {}
             rows.append(row | {"failure": record.error, "cell": run.folder.name})
         return rows
 

@@ -218,6 +218,7 @@ def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder:
             row = rows[key := _key(name, [*point.values(), seed])][0]
             history = list(map(_numbers, curves.get(key, ())))
             record = Record(history=history, summary=_numbers(row), error=row["failure"] or None)
+            record.shortfall = row.get("shortfall") or None
             run = Observation(planner.cell(name, point, seed), record, folder)
             run.values = {m: np.float64(row[m] or "nan") for m in manifest.measures[name]}
             for measure, texts in manifest.caveats.get(_key(name, point.values()), {}).items():

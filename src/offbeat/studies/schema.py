@@ -100,6 +100,7 @@ class Part(Section):
     """A grid of runs."""
 
     title: str = ""
+    optional: bool = False
     runner: str = "simulation"
     seeds: Seeds | None = None
     settings: Settings = {}
@@ -138,6 +139,7 @@ class Claim(Section):
     """A statement and the criterion that decides it."""
 
     claim: str
+    otherwise: str = ""
     headline: bool = False
     measure: str
     of: Selector = {}
@@ -214,6 +216,22 @@ class Published(Section):
     rows: list[PublishedRow] = []
 
 
+class Entry(Section):
+    """Where a method that is entered runs, with which settings, and what ranks it."""
+
+    parts: Names = []
+    settings: Settings = {}
+    by: str | None = None
+
+
+class Fallback(Section):
+    """The problem to use if a package that the study's own problem needs is not installed."""
+
+    without: str = Field(pattern=r"^\w+$")
+    problem: str
+    note: str
+
+
 class StudyFile(Section):
     """The contents of a study file at one scale."""
 
@@ -229,6 +247,8 @@ class StudyFile(Section):
     claims: list[Claim] = []
     figures: dict[FileName, Figure] = {}
     published: list[Published] = []
+    entry: Entry | None = Entry()
+    fallback: Fallback | None = None
 
 
 class Study(StudyFile):

@@ -195,7 +195,8 @@ class _CellTask(TrialTask[Record]):
             record = Record.model_validate(saved)
         except ValueError:
             return None
-        complete = saved.keys() == Record().model_dump().keys()
+        # Cells that were saved by offbeat 0.4.0 or earlier have no shortfall.
+        complete = saved.keys() | {"shortfall"} == Record().model_dump().keys()
         return record if complete and record.status != "failed" else None
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Record:

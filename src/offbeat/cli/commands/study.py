@@ -32,8 +32,9 @@ from ...studies import (
 )
 from ...studies.adapting.variables import constants
 from ...studies.cells import unquoted
-from ...studies.entry import OWN_SETTINGS, with_entry
+from ...studies.entry import OWN_SETTINGS, check_enterable, with_entry
 from ...studies.execute import as_saved
+from ...studies.loading import with_fallback
 from ...studies.schema import CATALOG
 from ...util.notices import say
 from ...util.progress import counting
@@ -80,11 +81,14 @@ def study(options: Sequence[str]) -> int:
             return 0
         directory = Path(own.out or f"runs/{chosen.name}-{chosen.scale}" + "-entry" * bool(entry))
         if entry:
+            check_enterable(chosen)
+            # The included results are never those of a fallback problem.
+            chosen = with_fallback(chosen) if own.against else chosen
             saved, tune = load_results(chosen, own.against), dict(map(_space, own.tune))
             chosen = with_entry(saved.study, entry, tune)
             train = partial(run_entry, saved, entry, directory, tune=tune, **execution)
         else:
-            chosen = for_own_problem(as_saved(chosen, directory))
+            chosen = for_own_problem(with_fallback(as_saved(chosen, directory)))
             train = partial(run_study, chosen, directory, **execution)
         for change in chosen.changes:
             print(change)
@@ -268,16 +272,17 @@ def _run(
 
 def _print_verdicts(result: StudyResult) -> None:
     print(f"\n{result.study.question}")
-    opening = [finding.sentence for finding in result.headlines]
-    print("\n".join(opening) if result.findings else result.answer)
-    for finding in result.other_findings:
+    print(f"{result.conclusion}\n" if result.findings else result.answer)
+    for finding in (*result.headlines, *result.other_findings):
         print(f"- {finding.sentence}")
+    for text in result.shortfalls:
+        print(text)
     print(f"\nsaved in {result.directory}; open {result.directory / 'report.html'}")
 
 
 def _print_ranking(result: StudyResult) -> None:
     output = console()
-    for table in ranking(result):
+    for table in (tables := ranking(result)):
         columns = [
             Column(title=escape(textwrap.fill(title, 18)), cells=list(map(escape, cells)))
             for title, *cells in zip(table.head, *table.rows, strict=True)
@@ -285,4 +290,4 @@ def _print_ranking(result: StudyResult) -> None:
         print(f"\n{table.title}")
         for block in fitted(columns[:2], columns[2:], output.width):
             output.print(block)
-    print(f"\nsaved in {result.directory}")
+    print(f"{tables[0].note}\n\nsaved in {result.directory}")

@@ -197,7 +197,9 @@ def _without_accuracy(study: Study) -> Study:
             )
             for name, part in study.parts.items()
         },
-        "claims": [renamed(claim, ("measure", "along"), ("claim",)) for claim in study.claims],
+        "claims": [
+            renamed(claim, ("measure", "along"), ("claim", "otherwise")) for claim in study.claims
+        ],
         "figures": {
             name: renamed(figure, ("x", "y", "value", "log"), ("title", "caption"))
             for name, figure in study.figures.items()

@@ -43,9 +43,11 @@ def with_parts(study: Study, names: Collection[str]) -> Study:
 
 def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Study:
     """Return the study with other parts, and without whatever refers to missing runs."""
-    smaller = study.model_copy(update={"parts": parts})
+    smaller, first = study.model_copy(update={"parts": parts}), next(iter(study.parts))
 
     def has(*selectors: Selector) -> bool:
+        if study.scale == "smoke" and any(s.get("part", first) not in parts for s in selectors):
+            return False  # This scale may omit the part.
         return all(study.part_of(selector) in parts for selector in selectors)
 
     claims = [

@@ -50,7 +50,10 @@ def described(study: Study) -> Study:
         "description",
         notes=[text for note in study.notes if (text := _render(note, contexts[None]))],
         parts={name: filled(part, name, "title") for name, part in study.parts.items()},
-        claims=[filled(claim, claim.of.get("part", first), "claim") for claim in study.claims],
+        claims=[
+            filled(claim, claim.of.get("part", first), "claim", "otherwise")
+            for claim in study.claims
+        ],
         figures={
             name: filled(
                 figure,
@@ -82,7 +85,7 @@ def _context(study: Study, part: str | None) -> Settings:
         return not study.parts.keys().isdisjoint(names)
 
     def problem(default: str) -> str:
-        return default if own is None else problem_text(own)
+        return default if own is None else problem_text(study.overrides)
 
     return {"built_in": own is None, "has": has, "setting": setting, "problem": problem} | variables
 

@@ -78,8 +78,10 @@ parts:
       staleness: {value: staleness_mean, label: mean staleness}
       staleness_max: {value: staleness_max, label: maximum staleness}
       time: {value: seconds, label: training time, unit: s}
+entry: {by: step_time}
 claims:
   - claim: On 32 nodes at 10 Gbit/s and below, SGP and overlap SGP take less time per step than ring all-reduce
+    otherwise: On 32 nodes at 10 Gbit/s and below, SGP or overlap SGP is not always faster than ring all-reduce
     measure: step_time
     of: {arm: [SGP, Overlap SGP], gbits: [0.1, 1, 10], workers: 32}
     is: lower

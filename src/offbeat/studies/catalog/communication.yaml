@@ -180,6 +180,7 @@ parts:
       step_speedup: {value: "ref('step_time', arm='All-reduce') / step_time", label: speedup per step}
 claims:
   - claim: With AdamW, tuned DiLoCo ends with a higher loss than all-reduce after as many steps
+    otherwise: With AdamW, tuned DiLoCo does not end with a higher loss than all-reduce after as many steps
     measure: loss
     of: {arm: DiLoCo, inner: AdamW}
     is: higher

@@ -63,8 +63,10 @@ parts:
       identity: {value: stale_error(7).identity, label: cosine with Δx}
       advantage: {value: outer - identity, label: difference}
 labels: {n: workers, trained: fraction of the epochs}
+entry: {by: error}
 claims:
   - claim: DC-ASGD-a has lower test error than ASGD with 4, 8 and 16 workers
+    otherwise: DC-ASGD-a does not lower the test error of ASGD with every number of workers
     measure: error
     of: {part: main, arm: DC-ASGD-a}
     is: lower

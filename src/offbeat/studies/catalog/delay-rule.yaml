@@ -191,9 +191,11 @@ parts:
       l1: *l1
       excess: {value: "test_loss / ref('test_loss', part='flow', rate='min') - 1", label: test loss above gradient flow, unit: "%"}
       fits: {value: 1 if best('train_loss') <= target else 0, label: runs that fit the data, unit: "%"}
+entry: null
 claims:
   # The limit is the same at every rate, so these claims select one.
   - claim: The largest learning rate of asynchronous SGD is 0.75 to 3 times the one that the 2τ + 1 rule predicts
+    otherwise: The largest learning rate of asynchronous SGD is not always within 0.75 to 3 times the one that the 2τ + 1 rule predicts
     measure: error
     of: {arm: SGD, staleness: [8 workers, {quick: omit, default: 32 workers}], rate: min}
     <<: &predicted {is: close, than: 0.585, margin: 1}

@@ -189,8 +189,10 @@ parts:
       workers: {smoke: [2], default: [2, 9, 33, 257]}
     measures:
       staleness_ratio: {value: staleness_mean / (workers - 1), label: mean staleness / (n − 1)}
+entry: {parts: long, settings: {let: {share: 1}}}
 claims:
   - claim: A delay of 8 steps more than halves the largest stable learning rate of both momentum SGD and Adam
+    otherwise: For momentum SGD, Adam or both, a delay of 8 steps leaves at least half of the largest stable learning rate
     measure: stable_ratio
     # The measure is the same at every learning rate of a column, so select one.
     of: {delay: 8, lr: 0.001}

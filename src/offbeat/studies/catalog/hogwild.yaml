@@ -95,6 +95,7 @@ parts:
     over: {workers: *workers}
     measures: {memory: *peak}
 labels: {megabytes: model MB, step: step size, loss: objective}
+entry: null
 claims:
   - claim: With 10 workers, single writes to sparse SVMs collide less than a fifth as often as writes to a dense MLP
     measure: collided

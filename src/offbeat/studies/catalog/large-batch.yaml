@@ -85,7 +85,7 @@ parts:
         reuse: {part: baseline, arm: AdamW}
         tune: {optimizer.lr: {smoke: null, quick: [0.02, 0.04, 0.08], default: [0.01, 0.02, 0.04]}}
     over: &batch_sizes
-      problem.batch_size: {smoke: [128], quick: [64, 256, 1024], laptop: [64, 256, 1024, 4096], paper: [64, 128, 256, 512, 1024, 2048, 4096, 8192]}
+      problem.batch_size: {smoke: [64], quick: [64, 256, 1024], laptop: [64, 256, 1024, 4096], paper: [64, 128, 256, 512, 1024, 2048, 4096, 8192]}
     tune: &search {by: accuracy, seeds: {smoke: 1, quick: 1, default: 3}, extend: {quick: 3, default: 8}}
     measures: &drop
       drop: {value: "ref('accuracy', batch_size='min') - accuracy", label: accuracy lost from the smallest batch size, unit: "%"}
@@ -99,14 +99,21 @@ parts:
     title: Learning rate tuned for each schedule, at a large batch size
     arms: *optimizers
     over:
-      problem.batch_size: [&large {smoke: 128, laptop: 1024, paper: 8192}]
+      problem.batch_size: [&large {smoke: 64, laptop: 1024, paper: 8192}]
       shape:
         Warm-up + cosine: {}
         Cosine: {smoke: omit, default: {schedule.warmup_epochs: 0}}
         Constant: {smoke: omit, default: {schedule: Constant, schedule.epochs: null, schedule.warmup_epochs: 0}}
     tune: *search
+entry:
+  parts: growth
+  settings:
+    optimizer: *sgdm
+    reuse: {part: baseline, arm: SGDM}
+    tune: {optimizer.lr: {smoke: null, default: [0.0125, 0.025, 0.05]}}
 claims:
   - claim: At batch size 1024 (8192 at the paper scale), tuned LARS and LAMB are more accurate than tuned momentum SGD
+    otherwise: At a large batch size, tuned LARS and LAMB are not both more accurate than tuned momentum SGD
     measure: accuracy
     of: {part: growth, arm: [LARS, LAMB], batch_size: *large}
     is: higher

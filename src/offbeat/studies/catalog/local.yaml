@@ -105,8 +105,10 @@ parts:
         method.outer_momentum: *outer_momentum
         tune: *odds
     tune: *search
+entry: {parts: methods}
 claims:
   - claim: With 8 workers, Local SGD ends less than two points of accuracy below all-reduce SGD
+    otherwise: With 8 workers, Local SGD can end two or more points of accuracy below all-reduce SGD
     measure: gap
     of: {part: grid, workers: max}
     is: lower

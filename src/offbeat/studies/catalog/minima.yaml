@@ -94,8 +94,10 @@ parts:
       over: {condition: [1.0, 3.0, 10.0, 100.0, 10000.0]}
       measures:
         top_ratio: {value: sharpness().top_ratio, label: top direction / ball mean, unit: ×}
+entry: {parts: main, by: normalized, settings: {workers: "{{ 1 if serial else 8 }}"}}
 claims:
   - claim: Tuned Adam and AdaGrad reach sharper minima than SGD, after normalizing for parameter scale
+    otherwise: Tuned Adam and AdaGrad do not both reach sharper minima than SGD, after normalizing for parameter scale
     measure: normalized
     of: {arm: [Adam, AdaGrad]}
     is: higher

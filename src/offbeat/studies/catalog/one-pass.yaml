@@ -69,6 +69,7 @@ parts:
     over: {model: *models}
 claims:
   - claim: On a neural network, one averaged pass comes within 2% of the test loss of several passes of SGD or ASGD
+    otherwise: On a neural network, one averaged pass falls short of several passes by more than 2% in test loss
     measure: loss
     of: {arm: [SGD, ASGD], model: Neural network, passes: max}
     is: higher

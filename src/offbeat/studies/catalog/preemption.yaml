@@ -118,6 +118,7 @@ parts:
       added_loss: {value: "ref('final_loss', part='main') - final_loss", label: test loss added by faults}
 claims:
   - claim: Elastic all-reduce has over 20% more throughput than slow restarts
+    otherwise: Elastic all-reduce has at most 20% more throughput than slow restarts
     measure: throughput
     of: {arm: Elastic all-reduce}
     is: higher

@@ -117,6 +117,7 @@ parts:
       test_accuracy: {value: "at('accuracy', 'train_loss', target)", label: test accuracy, unit: "%"}
       gap: {value: "at('train_accuracy', 'train_loss', target) - test_accuracy", label: train-test accuracy gap, unit: "%"}
       norm: {value: "at('parameter_norm', 'train_loss', target)", label: parameter norm}
+entry: {parts: real, settings: {workers: "{{ 1 if serial else 8 }}"}}
 claims:
   - claim: On the diagonal network, SGD at a large learning rate generalizes better than GD
     measure: relative_loss
@@ -170,6 +171,7 @@ claims:
     is: higher
     than: 0.01
   - claim: "On {{ problem('real data') }}, SGD generalizes better than GD"
+    otherwise: "On {{ problem('real data') }}, SGD does not generalize better than GD"
     headline: true
     measure: test_loss
     of: {part: real, arm: SGD}

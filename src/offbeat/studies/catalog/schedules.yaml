@@ -57,8 +57,10 @@ parts:
       by: final_loss
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, quick: 2, default: 3}
+entry: {by: common_time, settings: {workers: "{{ 1 if serial else 8 }}"}}
 claims:
   - claim: ASGD reaches the target sooner with step or cosine decay than with a constant learning rate
+    otherwise: Step and cosine decay do not both shorten the time that ASGD needs to reach the target
     measure: time
     of: {arm: ASGD, shape: [Step, Cosine]}
     is: lower

@@ -185,9 +185,10 @@ parts:
       eigenvalue: {value: curvature().top_eigenvalue, label: top Hessian eigenvalue}
       final: {value: train_loss, label: final training loss}
       over_average: {value: "eigenvalue / ref('eigenvalue', evaluated='average')", label: top eigenvalue over the average model's}
+entry: {parts: main}
 claims:
   # Measures over all rates or graphs are the same at each, so these claims select one.
-  - {claim: Effective neighbors predict the best learning rate better than the spectral gap, measure: lead, of: &any {arm: Clique, rate: min}, is: higher, than: 0}
+  - {claim: Effective neighbors predict the best learning rate better than the spectral gap, otherwise: Effective neighbors predict the best learning rate no better than the spectral gap, measure: lead, of: &any {arm: Clique, rate: min}, is: higher, than: 0}
   - {claim: "At decays 0.5 and 0.99, effective neighbors predict the best learning rate better than the spectral gap", measure: least_lead, of: *any, is: higher, than: 0}
   - {claim: "Effective neighbors predict the best learning rate well, with a correlation of logarithms above 0.8", measure: by_neighbors, of: *any, is: higher, than: 0.8}
   - claim: Two cliques have a larger best learning rate than the star and the lazy graph, despite a smaller spectral gap

@@ -84,6 +84,7 @@ parts:
     over: {length: [1]}
 claims:
   - claim: Staleness alone hurts more than the smaller batch alone
+    otherwise: Staleness alone hurts no more than the smaller batch alone
     measure: loss
     of: {arm: Stale only, length: 1}
     is: higher

@@ -106,8 +106,10 @@ parts:
       delays: {Unequal: *unequal}
       shards: {By label: *by_label}
     measures: *measures
+entry: {parts: remedies, by: accuracy}
 claims:
   - claim: When workers hold different classes, unequal delays cost more than two points of accuracy compared with equal delays
+    otherwise: When workers hold different classes, unequal delays can cost less than two points of accuracy compared with equal delays
     measure: accuracy
     of: {delays: [One slow, Unequal], shards: By label}
     is: lower

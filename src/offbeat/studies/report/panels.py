@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from ...exhibits.model import Chart, Mark, Panel, Series
+from ...experiments.outcome import tally
 from ...textio.tables import read_table
 from ..curves import column
 from ..formatting import finite_mean, setup_of
@@ -54,10 +55,10 @@ def chart_of(data: Measurements, figure: Figure) -> Chart:
                 )
                 values = data.values(part, point, measure) * scale
                 marks.append((measure, point, Mark(x, values.tolist(), note)))
-    panels = _arrange(study, figure, marks, published=False)
+    panels = _arrange(data, figure, marks, published=False)
     if figure.published:
         marks = _read_published(study, figure, figure.published, measures)
-        panels += _arrange(study, figure, marks, published=True)
+        panels += _arrange(data, figure, marks, published=True)
     source = f"Published values: {figure.published.source}." if figure.published else ""
     return Chart(
         kind=figure.kind,
@@ -87,11 +88,12 @@ def _full_name(study: Study, figure: Figure, name: str) -> str:
 
 
 def _arrange(
-    study: Study, figure: Figure, marks: list[tuple[str, Point, Mark]], *, published: bool
+    data: Measurements, figure: Figure, marks: list[tuple[str, Point, Mark]], *, published: bool
 ) -> list[Panel]:
     """Split marks by every axis that varies, so that only seeds are ever averaged."""
     if not marks:
         return []
+    study, shortfalls = data.study, dict[Any, list[str | None]]()
     x, y, *split = (_full_name(study, figure, n) for n in (figure.x, figure.y[0], *figure.panels))
     split = [axis for axis in split if axis in marks[0][1]]
     rest = [axis for axis in varying([point for _, point, _ in marks]) if axis not in (x, *split)]
@@ -105,11 +107,17 @@ def _arrange(
         title = ": ".join(filter(None, [origin, describe(study, point, split)]))
         series = point[y] if figure.kind == "heatmap" else describe(study, point, rest)
         panels.setdefault((measure, title), {}).setdefault(series, []).append(mark)
+        if not published and measure == marks[0][0] and figure.kind != "curve":
+            runs = data.runs(study.part_of(figure.of), point)
+            shortfalls.setdefault(series, []).extend(run.record.shortfall for run in runs)
     return [
         Panel(
             title=title,
             y=_title(study, figure, y if figure.kind == "heatmap" else measure),
-            series=[Series(name, found, _remark(figure, found)) for name, found in series.items()],
+            series=[
+                Series(name, found, _remark(figure, found) or tally(shortfalls.get(name, [])))
+                for name, found in series.items()
+            ],
             log=bool({"y", measure} & set(figure.log)),
             group=origin,
         )

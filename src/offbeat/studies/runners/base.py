@@ -25,6 +25,7 @@ class Record(BaseModel):
         history: The metrics of each evaluation.
         summary: Numbers that describe the whole run.
         error: Why the run failed. Starts with "diverged" if training diverged.
+        shortfall: The label of `Run.shortfall`, if the run did not do what its budget asked.
         probes: Cached measurements of the final model.
         cpu_seconds: CPU time of the process that ran the cell, excluding its children.
         until_target: The number of evaluations that it took to meet `budget.accuracy` or
@@ -34,6 +35,7 @@ class Record(BaseModel):
     history: list[dict[str, float]] = []
     summary: dict[str, float] = {}
     error: str | None = None
+    shortfall: str | None = None
     probes: dict[str, Any] = {}
     cpu_seconds: float = 0
     until_target: int | None = Field(default=None, exclude=True)

@@ -75,7 +75,8 @@ def record_of(run: Run) -> Record:
         "parameters": run.vector.numel(),
     }
     history = [row.as_dict() for row in run.metrics]
-    return Record(history=history, summary=summary, error=run.error)
+    shortfall = run.shortfall.label if run.shortfall else None
+    return Record(history=history, summary=summary, error=run.error, shortfall=shortfall)
 
 
 class SimulationRunner(Runner):
