@@ -18,15 +18,15 @@ from dataclasses import asdict, dataclass, replace
 import numpy as np
 from scipy.optimize import least_squares
 
-from offbeat.methods import DiLoCo, StreamingDiLoCo
 from offbeat.planning.loss import DATA, Fit
 from offbeat.studies import StudyResult, load_results
-from offbeat.textio.csv_output import read_rows
+from offbeat.studies.grid import select
+from offbeat.studies.runners import runner_named
 
 QUANTILE = 0.95
 """The share of the fitted results that the range contains. Other sources deviate more."""
 
-ARMS = {"DiLoCo": DiLoCo, "Default DiLoCo (lr only)": DiLoCo, "Streaming DiLoCo": StreamingDiLoCo}
+ARMS = ("DiLoCo", "Default DiLoCo", "Default DiLoCo (lr only)", "Streaming DiLoCo")
 OUTER = ("outer_lr", "outer_momentum", "outer_warmup")
 
 
@@ -107,10 +107,12 @@ def held_out_table(known: Sequence[Result]) -> list[str]:
 def benchmark_section(study: StudyResult) -> str:
     """Return the TOML tables with the DiLoCo family's results in the `communication` study.
 
-    They use the training loss, because overfitting hides most of the gap in the test loss.
+    They use the test loss, unless the study measures the step ratio by training loss instead.
     """
-    rows = read_rows(study.directory / "results.csv")
-    rows = [row for row in rows if row["part"] == "main" and row["arm"] in ARMS]
+    by_training = "train_ratio" in study.study.parts["main"].measures
+    names = (
+        ("train_loss", "train_gap", "train_ratio") if by_training else ("loss", "gap", "step_ratio")
+    )
     design = study.study.settings["let"]
 
     def over_seeds(values: Sequence[float]) -> list[float]:
@@ -118,29 +120,24 @@ def benchmark_section(study: StudyResult) -> str:
 
     lines = [
         "[benchmark]",
-        f"parameters = {float(rows[0]['parameters']):.0f}",
+        f"parameters = {study.data.value(study.data.all_runs()[0], 'parameters'):.0f}",
         f"workers = {design['group']}",
         f"local_steps = {design['local_steps']}",
     ]
-    for arm, inner in dict.fromkeys((row["arm"], row["inner"]) for row in rows):
-        seeds = [row for row in rows if (row["arm"], row["inner"]) == (arm, inner)]
-        method = ARMS[arm]()
-        if seeds[0]["method.outer_lr"]:
-            method = replace(
-                method,
-                outer_lr=float(seeds[0]["method.outer_lr"]),
-                outer_momentum=float(seeds[0]["method.outer_momentum"]),
-                outer_warmup=design["outer_warmup"],
-            )
+    for point in select(study.study, {"part": "main"}):
+        if point["arm"] not in ARMS:
+            continue
+        settings = study.data.runs("main", point)[0].cell.settings
+        method = runner_named("simulation").build(settings).method
         outer = ", ".join(f"{name} = {getattr(method, name)}" for name in OUTER)
-        losses = [(float(row["train_loss"]), float(row["train_gap"])) for row in seeds]
+        loss, gap, ratio = (study.data.values("main", point, name) for name in names)
         lines += [
             "\n[[benchmark.runs]]",
             f'method = "{type(method).__name__}"',
-            f'inner = "{inner}"',
+            f'inner = "{point["inner"]}"',
             f"outer = {{ {outer} }}",
-            f"gap = {over_seeds([gap / (loss - gap) for loss, gap in losses])}",
-            f"steps = {over_seeds([float(row['train_ratio']) for row in seeds])}",
+            f"gap = {over_seeds(list(gap / (loss - gap)))}",
+            f"steps = {over_seeds(list(ratio))}",
         ]
     return "\n".join(lines) + "\n"
 
