@@ -17,7 +17,7 @@ from offbeat.methods import AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
 from tests.support.examples import TEXT, run
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, run_ranks
-from tests.support.paces import Pace, gathered
+from tests.support.paces import Pace, gathered, keep_store_near
 from tests.support.runtime import InnerOptimizer
 
 
@@ -224,13 +224,16 @@ def trainer_shares_batches_between_logging_steps(out):
 
     from offbeat.integrations.transformers import OffbeatTrainer
 
+    keep_store_near()
+
     class Paced(OffbeatTrainer):
         def training_step(self, model, inputs, *args):
             self.pace.work()
+            torch.rand(1)  # As a collator that masks tokens would.
             self.seen += inputs["input_ids"][:, 0].tolist()
             return super().training_step(model, inputs, *args)
 
-    def train(resume=None):
+    def train(resume=None, **settings):
         arguments = TrainingArguments(
             str(out),
             use_cpu=True,
@@ -243,6 +246,7 @@ def trainer_shares_batches_between_logging_steps(out):
             eval_strategy="epoch",
             disable_tqdm=True,
             ddp_timeout=60,
+            **settings,
         )
         data = {"train_dataset": DATA[:54], "eval_dataset": DATA[:4]}
         trainer = Paced(language_model(), arguments, method=AsyncSGD(), share_batches=True, **data)
@@ -282,6 +286,40 @@ def trainer_shares_batches_between_logging_steps(out):
         slow[-len(resumed[0]) :] + fast[-len(resumed[1]) :]
     )
     assert len(rates) == 2 * 8
+    first, second = gathered(history[-1]["train_loss"])
+    assert first == second
+    assert 0.7 * history[2]["loss"] < first < history[0]["loss"]
+    for strategy in ("group_by_length", "batch_rebalance"):
+        _, (slow, fast), _ = train(train_sampling_strategy=strategy)
+        assert len(fast) > 2 * len(slow)
+        assert all((slow + fast).count(number) >= 2 for number in range(54))
+        assert len(slow + fast) <= 2 * 56  # The second strategy fills its last step.
+
+
+def accelerate_shares_batches_although_one_rank_overflows(out):
+    from accelerate import Accelerator
+    from torch.utils.data import DataLoader, DistributedSampler
+
+    from offbeat.integrations.accelerate import distribute
+
+    accelerator, model = Accelerator(cpu=True), torch.nn.Linear(1, 1)
+    accelerator.scaler = scaler = torch.amp.GradScaler("cpu")
+    sgd = torch.optim.SGD(model.parameters(), 0.1)
+    inner = torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
+    model, optimizer, scheduler = accelerator.prepare(model, sgd, inner)
+    data = torch.ones(12, 1)
+    loader = DataLoader(data, sampler=DistributedSampler(data))
+    with distribute(accelerator, model, optimizer, method=AsyncSGD()) as distributed:
+        pace = Pace((1, 2))
+        for index, batch in enumerate(distributed.share(loader)):
+            pace.work()
+            overflows = (distributed.rank, index) == (0, 1)
+            accelerator.backward(model(batch).sum() * (torch.inf if overflows else 1))
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+        pace.stop()
+    assert gathered((scaler.get_scale(), inner.last_epoch)) == [(2**15, 12), (2**16, 12)]
 
 
 def all_cases(out):
@@ -291,6 +329,7 @@ def all_cases(out):
         trainer_evaluates_saves_and_resumes_local_steps,
         trainer_loads_the_best_model_of_an_asynchronous_method,
         trainer_shares_batches_between_logging_steps,
+        accelerate_shares_batches_although_one_rank_overflows,
         accelerate_matches_ddp_saves_and_resumes,
         lora_example,
         stock_trainer_accepts_a_distributed_optimizer,

@@ -11,7 +11,7 @@ from offbeat.methods import ADPSGD, AsyncSGD
 from tests.integrations import ddp_scripts as scripts
 from tests.support.launching import connect, job, start
 from tests.support.loop_ranks import assert_fine, run_ranks
-from tests.support.paces import Pace, gathered
+from tests.support.paces import Pace, gathered, keep_store_near
 
 EPOCHS = 4
 
@@ -52,6 +52,7 @@ def epoch_loop(digits):
 
 def shared_scripts(out, digits):
     connect()
+    keep_store_near()
     start(shares_batches=True)
     for method in (AsyncSGD(), ADPSGD()):
         with job(method, shares_batches=True):

@@ -1,9 +1,12 @@
 """Controlled progress: ranks take turns as if each had a fixed time per batch."""
 
 import math
+import sys
 import time
 
 import torch.distributed as dist
+
+from tests.support.runtime import JobStore
 
 
 class Pace:
@@ -43,6 +46,11 @@ class Pace:
         self.now = 0
         self.store.set(self.keys[self.rank], "0")
         dist.barrier()
+
+
+def keep_store_near():
+    """Make shared loops claim nothing ahead, however long a busy machine delays the store."""
+    sys.modules[JobStore.__module__].NEAR = math.inf
 
 
 def gathered(value):

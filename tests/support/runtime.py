@@ -32,6 +32,7 @@ _NAMES = {
     "loop.protocol.quiescence": ["Quiescence"],
     "loop.protocol.rounds": ["Sent"],
     "loop.sharing": ["speeds"],
+    "loop.sharing.store": ["JobStore"],
     "loop.startup": ["require_possible"],
     "loop.step": ["gradients", "nodes", "reducer"],
     "loop.step.gradient_log": ["GradientLog", "gradients_path", "replay_loop"],

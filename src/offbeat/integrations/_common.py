@@ -14,7 +14,7 @@ from ..core.method import Method
 
 LIGHTNING_CANNOT_SHARE = (
     "Lightning cannot share batches, because it ends each rank's epoch after len(loader) batches; "
-    "train without sharing, or write the loop yourself and iterate over optimizer.share(loader)"
+    "use offbeat launch --balance-batches with AllReduceSGD and Lightning's own DDP strategy"
 )
 
 

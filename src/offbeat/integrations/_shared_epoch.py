@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-import copy
-import functools
-import inspect
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any
 
+import torch
 from accelerate.data_loader import BatchSamplerShard
-from accelerate.utils import synchronize_rng_states
+from accelerate.utils import gather_object, synchronize_rng_states
 
 from ..runtime.loop.sharing.batches import BatchLoop
 from ..runtime.loop.sharing.loading import Prefetcher, Shards
+from ..runtime.loop.sharing.loop import LoopIterator
 from ..util.patches import replace
+
+_BALANCING = "run the plain Trainer with offbeat launch --balance-batches"
+
+
+class _Segment(BatchLoop):
+    def count_steps(self, own: int, ddp: int, *, has_ended: bool = False) -> None:
+        """The Trainer's count does not drift."""
 
 
 class SharedEpoch:
@@ -31,7 +37,7 @@ class SharedEpoch:
     def __init__(self, trainer: Any, arguments: dict[str, Any]) -> None:
         self._trainer, self._arguments = trainer, arguments
         self._window: int = trainer.args.gradient_accumulation_steps
-        self._shards = _shards(arguments["train_dataloader"], arguments["epoch"])
+        self._shards = _shards(arguments["train_dataloader"], arguments["epoch"], trainer.args)
         self._prefetcher = Prefetcher(arguments["train_dataloader"].base_dataloader)
         is_resumed = arguments["epoch"] == arguments["epochs_trained"]
         skipped = arguments["steps_trained_in_current_epoch"] if is_resumed else 0
@@ -39,7 +45,7 @@ class SharedEpoch:
         """The steps of this epoch that form the current segment."""
         self._offset: int = trainer.state.global_step - self._start
         self._next: list[Any] = []
-        self._batches: Generator[Any] | None = None
+        self._batches: LoopIterator[Any] | None = None
 
     def run(self, run_epoch: Callable[..., None]) -> None:
         trainer, handler = self._trainer, self._trainer.callback_handler
@@ -71,7 +77,7 @@ class SharedEpoch:
             self._stop += 1
         part, whole = slice(self._start * self._window, self._stop * self._window), self._shards
         shards = Shards(whole.index, whole.count, lambda shard: whole.batches(shard)[part])
-        self._loop = BatchLoop(shards, self._prefetcher)
+        self._loop = _Segment(shards, self._prefetcher, _BALANCING)
         self._batches = iter(self._loop)
         return list(islice(self._batches, self._window))
 
@@ -93,10 +99,6 @@ class SharedEpoch:
         """Claim the next window, which tells whether the segment is over for this rank."""
         assert self._batches is not None
         trainer, arguments = self._trainer, self._arguments
-        scheduler = trainer.lr_scheduler
-        was_skipped = trainer.accelerator.optimizer_step_was_skipped
-        if was_skipped and "metrics" not in inspect.signature(scheduler.step).parameters:
-            scheduler.step()  # Only this rank's gradients have overflowed.
         self._next = list(islice(self._batches, self._window))
         step = self._stop
         if self._next:
@@ -107,16 +109,7 @@ class SharedEpoch:
         trainer.control.should_epoch_stop |= step == arguments["num_update_steps_per_epoch"]
 
 
-class _Batches(list[Any]):
-    """A batch sampler with fixed batches."""
-
-    batch_size: int | None
-
-    def __iter__(self) -> Iterator[Any]:
-        return map(list, super().__iter__())  # Accelerate extends some of them in place.
-
-
-def _shards(loader: Any, epoch: int) -> Shards:
+def _shards(loader: Any, epoch: int, args: Any) -> Shards:
     """Return the batches that Accelerate would give each rank in this epoch. A collective."""
     own = getattr(loader, "batch_sampler", None)
     if not isinstance(own, BatchSamplerShard):
@@ -128,13 +121,9 @@ def _shards(loader: Any, epoch: int) -> Shards:
     if hasattr(own.batch_sampler, "set_epoch"):
         own.batch_sampler.set_epoch(epoch)  # pyright: ignore[reportAttributeAccessIssue]
     synchronize_rng_states(loader.rng_types or [], loader.synchronized_generator)
-    everyone: Any = _Batches(own.batch_sampler)
-    everyone.batch_size = own.batch_size
-
-    @functools.cache
-    def batches(shard: int) -> list[Any]:
-        sampler = copy.copy(own)
-        sampler.batch_sampler, sampler.process_index = everyone, shard
-        return list(sampler)
-
-    return Shards(own.process_index, own.num_processes, batches)
+    # Ranks that take different numbers of batches leave the global generator in different states.
+    with torch.random.fork_rng(devices=[]):
+        seed = args.seed if args.data_seed is None else args.data_seed
+        torch.default_generator.manual_seed(seed + epoch)
+        everyone = gather_object([list(own)])
+    return Shards(args.process_index, len(everyone), everyone.__getitem__)

@@ -12,6 +12,7 @@ from torch import nn
 
 from ..core.method import Method
 from ..runtime import loop
+from ..runtime.loop.sharing.loop import current_loop
 from ..util.patches import replace
 from ..util.private_names import Library
 from ._common import (
@@ -90,7 +91,9 @@ def distribute(
             def scaled_step(closure: Any = None) -> Any:
                 # Accelerate would take any call for a step, but overflows must reach other ranks.
                 loss = step(closure)
-                setattr(optimizer, _STEP_CALLED.name, not distributed.step_was_skipped)
+                # In a shared loop, only this rank has overflowed, and its schedule must keep pace.
+                counts = not distributed.step_was_skipped or current_loop() is not None
+                setattr(optimizer, _STEP_CALLED.name, counts)
                 return loss
 
             enter(replace(optimizer, _PLAIN_STEP.name, step, reason))

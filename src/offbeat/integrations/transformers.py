@@ -123,6 +123,10 @@ class OffbeatTrainer(Trainer):
         super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        if self.share_batches and self.args.world_size > 1:
+            # The losses since the last log are divided by DDP's number of steps, not this rank's.
+            losses: Any = self.accelerator.gather(self._tr_loss.reshape(1))
+            self._tr_loss.copy_(losses.mean())
         self._block.close()  # Before the best model is loaded and callbacks see the result.
         return super()._finalize_training(*args, **kwargs)
 

@@ -1,6 +1,7 @@
 """`optimizer.share`. Ranks follow a virtual clock, so no result depends on real time."""
 
 import itertools
+import math
 import random
 import re
 import warnings
@@ -8,6 +9,7 @@ from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass
 from types import SimpleNamespace
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
@@ -18,7 +20,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from offbeat import RunError, distribute, methods
 from tests.support.loop_ranks import assert_fine, run_ranks
-from tests.support.paces import Pace, gathered
+from tests.support.paces import Pace, gathered, keep_store_near
 from tests.support.runtime import speeds
 
 RANKS, EPOCHS, SLOTS = 3, 3, 200
@@ -89,8 +91,18 @@ def cases():
     return [Case(*values) for values in itertools.islice(zip(*columns, strict=True), 12)]
 
 
+class Step(NamedTuple):
+    time: tuple
+    """Orders the steps of the whole job."""
+    epoch: int
+    is_after_loop: bool
+    rank: int
+    batches: tuple
+    lr: float
+
+
 def train(case, pace):
-    """Return the epoch, time, batches and learning rate of each step. Without `pace`, as DDP."""
+    """Return a `Step` for each that was applied. Without `pace`, train as DDP would."""
     rank, model, steps, window, drawn = dist.get_rank(), Slots(), [], [], 0
     loader = loader_of(
         case.samples, batch_size=2, drop_last=case.drop_last, **dict(case.loading if pace else ())
@@ -106,11 +118,13 @@ def train(case, pace):
             optimizer = distribute(model, sgd, method=methods.AsyncSGD(), timeout=60)
             pace.barrier()
 
-        def step(epoch, when, optimizer=optimizer, scheduler=scheduler):
+        def step(epoch, index, optimizer=optimizer, scheduler=scheduler, start=epochs[0]):
             optimizer.zero_grad()
             model(rank, len(steps)).backward()
             optimizer.step()
-            steps.append((epoch, when, tuple(window)))
+            is_timed = pace and not case.barrier
+            time = start if is_timed else epoch, pace.now if pace else index, rank, len(steps)
+            steps.append((time, epoch, index == math.inf, rank, tuple(window)))
             window.clear()
             if case.schedule in ("cycle", "chained"):
                 scheduler.step()
@@ -127,13 +141,13 @@ def train(case, pace):
                 window.append(tuple(batch.tolist()))
                 drawn += 1
                 if (drawn if case.carries else index + 1) % case.window == 0:
-                    step(epoch, pace.now if pace else index)
+                    step(epoch, index)
                 if case.schedule == "batch":
                     scheduler.step()
                 elif case.schedule == "fraction" and not is_tail:
                     scheduler.step(epoch + (index + 1) / len(loader))
             if window and not case.carries:
-                step(epoch, float("inf"))
+                step(epoch, math.inf)
             if case.schedule == "epoch":
                 scheduler.step()
             if pace and case.barrier:
@@ -143,33 +157,45 @@ def train(case, pace):
             optimizer.close()
         # Rank 1 is slow in some cases and fast in others.
         saved = gathered((sgd.state_dict(), scheduler.state_dict()))[1]
-    return [(*each, -model.weight[rank, slot].item()) for slot, each in enumerate(steps)]
+    steps = [Step(*each, -model.weight[rank, slot].item()) for slot, each in enumerate(steps)]
+    return [each for each in steps if each.lr]
 
 
 def all_cases(out):
+    keep_store_near()
     dist.init_process_group("gloo")
     warnings.simplefilter("ignore")  # About the order of the schedulers' first steps.
+    late_steps = 0
     for case in cases():
-        expected, found = gathered(train(case, None)), gathered(train(case, Pace(case.costs)))
+        expected, found = (
+            sorted(itertools.chain(*gathered(train(case, pace))))
+            for pace in (None, Pace(case.costs))
+        )
+        timely = []
+        for step in found:
+            latest = next((s for s in reversed(timely) if not s.is_after_loop), step)
+            if step.epoch < latest.epoch:
+                assert step.lr == pytest.approx(latest.lr, rel=1e-9), (case, step)
+                late_steps += 1
+            else:
+                timely.append(step)
         for epoch in range(EPOCHS):
-            ddp, ours = (
-                sorted(
-                    (when, rank, batches, lr)
-                    for rank, steps in enumerate(ranks)
-                    for number, when, batches, lr in steps
-                    if number == epoch
-                )
-                for ranks in (expected, found)
+            ddp, ours, on_time = (
+                [s for s in x if s.epoch == epoch] for x in (expected, found, timely)
             )
-            assert Counter(s[2] for s in ours) == Counter(s[2] for s in ddp), case
-            # In the order in which the job took its steps.
-            assert [s[3] for s in ours] == pytest.approx([s[3] for s in ddp], rel=1e-9), case
+            assert Counter(s.batches for s in ours) == Counter(s.batches for s in ddp), case
+            for is_after in (False, True):  # In the order in which the job took its steps.
+                rates, right = (
+                    [s.lr for s in x if s.is_after_loop == is_after] for x in (on_time, ddp)
+                )
+                assert rates == pytest.approx(right[: len(rates)], rel=1e-9), case
             if case.barrier:
-                counts = Counter(step[1] for step in ours)
+                counts = Counter(step.rank for step in ours)
                 fastest, slowest = (case.costs.index(pick(case.costs)) for pick in (min, max))
                 assert (counts[fastest] > counts[slowest]) == (fastest != slowest), case
-                own = [step[2] for step in expected[fastest] if step[0] == epoch][:-1]
-                assert [s[2] for s in ours if s[1] == fastest][: len(own)] == own, case
+                own = [step.batches for step in ddp if step.rank == fastest][:-1]
+                assert [s.batches for s in ours if s.rank == fastest][: len(own)] == own, case
+    assert late_steps
     dist.destroy_process_group()
 
 
@@ -296,28 +322,11 @@ def rare_scheduler(state, index):
         state.scheduler = schedulers.ExponentialLR(state.optimizer, 0.5)
 
 
-def disagreeing_schedules():
-    model, optimizer = block()
-    loader, pace, count = loader_of(12), Pace((1, 3)), 0
-
-    def train():
-        nonlocal count
-        for _ in range(2):
-            for _ in optimizer.share(loader):
-                pace.work()
-                optimizer.param_groups[0]["lr"] = 1 / (count := count + 1)
-                take_step(model, optimizer)
-
-    with optimizer:
-        with pytest.raises(RunError, match="disagree") if optimizer.rank else nullcontext():
-            train()
-        pace.stop()
-
-
 def disagreeing_samplers():
     model, optimizer = block()
     loader, pace = loader_of(12), Pace((1, 3))
     loader.sampler.set_epoch(optimizer.rank)
+    pattern = "6 batches of 6 samples with seed 0 and epoch 0, but .* epoch 1; .* call set_epoch"
 
     def train():
         for _ in optimizer.share(loader):
@@ -325,7 +334,7 @@ def disagreeing_samplers():
             take_step(model, optimizer)
 
     with optimizer:
-        with nullcontext() if optimizer.rank else pytest.raises(RunError, match="call set_epoch"):
+        with pytest.raises(RunError, match=pattern) if optimizer.rank else nullcontext():
             train()
         pace.stop()
 
@@ -389,6 +398,7 @@ def uneven_speeds():
 
 
 def loops(out):
+    keep_store_near()
     dist.init_process_group("gloo")
     step_numbers()
     validation_and_the_store()
@@ -404,12 +414,13 @@ def loops(out):
     on_the_slow_rank(f"{line} steps a scheduler at a batch", last_batch_scheduler)
     whole = DataLoader(range(8), sampler=DistributedSampler(range(8), 1, 0))
     refused(ValueError, "num_replicas=1, but this is worker 0 of 2", own_counter, whole)
-    disagreeing_schedules()
     disagreeing_samplers()
     with block()[1] as optimizer:
         with pytest.raises(TypeError, match="got enumerate"):
             optimizer.share(enumerate(whole))
-        with pytest.raises(ValueError, match="pass a plain DataLoader with a DistributedSampler"):
+        with pytest.raises(
+            ValueError, match=r"pass a plain DataLoader .* or use optimizer.balance"
+        ):
             optimizer.share(DataLoader(range(8)))
     for method in (methods.DiLoCo(), methods.RoundRobinSGD()):
         with block(method)[1] as optimizer, pytest.raises(ValueError, match="wait for each other"):
@@ -424,7 +435,10 @@ def test_other_loops_are_shared_left_alone_or_refused_with_their_line(tmp_path):
     ended = run_ranks(loops, 2, tmp_path)
     assert_fine(ended)
     before, _, output = ended[0].output.partition("notices:\n")
-    assert "offbeat:" not in before.partition("refusals:")[0]
+    drift, summary = before.splitlines()[:2]
+    assert re.search("its step 16, .* DDP's step 10, so checkpoints, moving averages", drift)
+    assert summary.endswith("rank 0 took 16 steps in shared loops, where DDP takes 10")
+    assert before.partition("refusals:")[0].count("offbeat:") == 2 * 4
     stopped, short, lost, _, slow = output.splitlines()
     assert re.search(r"saved no time, .*test_sharing.py:\d+ early", stopped)
     assert "no batches were shared" in short

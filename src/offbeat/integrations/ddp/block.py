@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from ...runtime.loop import distribute
 from ...runtime.loop.model.buffers import restoring_buffers
+from ...runtime.loop.sharing.loop import current_loop
 from ...runtime.loop.step.nodes import applies_mean_gradient
 from ...util.callers import OWN_OPTIMIZERS, marked
 from ...util.errors import RunError
@@ -106,7 +107,8 @@ class Block:
         if self.distributed.step_was_skipped:
             for flag in flags:
                 flag.fill_(1.0)  # All ranks that skip the step lower their scales.
-        elif is_own:
+        # In a shared loop, only this rank has overflowed, and its schedule must keep pace.
+        if is_own and (current_loop() is not None or not self.distributed.step_was_skipped):
             with overridden(self, "_has_stepped", True):
                 step()
         return result

@@ -27,7 +27,9 @@ SYNCHRONIZED_STEPS = 10
 _STRATEGY = "offbeat.integrations.lightning.OffbeatStrategy"
 _INTEGRATIONS = {
     "lightning.pytorch.trainer.trainer": _STRATEGY,
-    "pytorch_lightning.trainer.trainer": _STRATEGY,
+    "pytorch_lightning.trainer.trainer": (
+        f"{_STRATEGY}, with lightning.pytorch imported instead of pytorch_lightning,"
+    ),
     "transformers.trainer": "offbeat.integrations.transformers.OffbeatTrainer",
 }
 """What avoids the collectives of the training loop in each module."""

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 from ...runtime.loop import at_exit
 from ...runtime.loop.model.guard import is_distributed
-from ...runtime.loop.sharing.loop import current_loop
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
 from ...util.errors import RunError
 from ...util.torch_private import DIVIDES_BY_WORLD, JOIN_THROWS, JOINABLES
@@ -27,7 +26,7 @@ from .reporting import Reporter
 from .routing import route, unrouted_class
 from .script_collectives import ScriptCollectives
 from .script_objects import ScriptObjects, Wrapper, inner_optimizers, trainable_parameters
-from .sharing import MAX_UNSHARED_STEPS, NOTHING_SHARED
+from .sharing import MAX_UNSHARED_STEPS, is_in_loop, nothing_shared
 
 
 class Session:
@@ -126,9 +125,9 @@ class Session:
 
     def _step(self, block: Block, closure: Any = None) -> Any:
         loss = self._collectives.step(block, closure)
-        self._lacks_shared_loop = self._lacks_shared_loop and current_loop() is None
+        self._lacks_shared_loop = self._lacks_shared_loop and not is_in_loop()
         if self._lacks_shared_loop and block.steps == MAX_UNSHARED_STEPS:
-            self._reporter.say_once(NOTHING_SHARED)
+            self._reporter.say_once(nothing_shared())
         return loss
 
     def join(self, context: Join) -> bool:
@@ -232,7 +231,7 @@ class Session:
 
     def _complete(self) -> None:
         if self._lacks_shared_loop and self._blocks:
-            self._reporter.say_once(NOTHING_SHARED)
+            self._reporter.say_once(nothing_shared())
         if self._reporter.monitor is not None:
             self._reporter.monitor.send_last_report()
         self._close(list(self._blocks))

@@ -6,34 +6,41 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from ...runtime.loop.sharing.batches import BatchLoop
-from ...runtime.loop.sharing.loading import SHAREABLE, Prefetcher, shards_of
+from ...runtime.loop.sharing.loading import SHAREABLE, Prefetcher, is_stream, shards_of
+from ...runtime.loop.sharing.loop import LOOPS
 from ...util.callers import is_called_from
 from ...util.errors import RunError
 from .._common import LIGHTNING_CANNOT_SHARE
 
-NOTHING_SHARED = (
-    f"--share-batches shares nothing, because the script does not train on {SHAREABLE}; for a loop "
-    "over steps use optimizer.share(range(steps)), and for the Hugging Face Trainer use "
-    "OffbeatTrainer(share_batches=True)"
-)
 MAX_UNSHARED_STEPS = 10
 """The number of steps outside a shared loop after which the user is told so."""
+_BALANCING = "use --balance-batches with AllReduceSGD instead"
+_obstacle = f"the script does not train on {SHAREABLE}; use optimizer.share(range(steps)) in it"
+"""Why the latest loader that may be used for training is not shared, and what to do."""
 
 
-class _SizedIterator(Iterator[Any]):
-    """Has a length, like the loader's own iterator."""
+def is_in_loop() -> bool:
+    """Return whether a loop is shared, or has already said why not."""
+    return any(loop.has_joined or loop.is_declined for loop in LOOPS)
 
-    def __init__(self, loop: BatchLoop) -> None:
-        self._batches, self._length = iter(loop), len(loop)
 
-    def __next__(self) -> Any:
-        return next(self._batches)
+def nothing_shared() -> str:
+    return f"--share-batches shares nothing, because {_obstacle}"
 
-    def __len__(self) -> int:
-        return self._length
+
+def _obstacle_of(loader: DataLoader[Any]) -> str:
+    if is_stream(loader):
+        return "the dataset is iterable; use optimizer.share(range(steps)) in the script"
+    if is_called_from("transformers.trainer"):
+        return f"the Trainer loads them; use OffbeatTrainer(share_batches=True), or {_BALANCING}"
+    batches = loader.batch_sampler
+    part = loader.sampler if batches is None else batches
+    part = part.sampler if type(part) is BatchSampler else part
+    kind = type(loader if isinstance(part, DistributedSampler) else part)
+    return f"it needs {SHAREABLE}, and the script uses {kind.__name__}; {_BALANCING}"
 
 
 def _refuse_lightning() -> None:
@@ -42,8 +49,12 @@ def _refuse_lightning() -> None:
 
 def shared_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
     """Return None if the loader cannot be shared, or is not used for training."""
-    if not torch.is_grad_enabled() or (shards := shards_of(loader)) is None:
+    global _obstacle
+    if not torch.is_grad_enabled():
+        return None
+    if (shards := shards_of(loader)) is None:
+        _obstacle = _obstacle_of(loader)
         return None
     if is_called_from(("lightning.pytorch.", "pytorch_lightning.")):
         return iter(_refuse_lightning, None)  # Its teardown would hide an error from `iter`.
-    return _SizedIterator(BatchLoop(shards, Prefetcher(loader)))
+    return iter(BatchLoop(shards, Prefetcher(loader), _BALANCING))

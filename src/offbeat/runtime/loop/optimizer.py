@@ -179,10 +179,13 @@ class DistributedOptimizer(Optimizer):
             with torch.enable_grad():
                 loss = closure()
         block = self._current("step()")
-        if not (LOOPS or STEP_OBSERVERS):
+        if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):
             self.step_was_skipped = not block.step(loss)
             return loss
-        with stepping(self._user, self._sharing):
+        with stepping(self._user, self._sharing) as is_surplus:
+            if is_surplus:
+                self.step_was_skipped = False
+                return loss
             if STEP_OBSERVERS:
                 self._counters.before_step(self.host)
             self.step_was_skipped = not block.step(loss)
@@ -434,10 +437,9 @@ class DistributedOptimizer(Optimizer):
         try:
             if self._monitor is not None and succeeded:
                 self._monitor.send_last_report()
-            self._block.end(succeeded=succeeded)
+            self._sharing.finish(self._block, succeeded=succeeded)
             if succeeded:
                 error = None
-                self._sharing.report()
         finally:
             if self._monitor is not None:
                 self._monitor.close(error)

@@ -9,8 +9,10 @@ from torch.utils.data import DataLoader
 
 from .batches import BatchLoop
 from .job import SharingJob, require_shareable
-from .loading import SHAREABLE, Prefetcher, shards_of
+from .loading import SHAREABLE, Prefetcher, is_stream, shards_of
 from .steps import StepLoop
+
+_BALANCING = "use optimizer.balance(loader) with AllReduceSGD"
 
 
 class Shared:
@@ -26,7 +28,8 @@ class Shared:
         if isinstance(items, DataLoader) and job.workers > 1 and shards_of(items) is None:
             raise ValueError(
                 f"share() cannot load another rank's batches with this {type(items).__name__}; "
-                f"pass {SHAREABLE}, or use share(range(steps))"
+                f"pass {SHAREABLE}, or "
+                + ("use share(range(steps))" if is_stream(items) else _BALANCING)
             )
         self._items, self._job = items, job
 
@@ -40,4 +43,4 @@ class Shared:
             return iter(StepLoop(self._items, self._job))
         shards = shards_of(self._items)
         assert shards is not None
-        return iter(BatchLoop(shards, Prefetcher(self._items)))
+        return iter(BatchLoop(shards, Prefetcher(self._items), _BALANCING))

@@ -1,28 +1,32 @@
-"""The ranks that share loops, and the keys of one loop in the job's store."""
+"""The ranks that share loops."""
 
 from __future__ import annotations
 
-import contextlib
-import itertools
+import functools
 from collections.abc import Callable
-from dataclasses import dataclass
-
-from torch.distributed import PrefixStore
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from ....core.method import Method
-from ....util.errors import RunError
 from ....util.notices import say
+from ....util.patches import Patch
 from ...rendezvous.rendezvous import Rendezvous
+from .schedule import JobSchedule
+from .store import JobStore
 
-EARLY_EXIT = "early exit"
-_MISSING = "?"
+if TYPE_CHECKING:
+    from ..block import Block
+
+_DRIFTS = (
+    "checkpoints, moving averages, learning rates and limits that go by the script's own count"
+)
 
 
 def require_shareable(method: Method) -> None:
     if not method.can_share_batches:
         raise ValueError(
             f"{type(method).__name__} cannot share batches, because its workers wait for each "
-            "other; use an asynchronous method such as AsyncSGD or ADPSGD, or do not share"
+            "other; use an asynchronous method such as AsyncSGD or ADPSGD, or see --balance-batches"
         )
 
 
@@ -40,91 +44,78 @@ class SharingJob:
     workers: int
     loops: int = 0
     """The number of shared loops that have begun."""
+    batches: int = 0
+    """The sum of their loaders' lengths."""
+    steps: tuple[int, int] = (0, 0)
+    """How many steps this rank has taken in those that have ended, and how many DDP would."""
+    has_drifted: bool = False
     could_share: bool = False
     """Whether any of them was long enough to share, and ran to its end."""
     advice: str | None = None
-    """Why a loop was not shared, for `report`."""
+    """Why a loop was not shared, for the end of training."""
+    samplers: dict[type, bool] = field(default_factory=dict[type, bool])
+    """Whether each class of samplers can be shared."""
+    schedules: list[JobSchedule] = field(default_factory=list[JobSchedule])
+    """One for each optimizer that steps in the loops."""
+    schedule: Callable[[], str | None] | None = None
+    """Until the first step after a loop, returns the hyperparameters that replace its own."""
+    overrun: Patch | None = None
+    """Explains an `IndexError` while this rank is beyond the length of its loader."""
 
-    @property
-    def worker_size(self) -> int:
-        return 1 if self.ranks is None else self.ranks.size // self.workers
-
-    def open(self) -> LoopStore:
-        """Return the store of the next loop. All ranks must run the same loops in order."""
+    @functools.cached_property
+    def store(self) -> JobStore:
         assert self.ranks is not None
-        if self.ranks.rank // self.worker_size != self.worker:
+        if self.ranks.rank // (self.ranks.size // self.workers) != self.worker:
             raise ValueError(
                 f"rank {self.ranks.rank} belongs to worker {self.worker}, but sharing batches "
                 "needs workers of consecutive ranks; shard over the last dimension of the mesh"
             )
-        self.loops += 1
-        return LoopStore(self, self.ranks)
+        return JobStore(self.ranks, self.workers)
 
-    def report(self) -> None:
-        """Tell the user, at the end of training, if sharing could not save time."""
-        if self.advice is None and self.loops and not self.could_share:
-            self.advice = "no batches were shared, because each loop had at most one step per rank"
-        if self.advice is not None and self.ranks is not None and self.ranks.rank == 0:
-            say(self.advice)
-        self.loops, self.advice = 0, None
+    def say_once(self, text: str) -> None:
+        """Print a line on rank 0 only."""
+        if self.ranks is not None and self.ranks.rank == 0:
+            say(text)
 
+    def note_drift(self, own: int, ddp: int, advice: str) -> None:
+        """Warn once if the steps so far, with these of the current loop, differ from DDP's."""
+        own, ddp = self.steps[0] + own, self.steps[1] + ddp
+        if own != ddp and not self.has_drifted:
+            self.has_drifted = True
+            self.say_once(
+                f"rank 0 is at its step {own:,}, while the job is at DDP's step {ddp:,}, so "
+                f"{_DRIFTS} drift too; {advice}"
+            )
 
-class LoopStore:
-    """Atomic operations on the keys `name/index` of one loop. No worker waits for another.
+    def end_overrun(self) -> None:
+        if self.overrun is not None:
+            self.overrun.remove()
+            self.overrun = None
 
-    The first rank of a worker performs each operation and passes the result to the worker's other
-    ranks, so that they all take the same decisions.
-    """
+    def finish(self, block: Block, *, succeeded: bool) -> None:
+        """End the block, and tell the user how sharing went.
 
-    def __init__(self, job: SharingJob, ranks: Rendezvous) -> None:
-        self.worker, self.workers, self.worker_size = job.worker, job.workers, job.worker_size
-        self._store, self._rank = PrefixStore(f"share/{job.loops}", ranks.store), ranks.rank
-        self.is_first_rank = ranks.rank % job.worker_size == 0
-        self._names, self._operations = set[str](), itertools.count()
-
-    def next_number(self, name: str) -> int:
-        """Return the number of earlier calls with this name by all workers."""
-        return int(self._perform(name, 0, lambda key: str(self._store.add(key, 1)))) - 1
-
-    def compare_set(self, name: str, index: int, expected: str, desired: str) -> str:
-        """Set a key if it holds `expected`, or is missing and that is empty. Returns its value."""
-        compare_set = self._store.compare_set
-        return self._perform(name, index, lambda key: compare_set(key, expected, desired).decode())
-
-    def get(self, name: str, index: int = 0) -> str:
-        """Return a key's value, or an empty string if it is missing."""
-        value = self.compare_set(name, index, _MISSING, _MISSING)
-        return "" if value == _MISSING else value
-
-    def _perform(self, name: str, index: int, operation: Callable[[str], str]) -> str:
-        self._names.add(name)
-        number, store = next(self._operations), self._store
+        Raises:
+            CannotShare: If another rank has begun more loops.
+        """
+        loops, self.loops, is_fine = self.loops, 0, succeeded and not self.loops
         try:
-            if not self.is_first_rank:
-                result = store.get(key := f"result/{self._rank}/{number}").decode()
-                store.delete_key(key)
-                return result
-            result = operation(f"{name}/{index}")
-            for sibling in range(self._rank + 1, self._rank + self.worker_size):
-                store.set(f"result/{sibling}/{number}", result)
-            return result
-        except RuntimeError as error:
-            raise RunError(
-                f"rank {self._rank} cannot claim batches, because the job's store at MASTER_ADDR "
-                "does not answer; check for an error on rank 0's machine"
-            ) from error
-
-    def note_early_exit(self) -> None:
-        with contextlib.suppress(RuntimeError):  # After an error, the store may be gone.
-            if self.is_first_rank:
-                self._store.set(f"{EARLY_EXIT}/0", str(self.worker))
-
-    def close(self) -> None:
-        """Leave the loop. The last worker to do so deletes its keys."""
-        with contextlib.suppress(RuntimeError):  # After an error, the store may be gone.
-            if not self.is_first_rank or self._store.add("left/0", 1) < self.workers:
-                return
-            for name in (*self._names, "left", EARLY_EXIT):
-                index = 0
-                while self._store.delete_key(f"{name}/{index}"):
-                    index += 1
+            if succeeded and loops:
+                self.end_overrun()
+                self.store.wait()
+                for schedule in self.schedules[:1]:
+                    schedule.finish(loops)
+                is_fine = True
+        finally:
+            if loops:
+                self.store.close()
+            block.end(succeeded=is_fine)
+        if not (succeeded and loops):
+            return
+        if self.advice is not None:
+            self.say_once(self.advice)
+        elif not self.could_share:
+            self.say_once("no batches were shared, because each loop had at most one step per rank")
+        elif self.has_drifted:
+            own, ddp = self.steps
+            self.say_once(f"rank 0 took {own:,} steps in shared loops, where DDP takes {ddp:,}")

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import copy
+import json
+import random
+import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from ....util.private_names import require
 from ....util.torch_private import KEPT_ITERATOR, PREFETCH
+from ...rendezvous.rendezvous import Rendezvous
 
 SHAREABLE = "a plain DataLoader with a DistributedSampler"
 _PERSISTENT = WeakKeyDictionary[DataLoader[Any], DataLoader[Any]]()
@@ -26,11 +33,52 @@ class Shards:
     Args:
         index: The number of this rank's shard.
         batches: Returns the sample indices of each batch of a shard.
+        partition: Describes what must be the same on all ranks.
+        subclass: The sampler's class, if it is not known to compute other ranks' shards.
     """
 
     index: int
     count: int
     batches: Callable[[int], list[Any]]
+    partition: str = ""
+    subclass: type | None = None
+
+    def obstacle(self, own: list[Any], ranks: Rendezvous, key: str) -> str | None:
+        """Return why the shards cannot be shared, if so. All ranks wait for the same answer."""
+        following, guess = (self.index + 1) % self.count, None
+        with suppress(Exception):  # A subclass need not expect its rank to change.
+            guess = checksum(self.batches(following))
+        value = json.dumps([len(own), (self.index, checksum(own)), (following, guess)])
+        lengths, actual, guesses = zip(
+            *map(json.loads, ranks.exchange(key, value).values()), strict=True
+        )
+        if len(set(lengths)) > 1:
+            return f"it gives the ranks between {min(lengths)} and {max(lengths)} batches"
+        if sorted(actual) != sorted(guesses, key=lambda pair: pair[0]):
+            return (
+                "one rank cannot compute another's indices with it, as happens if it draws from a "
+                "global generator or stores its indices"
+            )
+        return None
+
+
+def checksum(batches: list[Any]) -> int:
+    return zlib.crc32(repr(batches).encode())
+
+
+@contextmanager
+def keeping_random_state() -> Generator[None]:
+    states = random.getstate(), np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[]):
+            yield
+    finally:
+        random.setstate(states[0])
+        np.random.set_state(states[1])
+
+
+def is_stream(loader: DataLoader[Any]) -> bool:
+    return isinstance(loader.dataset, IterableDataset)
 
 
 def shards_of(loader: DataLoader[Any]) -> Shards | None:
@@ -45,14 +93,21 @@ def shards_of(loader: DataLoader[Any]) -> Shards | None:
     start = copy.copy(sampler)  # A subclass may advance its epoch when it is iterated.
 
     def batches_of(shard: int) -> list[Any]:
-        other = sampler if shard == start.rank else copy.copy(start)
-        other.rank = shard
-        indices = list(other)
+        if shard == start.rank:
+            indices = list(sampler)
+        else:
+            (other := copy.copy(start)).rank = shard
+            with keeping_random_state():
+                indices = list(other)
         if batches is None:
             return indices
         return list(BatchSampler(indices, batches.batch_size, batches.drop_last))
 
-    return Shards(sampler.rank, sampler.num_replicas, batches_of)
+    if type(sampler) is not DistributedSampler:
+        return Shards(sampler.rank, sampler.num_replicas, batches_of, subclass=type(sampler))
+    order = f"seed {sampler.seed} and epoch {sampler.epoch}" if sampler.shuffle else "no shuffling"
+    partition = f" of {len(sampler)} samples with {order}"
+    return Shards(sampler.rank, sampler.num_replicas, batches_of, partition)
 
 
 class _Requests(deque[Any]):
@@ -101,6 +156,7 @@ class Prefetcher:
     def take(self) -> Any:
         while self._cancelled:
             self._pending, self._cancelled = self._pending - 1, self._cancelled - 1
-            next(self._iterator)
+            with suppress(Exception):  # The rank that got this batch sees the error.
+                next(self._iterator)
         self._pending -= 1
         return next(self._iterator)

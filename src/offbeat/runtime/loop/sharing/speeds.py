@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import statistics
 import time
 from collections import deque
@@ -29,7 +30,8 @@ class Speeds:
         self._channel, self._steps, self._previous = channel, 0, time.monotonic()
         self._recent = deque[float](maxlen=32)
         self._speeds: dict[int, Speed] = {}
-        self._was_reported = False
+        # `offbeat launch --share-batches` sets this, and says itself why it shares nothing.
+        self._was_reported = bool(os.environ.get("OFFBEAT_LAUNCH_SHARES_BATCHES"))
         channel.subscribe(Speed, self._record)
 
     def count_step(self) -> None:

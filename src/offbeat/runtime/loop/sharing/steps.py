@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from .claims import Reserve
 from .job import SharingJob
 from .loop import OBSERVED_STEPS, SharedLoop
+from .schedule import applying, current_settings
 
 
 class StepLoop(SharedLoop[int]):
@@ -24,21 +26,35 @@ class StepLoop(SharedLoop[int]):
         self._steps, self.job = steps, job
         self._schedulers: list[LRScheduler] = []
         self._learning_rates: list[float] = []
+        self._position = 0
+
+    def __len__(self) -> int:
+        return len(self._steps)
+
+    def _names(self) -> list[str]:
+        return ["range", "steps"]
+
+    def _claim(self, count: int) -> list[int]:
+        end = self.store.add(f"{self.number}/steps", count)
+        return [1 + claim // self.store.workers for claim in range(end - count, end)]
 
     def _items(self) -> Iterator[int]:
         self.join(self.job)
         self.job.could_share |= len(self._steps) > 1
-        if (first := self.store.compare_set("range", 0, "", str(self._steps))) != str(self._steps):
+        first = self.store.compare_set(f"{self.number}/range", "", str(self._steps))
+        if first != str(self._steps):
             raise self.refusal(
                 f"ranks share {first} and {self._steps} at {self.location}; pass the same range"
             )
         position, usual, repeated, counts = 0, None, [], []
+        reserve, taken = Reserve(self.store, self._claim), 0
         while position < len(self._steps):
-            self._schedulers, self._learning_rates = [], []
+            self._schedulers, self._learning_rates, self._position = [], [], position
+            self.count_steps(taken := taken + 1, position + 1)
             yield self._steps[position]
             for before, now in zip(repeated, self._learning_rates, strict=False):
                 if before != now:
-                    raise self.disagreement(before, now)
+                    raise self.job.schedules[0].disagreement(f"{before:g} and {now:g}")
             if len(counts) < OBSERVED_STEPS:  # Later, the loop may skip a step that has overflowed.
                 counts.append(len(self._learning_rates))
             if len(set(counts)) > 1:
@@ -54,17 +70,19 @@ class StepLoop(SharedLoop[int]):
                     "iterations, but ranks skip and repeat step numbers; step it in every "
                     "iteration, or compute the learning rate from the step number"
                 )
-            following = min(
-                1 + self.store.next_number("steps") // self.store.workers, len(self._steps)
-            )
+            following = min(*reserve.take(1), len(self._steps))
             with self.stepping_schedulers():
                 for scheduler in usual * (following - position):
                     scheduler.step()
             position, repeated = following, self._learning_rates if following == position else []
+        self.count_steps(taken, len(self._steps), has_ended=True)
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[None]:
         self._learning_rates.append(float(optimizer.param_groups[0]["lr"]))
-        return nullcontext()
+        schedule, own = self.job_schedule(optimizer), current_settings(optimizer)
+        step = self.number, self._position
+        schedule.refresh(lambda: schedule.advance(*step, own))
+        return applying(optimizer, schedule.overriding(*step, self.job.loops), own)
 
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
         if not has_arguments:
