@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
+from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat import compression, methods
@@ -26,6 +27,7 @@ from offbeat.testing.jobs import check_job
 from offbeat.topology import RandomMatching
 from tests.accelerators import backend, stand_in
 from tests.accelerators.stand_in import DEVICE
+from tests.support.balancing import Data
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 
 SHORT = {"local_steps": 2, "period": 2, "overlap": 1}
@@ -310,6 +312,37 @@ def loops(out):
 
 def test_a_loop_matches_the_cpu_without_avoidable_work(tmp_path):
     assert_fine(run_ranks(loops, 2, tmp_path))
+
+
+def balanced(out):
+    connect()
+    rank, data = rank_and_size()[0], Data(320)
+
+    def train(device, is_balanced):
+        torch.manual_seed(0)
+        model, sizes = torch.nn.Linear(4, 1).to(device), []
+        loader = DataLoader(data, 8, sampler=DistributedSampler(data))
+        sgd = torch.optim.SGD(model.parameters(), lr=0.05)
+        with offbeat.distribute(model, sgd, method=methods.AllReduceSGD()) as optimizer:
+            for batch in optimizer.balance(loader, speeds=(3, 1)) if is_balanced else loader:
+                inputs, targets = batch["x"].to(device), batch["y"].to(device)
+                before = stand_in.synchronizations.value
+                optimizer.zero_grad()
+                (model(inputs) - targets).square().mean().backward()
+                assert stand_in.synchronizations.value == before
+                optimizer.step()
+                sizes.append(len(inputs))
+            if is_balanced:
+                assert sizes[-1] == (12, 4)[rank]
+                assert 0 < min(optimizer._balancer.agreement.seconds) < 120  # From device events.
+        return model.weight.detach().cpu()
+
+    torch.testing.assert_close(train(DEVICE, True), train("cpu", False))
+    assert not stand_in.violations.value
+
+
+def test_balanced_batches_are_timed_without_waiting_for_the_device(tmp_path):
+    assert_fine(run_ranks(balanced, 2, tmp_path))
 
 
 def elastic(out, port):

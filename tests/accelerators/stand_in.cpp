@@ -70,11 +70,20 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     }
 
     // An event is the position of a stream.
-    static streams::Clock &clock(void *event) { return *static_cast<streams::Clock *>(event); }
+    struct Event {
+        streams::Clock position;
+        std::chrono::steady_clock::time_point time;
+    };
+    static Event &of(void *event) { return *static_cast<Event *>(event); }
+    static streams::Clock &clock(void *event) { return of(event).position; }
     void record(void **event, const Stream &stream, const DeviceIndex,
                 const c10::EventFlag) const override {
-        *event = *event ? *event : new streams::Clock;
-        clock(*event) = streams::position(stream.id());
+        *event = *event ? *event : new Event;
+        of(*event) = {streams::position(stream.id()), std::chrono::steady_clock::now()};
+    }
+    double elapsedTime(void *begin, void *end, const DeviceIndex) const override {
+        streams::require(queryEvent(begin) && queryEvent(end), "an event has not completed");
+        return std::chrono::duration<double, std::milli>(of(end).time - of(begin).time).count();
     }
     void block(void *event, const Stream &stream) const override {
         streams::wait_event(stream.id(), clock(event));
@@ -82,7 +91,7 @@ struct Guard : c10::impl::DeviceGuardImplInterface {
     bool queryEvent(void *event) const override { return streams::query(clock(event)); }
     void synchronizeEvent(void *event) const override { streams::synchronize(clock(event)); }
     void destroyEvent(void *event, const DeviceIndex) const noexcept override {
-        delete static_cast<streams::Clock *>(event);
+        delete &of(event);
     }
 };
 C10_REGISTER_GUARD_IMPL(PrivateUse1, Guard);

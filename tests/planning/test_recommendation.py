@@ -178,7 +178,7 @@ def test_long_links_pay_for_the_window_and_for_the_buckets_that_run():
     assert all(links.connections(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
 
 
-def test_a_worker_that_is_always_slow_gets_balanced_batches_first():
+def test_a_worker_that_is_always_slow_gets_balanced_batches_first(monkeypatch):
     cluster = Cluster(workers=4, slow={0: 4}, parameters="1M", network="measured", latency=0)
     cluster = replace(cluster, bandwidth="1Tbit/s", timed_batch_size=13)
     result = plan([m.AsyncSGD(), m.AllReduceSGD()], cluster=cluster, step_seconds=1)
@@ -186,6 +186,7 @@ def test_a_worker_that_is_always_slow_gets_balanced_batches_first():
     assert result.best.name == "AllReduceSGD (balanced)"
     assert result.best.prediction.step_seconds == pytest.approx(4 / (3 + 1 / 4), rel=1e-3)
     assert result.command.endswith(" --balance-batches train.py")
+    assert launched(result.command, monkeypatch)[0] == {"method": m.AllReduceSGD()}
     assert "optimizer.balance(loader)" in result.snippet
     assert "first: it makes DDP 3.25 times as fast" in text.recommendation(result)
 

@@ -33,6 +33,7 @@ def launches(tmp_path, monkeypatch):
     calls = []
 
     def launch(jobs, method, folder, values, seed):
+        method = method.removesuffix(" (balanced)")
         name, rate = method.partition("(")[0], float(values["{lr}"]) or 0.01
         calls.append((name, rate, seed))
         if rate > 0.5:
@@ -141,6 +142,17 @@ def test_only_asynchronous_methods_share_batches_and_such_jobs_are_kept_apart(la
     assert Path("out/jobs/ADPSGD,seed=0,shared").is_dir()
     assert compare(f"AllReduceSGD DiLoCo {options} --share-batches") == 2
     assert "needs an asynchronous method" in capsys.readouterr().err
+
+
+def test_a_balanced_row_follows_each_synchronous_method(launches, capsys):
+    options = "--workers 2 --script train.py --balance-batches"
+    assert compare(f"AllReduceSGD ADPSGD {options}") == 0
+    names = ["AllReduceSGD", "AllReduceSGD (balanced)", "ADPSGD"]
+    assert pd.read_csv("out/summary.csv")["method"].tolist() == names
+    assert compare(f"AllReduceSGD {options} --cluster.slow {{0:3}} --step_seconds 1") == 0
+    assert pd.read_csv("out/summary.csv")["step_seconds"].tolist() == pytest.approx([3, 1.5], 0.1)
+    assert compare(f"ADPSGD {options}") == 2
+    assert "needs a synchronous method" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("flag", ["--resume", "--warm", "--short"])

@@ -105,6 +105,8 @@ def reasons(text):
         if isinstance(node, ast.Assign) and re.search(r"\breason\)?$", ast.unparse(node.targets)):
             *_, assigned = getattr(node.value, "elts", [node.value])
         elif isinstance(node, ast.Call) and ast.unparse(node.func) in ("wrap", "replace"):
+            if len(node.args) == 1:  # That is `dataclasses.replace`.
+                continue
             yield (assigned if isinstance(node.args[3], ast.Name) else node.args[3]).value
 
 

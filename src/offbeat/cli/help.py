@@ -92,6 +92,7 @@ COMMANDS = {
             **_METHOD,
             "--nproc-per-node 4": "Ranks on this machine. Other options of torchrun work too.",
             "--ranks-per-worker 2": "Keep DDP or FSDP2 within groups of this many ranks.",
+            "--balance-batches": "Give slow ranks smaller batches, and fast ranks larger ones.",
             "--share-batches": "Let fast ranks take the batches of slow ones.",
             "--save-consensus FILE": "Save the final consensus model.",
             "--out DIR": "Record losses and timing for `offbeat report`.",

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Sequence
 
 import numpy as np
 
+from ..util.apportion import apportion
 from .compute import ComputeTime
 from .description import Cluster
 
@@ -29,16 +29,7 @@ def balanced_sizes(seconds: Sequence[float], batch_size: int) -> list[int]:
 
     Each worker gets at least one. `seconds` are the workers' times for equal batches.
     """
-    total, speed = batch_size * len(seconds), sum(1 / time for time in seconds)
-    # Start just below the proportional sizes, and give each other sample to its earliest finisher.
-    sizes = [max(1, int((total - len(seconds)) / speed / time)) for time in seconds]
-    finishes = [((sizes[rank] + 1) * time, rank) for rank, time in enumerate(seconds)]
-    heapq.heapify(finishes)
-    for _ in range(total - sum(sizes)):
-        _, rank = finishes[0]
-        sizes[rank] += 1
-        heapq.heapreplace(finishes, ((sizes[rank] + 1) * seconds[rank], rank))
-    return sizes
+    return apportion(batch_size * len(seconds), [1 / time for time in seconds])
 
 
 def batch_shares(cluster: Cluster, batch_size: int = 1) -> list[float]:

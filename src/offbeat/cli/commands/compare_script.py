@@ -32,7 +32,7 @@ from ..main import INTERRUPTED
 from ..output import console
 from ..parsers import numbers
 
-OWN = ("script", "step_seconds", "metric", "share_batches")
+OWN = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
 MEASURED = "this-machine"
 """The folder with all methods' measured times, if only some have predicted ones."""
 _CLUSTER = ("cluster", "step_seconds")
@@ -64,6 +64,14 @@ def add_options(parser: ArgumentParser) -> None:
         help="With --script, NAME=REGEX also reads a value from the script's output. Repeatable.",
     )
     parser.add_argument(
+        "--balance-batches",
+        "--balance_batches",
+        dest="balance_batches",
+        action="store_true",
+        help="With --script, add a row with balanced batches for each method whose workers wait "
+        "for each other.",
+    )
+    parser.add_argument(
         "--share-batches",
         "--share_batches",
         dest="share_batches",
@@ -81,6 +89,10 @@ def compare_script(
     sharing = [label for label, method in methods.items() if method.can_share_batches]
     if parsed.share_batches and not sharing:
         raise UsageError("--share-batches needs an asynchronous method; add AsyncSGD or ADPSGD")
+    if parsed.balance_batches:
+        if len(sharing) == len(methods):
+            raise UsageError("--balance-batches needs a synchronous method; add AllReduceSGD")
+        methods = comparison.with_balanced(methods)
     seeds, rates = numbers("--seeds", parsed.seeds, int), numbers("--rates", parsed.rates, float)
     tune = parsed.tune if "{lr}" in parsed.script else "none"
     settings = {"trials": parsed.trials, "extend": parsed.extend, "seed": seeds[0]}

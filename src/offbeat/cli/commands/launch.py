@@ -28,6 +28,7 @@ from ...integrations.ddp.environment import Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.elastic import min_workers_of
+from ...runtime.loop.balancing.settings import LOSSES, Balance, require_balanceable
 from ...runtime.loop.options import require_offloadable
 from ...runtime.loop.output import LOGS, Output, parse_metrics
 from ...runtime.loop.sharing.job import require_shareable
@@ -39,7 +40,7 @@ from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
 from ..launch import credentials
-from ..parsers import command_parser
+from ..parsers import command_parser, numbers
 from ..spec import spec_of
 
 _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
@@ -58,6 +59,25 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
         "metavar": "NAME=REGEX",
         "help": "With --out, also record the number that the regular expression's group matches "
         "in rank 0's output. Repeatable.",
+    },
+    ("--balance-batches", "--balance_batches"): {
+        "action": "store_true",
+        "default": None,
+        "help": "Divide each step's samples among the ranks in proportion to their speeds. "
+        "--method then defaults to AllReduceSGD, which is DDP.",
+    },
+    ("--balance-speeds", "--balance_speeds"): {
+        "metavar": "S,S,...",
+        "help": "Use these relative speeds of the ranks instead of measuring them.",
+    },
+    ("--balance-max-batch-size", "--balance_max_batch_size"): {
+        "type": int,
+        "metavar": "N",
+        "help": "The largest batch that balancing may give a rank.",
+    },
+    ("--balance-loss", "--balance_loss"): {
+        "choices": LOSSES,
+        "help": "Whether the script's loss is a mean (the default) or a sum over the batch.",
     },
     ("--share-batches", "--share_batches"): {
         "action": "store_true",
@@ -141,9 +161,9 @@ def launch(options: Sequence[str]) -> int:
 
 
 def _settings(parsed: argparse.Namespace) -> Settings:
-    if parsed.method is None:
+    if parsed.method is None and not parsed.balance_batches:
         raise UsageError("--method is required before the script; see `offbeat methods`")
-    method = spec_of(parsed.method, Method)
+    method = spec_of(parsed.method or "AllReduceSGD", Method)
     if min_workers_of(method) is not None:
         raise UsageError(
             "min_workers is not supported, because an unchanged script cannot continue from a "
@@ -160,6 +180,7 @@ def _settings(parsed: argparse.Namespace) -> Settings:
             raise ValueError(f"--ranks-per-worker is {ranks}; it must be positive")
         if "offload_outer" in options:
             require_offloadable(method)
+        balance = _balance(parsed, method)
         if parsed.share_batches:
             require_shareable(method)
         if "timeout" in options:
@@ -170,10 +191,31 @@ def _settings(parsed: argparse.Namespace) -> Settings:
     except (ValueError, RunError) as error:
         raise UsageError(str(error)) from error
     path = None if parsed.save_consensus is None else _writable(parsed.save_consensus)
-    shares = bool(parsed.share_batches)
     return Settings(
-        method=method, options=options, consensus_file=path, output=output, shares_batches=shares
+        method=method,
+        options=options,
+        consensus_file=path,
+        output=output,
+        shares_batches=bool(parsed.share_batches),
+        balance=balance,
     )
+
+
+def _balance(parsed: argparse.Namespace, method: Method) -> Balance | None:
+    names = ("speeds", "max_batch_size", "loss")
+    given = {n: value for n in names if (value := getattr(parsed, f"balance_{n}")) is not None}
+    if not parsed.balance_batches:
+        if given:
+            raise UsageError(
+                f"{Balance(is_launched=True).name(min(given))} needs --balance-batches"
+            )
+        return None
+    if parsed.share_batches:
+        raise UsageError("--balance-batches and --share-batches exclude each other; pass one")
+    require_balanceable(method)
+    if "speeds" in given:
+        given["speeds"] = tuple(numbers("--balance-speeds", given["speeds"], float))
+    return Balance(**given, is_launched=True)
 
 
 def _output(parsed: argparse.Namespace) -> Output | None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ...core.method import Method
+    from ...runtime.loop.balancing.settings import Balance
     from ...runtime.loop.output import Output
 
 SETTINGS = "OFFBEAT_LAUNCH"
@@ -24,6 +25,8 @@ KEEPS_DDP = "OFFBEAT_LAUNCH_KEEPS_DDP"
 """Is not empty if `Settings.keeps_ddp` holds. It is needed equally early."""
 SHARES_BATCHES = "OFFBEAT_LAUNCH_SHARES_BATCHES"
 """Likewise for `Settings.shares_batches`."""
+BALANCES_BATCHES = "OFFBEAT_LAUNCH_BALANCES_BATCHES"
+"""Likewise for `Settings.balance`."""
 
 
 def mark_wrapper() -> None:
@@ -40,6 +43,7 @@ class Settings:
         consensus_file: Where rank 0 saves the final consensus model.
         output: Where rank 0 records the job.
         shares_batches: Whether fast ranks take over the batches of slow ones.
+        balance: How to divide each step's samples by speed, or None to leave them alone.
         keeps_ddp: Whether DDP itself trains, in place of `AllReduceSGD`.
     """
 
@@ -48,6 +52,7 @@ class Settings:
     consensus_file: Path | None = None
     output: Output | None = None
     shares_batches: bool = False
+    balance: Balance | None = None
     keeps_ddp: bool = False
 
     def export(self, import_paths: Sequence[str] = ()) -> None:
@@ -57,6 +62,7 @@ class Settings:
         os.environ[RANKS] = str(self.options.get("ranks_per_worker", ""))
         os.environ[KEEPS_DDP] = "1" if self.keeps_ddp else ""
         os.environ[SHARES_BATCHES] = "1" if self.shares_batches else ""
+        os.environ[BALANCES_BATCHES] = "1" if self.balance else ""
         paths = (str(Path(__file__).with_name("boot")), os.environ.get("PYTHONPATH"))
         os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 

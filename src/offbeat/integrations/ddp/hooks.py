@@ -26,11 +26,15 @@ from ...util.errors import is_failure
 from ...util.patches import wrap
 from ...util.private_names import require
 from ...util.torch_private import JOIN_ENABLED, SEQUENCE_NUMBER, SYNC_BUFFERS, disable_dynamo
-from .environment import KEEPS_DDP, RANKS, SETTINGS, SHARES_BATCHES, Settings
+from .environment import BALANCES_BATCHES, KEEPS_DDP, RANKS, SETTINGS, SHARES_BATCHES, Settings
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
+    from .balancing import ScriptBalancer
+
+_BALANCERS: list[ScriptBalancer] = []
+"""One while `--balance-batches` is at work."""
 _SHUTDOWN = 5.0
 """Seconds for which a rank that has failed waits in `destroy_process_group`."""
 
@@ -57,6 +61,9 @@ def install() -> None:
     reason = "Finish training while the ranks can still communicate"
     for module in (dist, dist.distributed_c10d):
         wrap(module, "destroy_process_group", _destroy_process_group, reason)
+    if os.environ.get(BALANCES_BATCHES):
+        reason = "Exchange the indices of a step's samples between ranks"
+        wrap(DataLoader, "__iter__", _iterate_early, reason)
     if os.environ.get(KEEPS_DDP):
         if SYNC_BUFFERS.exists():  # Otherwise a wrapper raises the error, rather than the import.
             reason = "Measure how long the script waits for other ranks"
@@ -76,8 +83,43 @@ def install() -> None:
 
 def finish(*, succeeded: bool) -> None:
     """End distributed training in this process, if it has begun."""
-    if _session.cache_info().currsize:
-        _session().finish(succeeded=succeeded)
+    try:
+        for balancer in _BALANCERS:
+            balancer.leave()
+        if _session.cache_info().currsize:
+            _session().finish(succeeded=succeeded)
+    finally:
+        _close_balancer(succeeded)
+
+
+def _balancer() -> ScriptBalancer:
+    if not _BALANCERS:
+        from ...runtime.loop import at_exit
+        from .balancing import ScriptBalancer
+
+        _BALANCERS.append(ScriptBalancer(Settings.inherited()))
+        at_exit.register(_close_balancer)  # Spawned ranks may end without `finish`.
+    return _BALANCERS[0]
+
+
+def _add_to_balancer(model: nn.Module) -> None:
+    if os.environ.get(BALANCES_BATCHES):
+        _balancer().add_model(model)
+
+
+def _iterate_early(original: Any, loader: DataLoader[Any], /) -> Any:
+    """The script may create an iterator before its DDP wrapper."""
+    if _BALANCERS or not (os.environ.get(BALANCES_BATCHES) and dist.is_initialized()):
+        return original(loader)
+    return _balancer().iterate(original, loader)
+
+
+def _close_balancer(succeeded: bool) -> None:
+    if _BALANCERS:
+        from ...runtime.loop import at_exit
+
+        at_exit.unregister(_close_balancer)
+        _BALANCERS.pop().close(succeeded=succeeded)
 
 
 def _create_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
@@ -99,12 +141,14 @@ def _restore_optimizer(original: Any, optimizer: Optimizer, /, state: Any) -> No
 def _create_wrapper(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> None:
     require(SYNC_BUFFERS, SEQUENCE_NUMBER)
     original(wrapper, *args, **kwargs)
+    _add_to_balancer(wrapper)
     _session().add_wrapper(wrapper)
 
 
 def _fully_shard(original: Any, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
     sharded = original(module, mesh=_confined(mesh, int(os.environ[RANKS])), **kwargs)
     for each in module if isinstance(module, list) else [module]:
+        _add_to_balancer(each)
         _session().add_sharded(each)
     return sharded
 
@@ -131,6 +175,8 @@ def _worker_mesh(device_type: str, ranks: int, world: object) -> DeviceMesh:
 @disable_dynamo
 def _before_forward(wrapper: DistributedDataParallel) -> None:
     _session().before_forward(wrapper)
+    if _BALANCERS and torch.is_grad_enabled():
+        _BALANCERS[0].on_forward()
 
 
 def _forward(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -144,6 +190,8 @@ def _sync_buffers(original: Any, wrapper: DistributedDataParallel, /) -> None:
 
     with WAITING:
         original(wrapper)
+    for balancer in _BALANCERS:
+        balancer.collectives.restart_count()
 
 
 def _iterate(original: Any, loader: DataLoader[Any], /) -> Any:

@@ -23,6 +23,7 @@ from ...grid.search import Score, Values, run_searches
 from ...methods import StochasticGradientPush
 from .. import clusters
 from ..planner import plan
+from ..results import BALANCED
 from .jobs import Jobs, ScriptFailed, final_value
 
 _LOCAL_TIMES = ("compute_seconds", "wait_seconds")
@@ -47,6 +48,15 @@ class Result:
 
     def mean(self, value: Callable[[Run], float]) -> float:
         return statistics.fmean(map(value, self.runs)) if self.runs else math.nan
+
+
+def with_balanced(methods: Mapping[str, Method]) -> dict[str, Method]:
+    """Follow each method that can balance batches with an entry that does."""
+    return {
+        label + suffix: method
+        for label, method in methods.items()
+        for suffix in ([""] if method.can_share_batches else ["", BALANCED])
+    }
 
 
 def trial_seeds(jobs: Jobs, seeds: Sequence[int]) -> Sequence[int]:
@@ -166,7 +176,10 @@ def retimed(
     """
     runs = [run for result in results for run in result.runs]
     methods = {r.label: r.method for r in results if r.runs and not depends_on_timing(r.method)}
-    times = _step_times(methods, runs, cluster, step_seconds) if methods else {}
+    plain = {label.removesuffix(BALANCED): method for label, method in methods.items()}
+    planned = _step_times(plain, runs, cluster, step_seconds) if methods else {}
+    # A plan has a balanced row only if that saves time.
+    times = {name: planned.get(name, planned[name.removesuffix(BALANCED)]) for name in methods}
     return [
         replace(r, runs=[_retimed(run, times[r.label]) for run in r.runs], is_predicted=True)
         if r.label in times

@@ -24,6 +24,7 @@ from ...experiments.scripts import RESUMED
 from ...util.files import whole
 from ...util.formats import stamp, take_format
 from ...util.labels import file_name
+from ..results import BALANCED
 from .workspace import anchored, working_copy
 
 MANIFEST = "script.json"
@@ -136,8 +137,10 @@ class Jobs:
         words = self._words
         for placeholder, value in (values | {"{out}": str(folder / "out")}).items():
             words = [word.replace(placeholder, value) for word in words]
-        options = [f"--method={method}", f"--seed={seed}", f"--out={folder / 'run'}"]
+        plain = method.removesuffix(BALANCED)
+        options = [f"--method={plain}", f"--seed={seed}", f"--out={folder / 'run'}"]
         options += [f"--metric={metric}" for metric in self.metrics]
+        options += ["--balance-batches"] if plain != method else []
         options += ["--share-batches"] if method in self.sharing else []
         options += ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={self.workers}"]
         log = folder / "output.txt"

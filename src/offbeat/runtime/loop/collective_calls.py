@@ -13,17 +13,18 @@ import os
 import sysconfig
 import threading
 import traceback
-from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch.distributed as dist
+from torch import Tensor
 
 from ...util.callers import OWN_COLLECTIVES
 from ...util.patches import wrap
 from ...util.private_names import require
-from ...util.torch_private import ALL_REDUCE, BARRIER, disable_dynamo
+from ...util.torch_private import ALL_REDUCE, BARRIER, SEQUENCE_NUMBER, disable_dynamo, tree_leaves
 
 _OPERATIONS = (
     *("allreduce", "allgather", "_allgather_base", "all_gather", "alltoall", "all_to_all"),
@@ -44,6 +45,8 @@ class CollectiveCall:
             libraries. If there is none, the innermost frame in `library`.
         library: The innermost installed package other than torch that `location` called, if any.
         entry: The outermost module of such a package, which `location` called directly.
+        method: The method of `ProcessGroup`, such as `allreduce`.
+        tensors: The inputs and outputs.
     """
 
     operation: str
@@ -51,6 +54,8 @@ class CollectiveCall:
     location: str
     library: str | None
     entry: str = ""
+    method: str = ""
+    tensors: Sequence[Tensor] = ()
 
 
 Observer = Callable[[CollectiveCall], None]
@@ -75,17 +80,28 @@ def observe_collectives(observer: Observer, *, any_thread: bool = False) -> Gene
         yield
 
 
+def communicating_methods() -> list[str]:
+    return [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
+
+
+def world_collectives() -> int:
+    """Count the collectives of the default group, including those that bypass Python."""
+    with suppress(RuntimeError):  # Only some backends count them.
+        return SEQUENCE_NUMBER.of(dist.group.WORLD)() if dist.is_initialized() else 0
+    return 0
+
+
 @functools.cache
 def _hooks() -> dict[str, Callable[..., Any]]:
-    names = [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
-    return {name: functools.partial(_observe, name) for name in names}
+    return {name: functools.partial(_observe, name) for name in communicating_methods()}
 
 
 def _observe(name: str, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> Any:
     thread = threading.get_ident()
     observers = [each for owner, each in list(_observers.values()) if owner in (thread, None)]
     if observers and not OWN_COLLECTIVES.get():
-        call = _describe(name, group)
+        tensors = [each for each in tree_leaves(args) if isinstance(each, Tensor)]
+        call = replace(_describe(name, group), method=name, tensors=tensors)
         for observer in reversed(observers):
             observer(call)
     return original(group, *args, **kwargs)

@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import sys
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from types import TracebackType
-from typing import Any, NoReturn, Self, cast
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
 
 import torch
 from torch import nn
+from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
@@ -24,8 +25,9 @@ from ..host.host import Host
 from ..rendezvous.rendezvous import Rendezvous
 from ..rendezvous.separate import as_one_job
 from ..rendezvous.store import find_store
-from ..rendezvous.torchrun import is_single_rank
+from ..rendezvous.torchrun import Rank, is_single_rank
 from . import at_exit
+from .balancing.settings import Balance, require_balanceable
 from .block import Block, Phase
 from .membership import FixedMembership
 from .method_block import Membership, MethodBlock
@@ -38,6 +40,11 @@ from .sharing.job import SharingJob
 from .sharing.loop import LOOPS, require_outside_loop, stepping
 from .state_dict import Stateful
 from .worker.layout import split, with_worker_size, worker_rendezvous
+
+if TYPE_CHECKING:
+    from .balancing.balancer import Balancer
+
+Loader = TypeVar("Loader", bound=DataLoader[Any])
 
 
 class DistributedOptimizer(Optimizer):
@@ -77,6 +84,7 @@ class DistributedOptimizer(Optimizer):
         )
         self.local_rank, self.step_was_skipped = self._block.local_rank, False
         self._counters, self._monitor = Counters(), None
+        self._balancer: Balancer | None = None
         if checked.output is not None and ranks is not None and self.local_rank == 0:
             from .monitoring.monitor import Monitor
 
@@ -258,6 +266,52 @@ class DistributedOptimizer(Optimizer):
         self._block.require_training("share()")
         return Shared(items, self._sharing)
 
+    def balance(
+        self,
+        loader: Loader,
+        *,
+        speeds: Sequence[float] | None = None,
+        max_batch_size: int | None = None,
+        loss: Literal["mean", "sum"] = "mean",
+    ) -> Loader:
+        """Divide each step's samples among the ranks in proportion to their speeds.
+
+        Every rank takes the same steps as before, and each step uses the same samples. The loader
+        is balanced until the block ends. If it cannot be, rank 0 says why and batches stay equal.
+
+        Args:
+            loader: A `DataLoader` of a map-style dataset, which must be the same on all ranks.
+            speeds: The relative speed of each rank. By default they are measured while training.
+            max_batch_size: The largest batch that a rank may get.
+            loss: Whether the loss is a mean or a sum over the batch.
+
+        Returns:
+            `loader`.
+
+        Raises:
+            TypeError: If `loader` is not a `DataLoader`.
+            ValueError: If the method is asynchronous or has `min_workers`, the model is sharded, or
+                the settings are invalid or differ from those of an earlier call.
+        """
+        from .balancing.balancer import Balancer
+
+        self._block.require_training("balance()")
+        if not isinstance(cast(object, loader), DataLoader):
+            raise TypeError(f"balance() takes a DataLoader, got {type(loader).__name__}")
+        fixed = None if speeds is None else tuple(speeds)
+        settings = Balance(speeds=fixed, max_batch_size=max_batch_size, loss=loss)
+        options, trained, job = self._block.options, self._block.trained, self.rendezvous
+        require_balanceable(options.method)
+        if job is None or options.mesh is not None or trained.mesh is not None:
+            raise ValueError("balance() does not support min_workers or a sharded model; omit it")
+        if self._balancer is None:
+            store, size = PrefixStore("balance", job.store), job.size // self.world_size
+            ranks = Rank(rank=job.rank, size=job.size, store=store)
+            self._balancer = Balancer(ranks, settings, options.method, size)
+            self._balancer.add_model(trained.module)
+        self._balancer.add_loader(loader, settings)
+        return loader
+
     def stats(self) -> dict[str, float]:
         """Return this worker's current statistics, without communicating.
 
@@ -302,6 +356,8 @@ class DistributedOptimizer(Optimizer):
     def _joining(self) -> Generator[None]:
         yield
         self._block.require_training("join()")
+        if self._balancer is not None:
+            self._balancer.leave()
         self._block.join()
 
     @contextlib.contextmanager
@@ -435,6 +491,8 @@ class DistributedOptimizer(Optimizer):
         at_exit.unregister(self._end)
         error = str(e) if isinstance(e := sys.exception(), RunError) else "the script failed"
         try:
+            if self._balancer is not None:
+                self._balancer.leave()
             if self._monitor is not None and succeeded:
                 self._monitor.send_last_report()
             self._sharing.finish(self._block, succeeded=succeeded)
@@ -443,6 +501,9 @@ class DistributedOptimizer(Optimizer):
         finally:
             if self._monitor is not None:
                 self._monitor.close(error)
+            if (balancer := self._balancer) is not None:
+                self._balancer = None
+                balancer.close(succeeded=succeeded)
 
 
 def _open_block(

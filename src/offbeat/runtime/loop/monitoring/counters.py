@@ -5,15 +5,18 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, ClassVar
 
 import torch.distributed as dist
 from torch.optim import Optimizer
 
 from ....core.node import Recorded, mean_recorded
-from ....util.patches import Patch, wrap
+from ....util.patches import wrap
+from ....util.torch_private import current_autograd_node, disable_dynamo
 from ...host.host import Host
+from ..collective_calls import communicating_methods
 
 STEP_OBSERVERS: list[Callable[[Optimizer, int, int, dict[str, float]], None]] = []
 """Called after each step with the optimizer and the result of `Counters.after_step`."""
@@ -24,30 +27,51 @@ class WaitClock:
 
     def __init__(self) -> None:
         self.seconds, self.depth, self._start = 0.0, 0, 0.0
+        self.listeners: list[Callable[[], None]] = []
+        """Called when a wait begins and when it ends."""
 
     def __enter__(self) -> None:
         self.depth += 1
         if self.depth == 1:
             self._start = time.monotonic() - time.thread_time()
+            for listener in self.listeners:
+                listener()
 
     def __exit__(self, *_: object) -> None:
         self.depth -= 1
         if self.depth == 0:
             self.seconds += max(0.0, time.monotonic() - time.thread_time() - self._start)
+            for listener in self.listeners:
+                listener()
 
 
 WAITING = WaitClock()
 
 
-def count_script_collectives() -> Patch:
-    """Also count the main thread's waits for `torch.distributed` operations."""
-    return wrap(dist.Work, "wait", _wait, "Measure how long the script waits for other ranks")
+class BALANCED:
+    sizes: ClassVar[Sequence[int] | None] = None
+    """Each rank's batch size: None unless batches are balanced, and empty if they cannot be."""
 
 
-def _wait(original: Any, /, *args: Any, **kwargs: Any) -> bool:
-    if threading.current_thread() is not threading.main_thread():
-        return original(*args, **kwargs)
-    with WAITING:
+def waiting() -> AbstractContextManager[None]:
+    """Return `WAITING` in the training thread, and in the threads that run its backward passes."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return WAITING if is_main or current_autograd_node() is not None else nullcontext()
+
+
+@contextmanager
+def counting_waits(*, on_device: bool) -> Generator[None]:
+    """Also count the script's waits for `torch.distributed` operations."""
+    reason = "Measure how long the script waits for other ranks"
+    with ExitStack() as stack:
+        stack.enter_context(wrap(dist.Work, "wait", _wait, reason))
+        for name in communicating_methods() if on_device else ():  # NCCL may return no `Work`.
+            stack.enter_context(wrap(dist.ProcessGroup, name, _wait, reason, disable_dynamo))
+        yield
+
+
+def _wait(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with waiting():
         return original(*args, **kwargs)
 
 

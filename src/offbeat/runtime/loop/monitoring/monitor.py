@@ -10,7 +10,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -19,8 +20,10 @@ from ....core.method import Method
 from ....util.notices import say
 from ...rendezvous.torchrun import Rank
 from ..output import Output
+from ..sharing.loop import LOOPS
+from .clock import BusyClock
 from .coordinates import MAX_PENDING, Coordinates, Sample, is_sampled, tick
-from .counters import STEP_OBSERVERS, WAITING, count_script_collectives
+from .counters import BALANCED, STEP_OBSERVERS, WAITING
 from .losses import LossReader, Scalar
 from .reports import Mailbox, Report, Step, Totals
 from .status import Status
@@ -34,6 +37,16 @@ READ_EVERY = 16
 MAX_UNSENT = 20_000
 LAST_REPORTS = 5.0
 """Seconds that rank 0 waits for the others' last reports after its own last step."""
+
+
+class _Unread(NamedTuple):
+    """A step whose values may still be on the device."""
+
+    step: Step
+    loss: Scalar | None
+    rate: Scalar
+    sample: Tensor | None
+    key: int
 
 
 class Monitor:
@@ -56,10 +69,10 @@ class Monitor:
         has_resumed: bool = False,
     ) -> None:
         # Before the work that only rank 0 does, so that all clocks start together.
-        self._start, self._waited = time.monotonic(), WAITING.seconds
+        self._start = time.monotonic()
         self._method, self._mailbox = method, Mailbox(job.store, worker)
         self._totals, self._sending, self._is_done = Totals(), threading.Lock(), False
-        self._unread: list[tuple[Step, Scalar | None, Scalar, Tensor | None, int]] = []
+        self._unread: list[_Unread] = []
         self._steps, self._samples = (
             deque[Step](maxlen=MAX_UNSENT),
             deque[Sample](maxlen=MAX_PENDING),
@@ -70,6 +83,7 @@ class Monitor:
         self._passes = self._passes_per_step = 0
         self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
         self._latest: Step | None = None
+        self._has_remedy = False
         self._collector: Collector | None = None
         self._directory = None
         if worker == 0 and output is not None:
@@ -85,12 +99,13 @@ class Monitor:
             )
         if worker == 0:
             unit = "rank" if job.size == workers else "worker"
-            status = Status(workers, unit, method.synchronous, has_resumed)
+            status = Status(workers, unit, method.synchronous, has_resumed, _advice(method))
             mailboxes = [Mailbox(job.store, each) for each in range(workers)]
             self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
-        self._waits = count_script_collectives()
         self.follow(optimizer)
         self._losses = None if output is None else LossReader(self._after_backward)
+        device = next(p for group in optimizer.param_groups for p in group["params"]).device
+        self._clock = BusyClock[_Unread](device)
         self._totals, self._stop = Totals(seconds=self._now), threading.Event()
         self._thread = threading.Thread(target=self._run, name="offbeat-monitor", daemon=True)
         self._thread.start()
@@ -129,23 +144,31 @@ class Monitor:
     ) -> None:
         """Note the end of any optimizer's step, for which this rank has sent `sent` bytes."""
         self._sent += sent
+        self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
         if id(optimizer) != self._follows:
             if self._losses is not None:
                 self._losses.note_other_step()
             return
-        now, before, sent = self._now, self._totals, self._sent
-        waiting, self._waited, self._sent = WAITING.seconds - self._waited, WAITING.seconds, 0
-        busy = max(now - before.seconds - waiting, 1e-9)
-        self._totals = Totals(before.steps + 1, now, before.computing + busy, before.bytes + sent)
-        if self._losses is None:
-            return
-        rate, loss = optimizer.param_groups[0].get("lr") or 0.0, self._losses.take()
-        rate = rate.clone() if isinstance(rate, Tensor) else rate
-        step = Step(before.steps, now, busy, waiting, None, 0.0, sent, staleness, recorded)
-        self._unread.append((step, loss, rate, self._sample, self._key))
+        now, before, sent, self._sent = self._now, self._totals, self._sent, 0
+        self._totals = Totals(before.steps + 1, now, before.computing, before.bytes + sent)
+        rate = optimizer.param_groups[0].get("lr", 0.0) if self._losses is not None else 0.0
+        rate = rate.clone() if isinstance(rate, Tensor) else rate or 0.0
+        loss = None if self._losses is None else self._losses.take()
+        # Until its work is known, the whole step counts as waiting.
+        step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
+        self._clock.lap(_Unread(step, loss, rate, self._sample, self._key))
         self._sample, self._passes, self._passes_per_step = None, 0, self._passes
+        self._count_work()
         if not isinstance(loss, Tensor) or len(self._unread) >= READ_EVERY:
             self._read()
+
+    def _count_work(self, *, wait: bool = False) -> None:
+        for unread, busy in self._clock.finished(wait=wait):
+            self._totals = replace(self._totals, computing=self._totals.computing + busy)
+            if self._losses is not None:
+                waiting = max(unread.step.waiting - busy, 0.0)
+                step = unread.step._replace(computing=busy, waiting=waiting)
+                self._unread.append(unread._replace(step=step))
 
     def _read(self) -> None:
         unread, self._unread = self._unread, []
@@ -170,6 +193,7 @@ class Monitor:
         if self._is_done:
             return
         with contextlib.suppress(RuntimeError):  # The device or the store may have failed.
+            self._count_work(wait=True)
             self._read()
         with self._sending, contextlib.suppress(RuntimeError):
             self._is_done = True
@@ -180,9 +204,10 @@ class Monitor:
             return
         if error is not None:
             self._unread.clear()  # A collective may hold the device's stream forever.
+            self._clock.close()
         self.send_last_report()
         STEP_OBSERVERS.remove(self.on_step)
-        self._waits.remove()
+        self._clock.close()
         self._stop.set()
         self._thread.join(5)
         self._coordinates = None  # Releases the parameters without waiting for garbage collection.
@@ -211,8 +236,15 @@ class Monitor:
             samples=samples,
             is_waiting=WAITING.depth > 0,
             is_last=self._is_done,
+            has_remedy=self._has_remedy,
         )
         self._mailbox.put(report)
+
+
+def _advice(method: Method) -> str:
+    if method.can_share_batches:
+        return "balance the batches under a synchronous method (--balance-batches), or share them"
+    return "--balance-batches or optimizer.balance() would give it smaller batches"
 
 
 class Collector:

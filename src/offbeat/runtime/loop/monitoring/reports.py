@@ -44,6 +44,8 @@ class Report:
     samples: list[Sample]
     is_waiting: bool
     is_last: bool
+    has_remedy: bool = False
+    """Whether the worker balances or shares its batches."""
 
 
 class Mailbox:

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 
 from ....util.notices import named
+from .counters import BALANCED
 from .reports import Report, Totals
 
 FIRST_STATUS, STATUS_EVERY = 10.0, 60.0
@@ -23,11 +24,18 @@ class Status:
 
     Args:
         unit: "rank", or "worker" if workers have several ranks.
+        advice: What to do about a slow worker, unless batches are balanced or shared already.
     """
 
     def __init__(
-        self, workers: int, unit: str, is_synchronous: bool, has_resumed: bool = False
+        self,
+        workers: int,
+        unit: str,
+        is_synchronous: bool,
+        has_resumed: bool = False,
+        advice: str = "",
     ) -> None:
+        self._advice = advice
         self._unit, self._is_synchronous, self._due = unit, is_synchronous, FIRST_STATUS
         self._since = " after resuming" * has_resumed
         self.totals = [Totals()] * workers
@@ -38,6 +46,8 @@ class Status:
 
     def add(self, worker: int, report: Report, now: float) -> None:
         self.totals[worker], self._heard[worker] = report.totals, now
+        if report.has_remedy:
+            self._advice = ""
         (self._waiting.add if report.is_waiting else self._waiting.discard)(worker)
         self._losses += [step.loss for step in report.steps[-10:] if step.loss is not None]
         if report.is_last:
@@ -97,9 +107,14 @@ class Status:
             share = 1 - computing / sum(spans[worker].seconds for worker in workers)
             return f"waited {max(share, 0):.0%} of the time"
 
+        sizes = BALANCED.sizes or ()
+        listed = ", ".join(map(str, sizes[:MAX_LISTED])) + ", ..." * (len(sizes) > MAX_LISTED)
+        text = f"batch sizes {listed}; " if sizes else ""
         if others := [worker for worker in times if worker != slowest]:
             ratio = times[slowest] / statistics.median(times[worker] for worker in others)
             if ratio >= SLOW:
-                name = f"{self._unit} {slowest}"
-                return f"{name} was {ratio:.1f} times slower; the others {waited(others)}"
-        return f"no {self._unit} was much slower than the others; they {waited(list(times))}"
+                text += f"{self._unit} {slowest} was {ratio:.1f} times slower"
+                return "; ".join(filter(None, (text, f"the others {waited(others)}", self._advice)))
+        if len(set(sizes)) > 1:
+            return f"{text}the {self._unit}s {waited(list(times))}"
+        return f"{text}no {self._unit} was much slower than the others; they {waited(list(times))}"

@@ -1,0 +1,82 @@
+"""`--balance-batches`: balance whichever loader feeds the script's DDP wrappers."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import sys
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed import PrefixStore
+from torch.distributed.algorithms.join import Join
+
+from ...runtime.loop.balancing.balancer import Balancer
+from ...runtime.rendezvous.torchrun import Rank
+from ...util.errors import RunError
+from ...util.patches import wrap
+from ...util.torch_private import default_store
+from .._trainer_private import FINALIZE, UNLOGGED_LOSS, average_unlogged_loss
+from .environment import Settings
+
+_JOBS = itertools.count()
+
+
+class ScriptBalancer(Balancer):
+    """Lasts from the script's first DDP wrapper or pass over a loader until training ends."""
+
+    def __init__(self, settings: Settings) -> None:
+        assert settings.balance is not None
+        prefix = f"offbeat/balance/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_JOBS)}"
+        store = PrefixStore(prefix, default_store())
+        job = Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
+        self._worker_size: int = settings.options.get("ranks_per_worker", 1)
+        try:
+            super().__init__(job, settings.balance, settings.method, self._worker_size)
+        except ValueError as error:
+            raise RunError(str(error)) from None
+        reason = "Stop exchanging indices before waiting for ranks with more data"
+        self.cleanup.enter_context(wrap(Join, "__exit__", self._exit_join, reason))
+
+    def add_model(self, model: nn.Module) -> None:
+        super().add_model(model)
+        if (module := sys.modules.get("transformers.trainer")) is not None:
+            self._follow_trainers(module.Trainer)
+        group, job = getattr(model, "process_group", None), self.agreement.job
+        if job.size == 1:
+            self.agreement.decline("the job has one rank")
+        elif group is None or group.size() not in (job.size, self._worker_size):
+            self.agreement.decline("the model is sharded, or DDP spans only some of the ranks")
+
+    def _exit_join(self, original: Any, /, *args: Any) -> None:
+        self.leave()
+        original(*args)
+
+    def _follow_trainers(self, kind: type) -> None:
+        if not (FINALIZE.exists() and UNLOGGED_LOSS.exists()):
+            self.agreement.decline(str(FINALIZE.error()))
+            return
+        reason = "Tell the `Trainer`'s token sums from means, and keep its reported losses right"
+        self.cleanup.enter_context(wrap(kind, "training_step", self._training_step, reason))
+        self.cleanup.enter_context(wrap(kind, FINALIZE.name, self._finalize, reason))
+
+    def _training_step(
+        self,
+        original: Any,
+        trainer: Any,
+        /,
+        model: Any,
+        inputs: Any,
+        num_items_in_batch: Any = None,
+    ) -> Tensor:
+        takes_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
+        has_count = num_items_in_batch is not None and trainer.args.average_tokens_across_devices
+        self.is_summed = self.settings.loss == "sum" or (takes_count and has_count)
+        loss = original(trainer, model, inputs, num_items_in_batch)
+        return loss if self.is_summed else loss * self.share  # It logs the mean over the ranks.
+
+    def _finalize(self, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if self.agreement.has_divided:
+            average_unlogged_loss(trainer)
+        return original(trainer, *args, **kwargs)

@@ -1,0 +1,101 @@
+"""Check that all ranks have the same dataset, by comparing a few of its samples."""
+
+from __future__ import annotations
+
+import math
+import random
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset
+
+Fingerprint = list[list[float]]
+"""The dataset's length, and a number for each part of a few samples. Random parts are NaN."""
+SAMPLES = 4
+_KNOWN = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
+
+
+def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
+    """Load a few samples where the loader would: some datasets work only in worker processes."""
+    if loader not in _KNOWN:
+        workers = min(loader.num_workers, 1)
+        probe = DataLoader(
+            _Probe(loader.dataset),
+            batch_size=None,
+            sampler=[0],
+            num_workers=workers,
+            worker_init_fn=loader.worker_init_fn,
+            multiprocessing_context=loader.multiprocessing_context if workers else None,
+            generator=torch.Generator(),  # Otherwise it would draw from the global one.
+        )
+        try:
+            (_KNOWN[loader],) = probe
+        except Exception:  # The script's `worker_init_fn` may reject another dataset.
+            _KNOWN[loader] = [_length(loader.dataset)]
+    return _KNOWN[loader]
+
+
+def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
+    """Processors round differently, so equal samples need not have equal bits."""
+    return all(
+        math.isnan(a + b) or math.isclose(a, b, rel_tol=1e-4)
+        for other in fingerprints[1:]
+        for first, second in zip(fingerprints[0], other, strict=False)
+        for a, b in zip(first, second, strict=False)
+    )
+
+
+class _Probe(Dataset[Fingerprint]):
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __getattr__(self, name: str) -> Any:
+        """A `worker_init_fn` may set up the dataset."""
+        return getattr(vars(self).get("_dataset"), name)
+
+    def __getitem__(self, _: int) -> Fingerprint:
+        length = len(self._dataset) if hasattr(self._dataset, "__len__") else 0
+        found: Fingerprint = [_length(self._dataset)]
+        for index in np.linspace(0, length - 1, min(SAMPLES, length), dtype=int).tolist():
+            pairs = zip(self._load(index), self._load(index), strict=False)
+            found.append([a if a == b else math.nan for a, b in pairs])
+        return found
+
+    def _load(self, index: int) -> list[float]:
+        """Seed random augmentations alike on all ranks, and restore the script's generators."""
+        python, numpy, generator = random.getstate(), np.random.get_state(), torch.get_rng_state()
+        random.seed(0)
+        np.random.seed(0)
+        torch.default_generator.manual_seed(0)
+        try:
+            return [*_numbers(self._dataset[index])]
+        except Exception:  # It may be unreadable, or the dataset may take other kinds of index.
+            return []
+        finally:
+            random.setstate(python)
+            np.random.set_state(numpy)
+            torch.set_rng_state(generator)
+
+
+def _length(dataset: Any) -> list[float]:
+    """Return a checksum, because close numbers count as equal."""
+    return [*_numbers(str(len(dataset) if hasattr(dataset, "__len__") else 0))]
+
+
+def _numbers(value: Any, depth: int = 4) -> Iterator[float]:
+    """Yield one number for each tensor, array, image, text or number in a sample."""
+    if isinstance(value, str | bytes):
+        yield zlib.crc32(value.encode() if isinstance(value, str) else value)
+    elif isinstance(value, Tensor | int | float) or hasattr(value, "__array_interface__"):
+        array = value.detach().to_dense().cpu() if isinstance(value, Tensor) else np.array(value)
+        values = torch.as_tensor(array).flatten().abs().double()
+        yield float(values @ torch.linspace(1, 2, len(values), dtype=torch.float64))
+    elif depth:
+        parts = value if isinstance(value, Mapping | Sequence) else getattr(value, "__dict__", ())
+        for part in parts.values() if isinstance(parts, Mapping) else parts:
+            yield from _numbers(part, depth - 1)

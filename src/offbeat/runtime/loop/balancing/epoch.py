@@ -1,0 +1,195 @@
+"""One pass over a batch sampler, in which ranks take samples from each other's batches."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import threading
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader
+
+from .agreement import Agreement, Post
+from .cursor import Cursor
+from .datasets import fingerprint
+from .exchange import Exchange
+from .loaders import batch_size_of, has_state, problem_of
+from .sizes import Timing
+
+FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 10, 2, 16
+"""The job's first blocks are short, so that sizes settle early."""
+_REMEMBERED = 4096
+
+
+@dataclass(frozen=True)
+class Split:
+    """How one step's samples are divided.
+
+    Args:
+        sizes: The batch size of each rank, or None if each has its own batch.
+        speeds: Those of the plan that gave these sizes.
+    """
+
+    own: int
+    sizes: Sequence[int] | None = None
+    speeds: tuple[float, ...] | None = None
+
+
+class Epoch(Iterator[list[Any]]):
+    """Yields the indices of this rank's batches to a loader.
+
+    It passes on the sampler's batches until `join`, so loaders that do not train are left alone.
+    From then on, the ranks collect one exchange and post the next whenever they have drawn a block
+    of batches. A batch is divided only if all ranks have posted one of the same size.
+    """
+
+    loader: DataLoader[Any]
+    """Set while the script holds the loader's iterator."""
+
+    def __init__(self, batches: Iterator[Any], job: Agreement) -> None:
+        self._batches, self._job = batches, job
+        self.cursor, self.splits = Cursor(), dict[int, Split]()
+        self.has_joined = self._has_read_all = False
+        self._drawn = self._depth = self._boundary = self._posts = 0
+        self._ahead = deque[list[Any]]()
+        """The batches that were read from the sampler, but not yet drawn."""
+        self._divided: dict[int, tuple[list[Any], Split]] = {}
+        self._pending: Exchange | None = None
+        self._name: str | None = None
+        """The prefix of the keys, while this rank takes part in exchanges."""
+        self._keys: list[str] = []
+        self._lock = threading.RLock()  # A prefetching thread may draw the batches.
+
+    def __next__(self) -> list[Any]:
+        with self._lock:
+            if self._name is not None and self._drawn == self._boundary and self._job.is_open:
+                self._exchange()
+            if self._read(self._drawn) is None:
+                self.leave()
+                raise StopIteration
+            own = self._ahead.popleft()
+            indices, split = self._divided.pop(self._drawn, None) or (own, Split(len(own)))
+            self.splits[self._drawn] = split
+            self.splits.pop(self._drawn - _REMEMBERED, None)
+            self._drawn += 1
+            return indices
+
+    def _read(self, number: int) -> list[Any] | None:
+        """Return the sampler's batch of this number, or None if the epoch is shorter."""
+        while self._drawn + len(self._ahead) <= number:
+            before = _random_state() if self._name is not None else None
+            batch = next(self._batches, None)
+            if before is not None and before != _random_state():
+                # Reading ahead would reorder the script's random draws.
+                self._job.plan = replace(self._job.plan, reads_ahead=False)
+            if batch is None:
+                self._has_read_all = True
+                return None
+            self._ahead.append(batch)
+        return self._ahead[number - self._drawn]
+
+    def join(self) -> None:
+        """Call this in the first backward pass, which all ranks take at the same step."""
+        with self._lock:
+            job, self.has_joined = self._job, True
+            self._name = str(job.next_epoch())
+            if problem := problem_of(self.loader, job.least, job.settings):
+                job.decline(problem)
+            elif self._has_read_all and self._drawn > self.cursor.first_draws:
+                job.say_once(
+                    f"{job.settings.name()} cannot divide an epoch that the loader requests at "
+                    "once; lower its num_workers or prefetch_factor"
+                )
+            if has_state(self.loader):
+                job.plan = replace(job.plan, reads_ahead=False)
+            self._keys, job.stale_keys = job.stale_keys, []
+            self._boundary = self._drawn
+            self._post(self._drawn, self._block() if job.plan.reads_ahead else 0)
+
+    def leave(self) -> None:
+        """Tell the other ranks to expect no further post."""
+        with self._lock:
+            if self._name is not None and self._job.is_open:
+                post = Post(leaves=self._job.problem or "")
+                last = self._job.post(f"{self._name}/{self._posts}", post)
+                last.cancel()
+                if self._pending is not None:
+                    self._pending.cancel()
+                self._name = None
+                self._job.stale_keys += [*self._keys, last.key]
+
+    def _block(self) -> int:
+        """A loop that draws many batches at once must not wait for a post in their midst."""
+        is_early = self._job.plan.exchanges < FIRST_BLOCKS
+        return max(FIRST_BLOCK if is_early else BLOCK, self.cursor.first_draws)
+
+    def _post(self, start: int, count: int) -> None:
+        job, plan = self._job, self._job.plan
+        if job.problem is not None:
+            self.leave()
+            return
+        batches: dict[int, tuple[int, list[Any]]] = {}
+        for number in range(start, start + count):
+            if plan.speeds is not None and (batch := self._read(number)) is not None:
+                size = job.divide(len(batch), plan.speeds)[job.job.rank]
+                batches[number] = len(batch), list(batch[size:])
+        post = Post(
+            plan=job.plan,
+            timing=Timing.of(list(job.seconds)),
+            batch_size=batch_size_of(self.loader),
+            block=max(count, 1),
+            drawn=self._drawn,
+            dataset=fingerprint(self.loader) if batches else None,
+            batches=batches,
+        )
+        try:
+            self._pending = job.post(f"{self._name}/{self._posts}", post, self._keys)
+        except TypeError as error:
+            job.decline(f"the sampler's indices cannot be sent: {error}")
+            self.leave()
+            return
+        self._keys, self._posts = [self._pending.key], self._posts + 1
+
+    def _exchange(self) -> None:
+        job = self._job
+        if self._pending is None:  # The sampler cannot be read ahead.
+            self._post(self._drawn, 1)
+        if self._pending is None:
+            return
+        posts, self._pending = job.collect(self._pending), None
+        if not posts or any(post.leaves is not None for post in posts):
+            self.leave()
+            return
+        if self._posts == 1:  # Loaders with more worker processes request batches earlier.
+            self._depth = max(post.drawn for post in posts) - self._drawn
+        if len(posts) == job.job.size and len({post.plan.speeds for post in posts}) == 1:
+            self._divide(posts)
+        self._boundary += posts[0].block
+        if job.plan.speeds is None or all(post.plan.reads_ahead for post in posts):
+            self._post(self._boundary + self._depth, self._block())
+
+    def _divide(self, posts: Sequence[Post]) -> None:
+        rank, speeds = self._job.job.rank, posts[0].plan.speeds
+        for number, (length, _) in posts[rank].batches.items():
+            entries = [post.batches.get(number, (0, [])) for post in posts]
+            if speeds is None or any(size != length for size, _ in entries):
+                continue
+            sizes = self._job.divide(length, speeds)
+            surplus = itertools.chain.from_iterable(indices for _, indices in entries)
+            start = sum(max(size - length, 0) for size in sizes[:rank])
+            taken = itertools.islice(surplus, start, start + max(sizes[rank] - length, 0))
+            indices = [*self._ahead[number - self._drawn][: sizes[rank]], *taken]
+            if len(set(sizes)) > 1:
+                self._job.has_divided = True
+                self._divided[number] = indices, Split(sizes[rank], sizes, speeds)
+
+
+def _random_state() -> tuple[object, ...]:
+    _, key, position, *_ = np.random.get_state()
+    tensor = torch.get_rng_state().numpy()
+    return random.getstate(), np.asarray(key).tobytes(), position, tensor.tobytes()

@@ -1,0 +1,71 @@
+"""Measure how long a rank works between two points, without its waits for other ranks."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Generic, TypeVar
+
+import torch
+
+from .counters import WAITING, counting_waits
+
+T = TypeVar("T")
+
+
+class BusyClock(Generic[T]):
+    """Divides time into laps, each with a label. It runs until `close`.
+
+    The host does not wait for an accelerator, nor for NCCL. So there the clock records events on
+    the current stream, and reads them once the device has passed them.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = None if device.type == "cpu" else device
+        self._start = time.monotonic() - WAITING.seconds
+        self._events: list[Any] = []
+        """The beginning and the end of each period of work in the current lap."""
+        self._laps = deque[tuple[T, float, list[Any]]]()
+        self._cleanup = contextlib.ExitStack()
+        self._cleanup.enter_context(counting_waits(on_device=self._device is not None))
+        if self._device is not None:
+            self._record()
+            WAITING.listeners.append(self._record)
+            self._cleanup.callback(WAITING.listeners.remove, self._record)
+
+    def _record(self) -> None:
+        assert self._device is not None
+        if not self._is_capturing():
+            self._events.append(event := torch.Event(self._device, enable_timing=True))
+            event.record(torch.accelerator.current_stream(self._device))
+
+    def _is_capturing(self) -> bool:
+        is_cuda = self._device is not None and self._device.type == "cuda"
+        return is_cuda and torch.cuda.is_current_stream_capturing()
+
+    def lap(self, label: T) -> None:
+        start, self._start = self._start, time.monotonic() - WAITING.seconds
+        if self._device is not None:
+            self._record()
+        self._laps.append((label, self._start - start, self._events))
+        self._events = self._events[-1:]
+
+    def finished(self, *, wait: bool = False) -> Iterator[tuple[T, float]]:
+        """Yield the label and the seconds of work of each lap that can be read by now."""
+        while self._laps and not self._is_capturing():
+            label, seconds, events = self._laps[0]
+            if events and wait:
+                events[-1].synchronize()
+            if not all(event.query() for event in events):
+                return
+            if events:
+                periods = zip(events[::2], events[1::2], strict=False)
+                seconds = sum(begin.elapsed_time(end) for begin, end in periods) / 1000
+            self._laps.popleft()
+            yield label, max(seconds, 1e-9)
+
+    def close(self) -> None:
+        self._laps.clear()
+        self._cleanup.close()

@@ -1,0 +1,24 @@
+"""Divide samples among workers of different speeds."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Sequence
+
+
+def apportion(
+    total: int, speeds: Sequence[float], least: int = 1, most: float = math.inf
+) -> list[int]:
+    """Return the sizes, from `least` to `most`, with which the last worker finishes earliest."""
+    # Start below the proportional sizes, and give each other sample to its earliest finisher.
+    seconds = (total - least * len(speeds)) / sum(speeds)
+    sizes = [int(min(max(least, seconds * speed), most)) for speed in speeds]
+    finishes = [((size + 1) / speeds[k], k) for k, size in enumerate(sizes) if size < most]
+    heapq.heapify(finishes)
+    for _ in range(total - sum(sizes)):
+        _, worker = heapq.heappop(finishes)
+        sizes[worker] += 1
+        if sizes[worker] < most:
+            heapq.heappush(finishes, ((sizes[worker] + 1) / speeds[worker], worker))
+    return sizes

@@ -1,0 +1,380 @@
+"""`offbeat launch --balance-batches` and `optimizer.balance`, with fixed speeds or a fake clock."""
+
+import functools
+import itertools
+import random
+import re
+import threading
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
+import torch.nn.functional as F
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP  # noqa: N817
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from offbeat import RunError
+from offbeat.methods import ADPSGD, AllReduceSGD, DiLoCo, LocalSGD
+from offbeat.runtime.loop.balancing import agreement
+from offbeat.runtime.loop.balancing.settings import Balance
+from tests.support.balancing import Data, Seen, assert_same_steps, balanced, sizes_of
+from tests.support.launching import connect, start
+from tests.support.loop_job import flat
+from tests.support.loop_ranks import assert_fine, run_ranks
+from tests.support.patches import assert_active_patches_are_documented
+from tests.support.runtime import distribute
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+
+
+def loader_of(samples=480, batch_size=8, **options):
+    data = Data(samples)
+    return DataLoader(data, batch_size, sampler=DistributedSampler(data), **options)
+
+
+def train(batches, during=None, after=None, model=None, reduction="mean"):
+    """Return the weights and the indices of each step. Callbacks get the output and the step."""
+    model, seen = model or DDP(network()), Seen()
+    optimizer = torch.optim.SGD(model.parameters(), 0.02, momentum=0.5)
+    for step, batch in enumerate(batches):
+        seen.add(batch["index"])
+        output = model(batch["x"])
+        if during:
+            during(output, step)
+        optimizer.zero_grad()
+        F.mse_loss(output, batch["y"], reduction=reduction).backward()
+        optimizer.step()
+        if after:
+            after(output, step)
+    return flat(model), seen
+
+
+def gather(output, step, first=0):
+    if step >= first:
+        dist.all_gather([torch.empty_like(output) for _ in range(2)], output.detach())
+
+
+# Scripts that are balanced
+
+
+def habits():
+    """Logs, validates, schedules and averages by its own step counter, and draws random numbers."""
+    loader, validation, extras = loader_of(), loader_of(64), []
+    model, average, draws = DDP(network()), flat(network()).clone(), []
+
+    def epochs():
+        for epoch in range(2):
+            loader.sampler.set_epoch(epoch)
+            yield from loader
+
+    def after(output, step):
+        dist.all_reduce(torch.stack([output.detach().sum(), torch.tensor(1.0)]))
+        dist.all_gather_object([None, None], output.tolist())
+        average.lerp_(flat(model), 0.1)
+        draws.append(torch.rand(()))
+        for batch in validation if step % 20 == 0 else ():
+            extras.append(batch["index"])
+            gather(model.module(batch["x"]), 0)
+        if step == 25:
+            gather(torch.zeros(120, 1), 0)  # Every batch size divides its length.
+            assert_active_patches_are_documented()
+
+    weights, seen = train(epochs(), after=after, model=model)
+    return torch.cat([weights, average, torch.stack(draws), *extras]), seen
+
+
+def summed():
+    return train(loader_of(), reduction="sum")
+
+
+def scaled_and_compiled():
+    model, scaler = torch.compile(DDP(network()), backend="eager"), torch.GradScaler("cpu")
+    optimizer, seen = torch.optim.SGD(model.parameters(), 0.02), Seen()
+    for batch in loader_of(320):
+        seen.add(batch["index"])
+        optimizer.zero_grad()
+        scaler.scale(F.mse_loss(model(batch["x"]), batch["y"])).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return flat(model), seen
+
+
+class Normalized(nn.Module):
+    """Uses statistics of all ranks' samples, as `SyncBatchNorm` does on a GPU."""
+
+    def forward(self, x):
+        code = "import torch.distributed.nn.functional as F; total = F.all_reduce(own)"
+        names = {"__name__": "torch.nn.modules._functions"}
+        exec(code, names := names | {"own": torch.cat([x.sum(0), torch.tensor([len(x)])])})
+        return x - names["total"][:-1] / names["total"][-1]
+
+
+def synchronized_statistics():
+    first, *others = network()
+    return train(loader_of(), model=DDP(nn.Sequential(first, Normalized(), *others)))
+
+
+def two_backward_passes():
+    """A GAN behind a prefetcher."""
+    models, seen = nn.Sequential(DDP(network()), DDP(network())), Seen()
+    optimizers = [torch.optim.SGD(model.parameters(), 0.02) for model in models]
+    loader = loader_of(428)
+    for _ in range(2):
+        for batch, _ in itertools.pairwise(itertools.chain(loader, [None])):
+            seen.add(batch["index"])
+            for model, optimizer in zip(models, optimizers, strict=True):
+                optimizer.zero_grad()
+                F.mse_loss(model(batch["x"]), batch["y"]).backward()
+                optimizer.step()
+    return flat(models), seen
+
+
+def prefetching_thread():
+    def prefetched(iterator):
+        with ThreadPoolExecutor(1) as pool:
+            futures = [pool.submit(next, iterator, None) for _ in range(3)]
+            while (batch := futures.pop(0).result()) is not None:
+                futures.append(pool.submit(next, iterator, None))
+                futures[-1].result()
+                yield batch
+
+    return train(prefetched(iter(loader_of(428))))
+
+
+def uneven_lengths():
+    model, results = DDP(network()), []
+    for _ in range(3):
+        own = list(range(dist.get_rank(), 480 - 170 * dist.get_rank(), 2))
+        with model.join():
+            results.append(train(DataLoader(Data(480), 8, sampler=own), model=model)[1][:19])
+    return flat(model), Seen(itertools.chain(*results))
+
+
+def early_breaks():
+    loader = loader_of(num_workers=1 + dist.get_rank(), persistent_workers=True)
+    return train(batch for _ in range(3) for batch in itertools.islice(loader, 18))
+
+
+def one_rank_alone():
+    loader, alone = loader_of(), []
+
+    def epochs():
+        for _ in range(3):
+            if dist.get_rank() == 0:
+                alone.extend([next(iter(loader))["index"], *(batch["index"] for batch in loader)])
+            yield from loader
+
+    weights, seen = train(epochs())
+    return torch.cat([weights, *alone]), seen
+
+
+BALANCED = (
+    *(habits, summed, scaled_and_compiled, synchronized_statistics, two_backward_passes),
+    *(prefetching_thread, uneven_lengths, early_breaks, one_rank_alone),
+)
+
+
+def balanced_scripts(out):
+    connect()
+    warnings.simplefilter("ignore", FutureWarning)
+    expected = {script: script() for script in BALANCED}
+    start(keeps_ddp=True, balance=Balance())
+    for script, (weights, seen) in expected.items():
+        with balanced(speeds=(3, 1), loss="sum" if script is summed else "mean"):
+            found, found_seen = script()
+        assert [12, 4] in sizes_of(found_seen), script
+        assert_same_steps(found_seen, seen)
+        torch.testing.assert_close(found, weights, msg=script.__name__)
+    with balanced(speeds=(3, 1)):  # A rank that leaves early had promised to take samples.
+        loader, model = iter(loader_of()), DDP(network())
+        with model.join():
+            train(itertools.islice(loader, 30 - 18 * dist.get_rank()), model=model)
+    with balanced(speeds=(3, 1), max_batch_size=10):
+        assert sizes_of(train(loader_of())[1])[-1] == [10, 6]
+    with balanced(speeds=(30, 1)):
+        model = DDP(nn.Sequential(nn.BatchNorm1d(4), network()))
+        assert sizes_of(train(loader_of(), model=model)[1])[-1] == [14, 2]
+    assert [t for t in threading.enumerate() if t.name == "offbeat-balance"] == []
+
+
+def test_scripts_keep_the_samples_and_weights_of_ddp(tmp_path):
+    assert_fine(ended := run_ranks(balanced_scripts, 2, tmp_path))
+    output = ended[0].output
+    assert not re.search("equal batches|behind|has just changed", output)
+    assert output.count("assumes that the loss is a mean over the batch") == len(BALANCED) + 2
+    assert "batch sizes 12, 4; " in output
+    assert "would give it smaller batches" not in output
+    assert "offbeat:" not in ended[1].output
+
+
+# Measured speeds
+
+
+def measured(out):
+    connect()
+    weights, _ = train(loader_of(1280))
+    start(keeps_ddp=True, balance=Balance())
+    rank, generator = dist.get_rank(), random.Random(dist.get_rank())
+
+    def sizes(cost, samples=1280):
+        with balanced(cost=cost):
+            found, found_seen = train(loader_of(samples, 8))
+        return found, sizes_of(found_seen)
+
+    def changes(sizes):
+        return [(k, new) for k, (old, new) in enumerate(itertools.pairwise(sizes), 1) if old != new]
+
+    def noise():
+        return generator.uniform(0.95, 1.05) * (10 if generator.random() < 0.1 else 1)
+
+    found, equal = sizes(lambda step, size: 0.01 * size * noise())
+    assert changes(equal) == []
+    assert found.equal(weights)
+    ((step, first),) = changes(sizes(lambda step, size: 0.01 * size * (1, 3)[rank] * noise())[1])
+    assert (step <= 15, first) == (True, [12, 4])
+    _, varying = sizes(lambda step, size: 0.01 * size * (1, 3)[rank and step < 60], 2560)
+    assert [new for _, new in changes(varying)] == [[12, 4], [8, 8]]
+    _, constant = sizes(lambda step, size: 0.1 * (1, 3)[rank])
+    assert [new for _, new in changes(constant)] == [[12, 4], [8, 8]]
+
+
+def test_sizes_follow_lasting_speeds_and_ignore_stalls(tmp_path):
+    assert_fine(ended := run_ranks(measured, 2, tmp_path))
+    (problem,) = re.findall("keeps equal batches, because (.*?);", ended[0].output)
+    assert problem == "rank 1 is as slow with 4 samples as with 8"
+
+
+# Scripts that are left to DDP
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(map(Data(480).__getitem__, range(dist.get_rank(), 480, 2)))
+
+
+def own_data():
+    return DataLoader(Data(240, seed=dist.get_rank()), 8)
+
+
+def count(output, step):
+    dist.all_reduce(torch.tensor(len(output)))
+
+
+DECLINED = {
+    r"all_gather at \S+test_balancing.py:\d+ may": lambda: train(loader_of(), during=gather),
+    r"all_gather at \S+ may depend": lambda: train(loader_of(), after=gather),
+    r"all_reduce at .* pass --balance-loss sum": lambda: train(loader_of(), during=count),
+    "a functional or compiled collective": lambda: train(
+        loader_of(), during=lambda x, _: functional.all_reduce(x.detach(), "sum", dist.group.WORLD)
+    ),
+    "Stream is an iterable dataset": lambda: train(DataLoader(Stream(), 8)),
+    "the ranks have different datasets": lambda: train(own_data()),
+    "the batch sampler list may group": lambda: train(
+        DataLoader(Data(480), batch_sampler=list(loader_of().batch_sampler))
+    ),
+    "two loaders feed one step": lambda: train(map(dict.__or__, loader_of(), loader_of())),
+    "a batch size of 1 is too small": lambda: train(loader_of(60, 1)),
+    r"the ranks' loaders have the batch sizes \[4, 8\]": lambda: train(
+        loader_of(480 // (size := 1 + dist.get_rank()), 8 // size)
+    ),
+    "no DataLoader feeds the steps": lambda: train(list(loader_of())),
+}  # fmt: skip
+
+
+def declined_scripts(out):
+    connect()
+    expected = [script()[0] for script in DECLINED.values()]
+    start(keeps_ddp=True, balance=Balance())
+    for script, weights in zip(DECLINED.values(), expected, strict=True):
+        with balanced(speeds=(3, 1)):
+            assert script()[0].equal(weights)
+    late = functools.partial(gather, first=20)
+    for where in ("during", "after"):
+        message = r"all_gather at \S+ may depend .* train without --balance-batches"
+        with pytest.raises(RunError, match=message), balanced(speeds=(3, 1)):
+            train(loader_of(), **{where: late})
+    with pytest.raises(RuntimeError, match="shape"), balanced(speeds=(3, 1)):
+        train(loader_of(), during=lambda output, _: output.view(8))
+    with pytest.raises(RunError, match="--balance-speeds has 3 values"), balanced(speeds=(1, 2, 3)):
+        train(loader_of())
+
+
+def test_other_scripts_train_as_without_the_option_and_are_told_why(tmp_path):
+    assert_fine(ended := run_ranks(declined_scripts, 2, tmp_path))
+    problems = re.findall("--balance-batches keeps equal batches, because (.*)", ended[0].output)
+    for problem, pattern in zip(problems, DECLINED, strict=True):
+        assert re.match(pattern, problem)
+    for rank, size in enumerate((12, 4)):
+        (line,) = re.findall("has just changed (.*?);", ended[rank].output)
+        assert line == f"rank {rank}'s batch size to {size}"
+
+
+# Other methods, and `distribute`
+
+
+def with_methods(out):
+    connect()
+    weights, seen = train(loader_of())
+
+    def in_own_loop(method, pause=False):
+        model, loader, found = network(), loader_of(), Seen()
+        sgd = torch.optim.SGD(model.parameters(), 0.02, momentum=0.5)
+        with distribute(model, sgd, method=method, timeout=120) as optimizer:
+            for batch in optimizer.balance(loader, speeds=(3, 1)):
+                found.add(batch["index"])
+                optimizer.zero_grad()
+                F.mse_loss(model(batch["x"]), batch["y"]).backward()
+                own = torch.autograd.grad(F.mse_loss(model(batch["x"]), batch["y"]), model[2].bias)
+                assert isinstance(method, AllReduceSGD) or own[0].equal(model[2].bias.grad)
+                optimizer.step()
+                if pause and len(found) == (12, 30)[dist.get_rank() == 0]:
+                    dist.barrier()  # Rank 0 cannot get here if it waits for rank 1's indices.
+            with pytest.raises(ValueError, match="other settings before"):
+                optimizer.balance(loader)
+        assert_same_steps(found, seen)
+        assert [12, 4] in sizes_of(found)
+        return flat(model)
+
+    torch.testing.assert_close(in_own_loop(AllReduceSGD()), weights)
+    in_own_loop(DiLoCo(local_steps=5))
+    timeout, agreement.TIMEOUT = agreement.TIMEOUT, 1.0
+    in_own_loop(LocalSGD(local_steps=40), pause=True)
+    agreement.TIMEOUT = timeout
+    sgd = torch.optim.SGD((model := network()).parameters(), 0.02)
+    with distribute(model, sgd, method=ADPSGD(), timeout=120) as optimizer:
+        with pytest.raises(ValueError, match=r"ADPSGD cannot balance .* optimizer.share\(\)"):
+            optimizer.balance(loader_of())
+        with pytest.raises(TypeError, match="takes a DataLoader, got list"):
+            optimizer.balance([])
+    start(balance=Balance())
+    for method in (AllReduceSGD(), LocalSGD(local_steps=5)):
+        with balanced(method, speeds=(3, 1)):
+            found, found_seen = train(loader_of())
+        assert_same_steps(found_seen, seen)
+        assert sizes_of(found_seen)[-1] == [12, 4]
+        assert torch.allclose(found, weights, atol=1e-5) == isinstance(method, AllReduceSGD)
+
+
+def test_methods_that_keep_pace_are_balanced_and_never_hang(tmp_path):
+    assert_fine(ended := run_ranks(with_methods, 2, tmp_path))
+    assert "leaves some batches equal, because rank 1 fell" in ended[0].output
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"speeds": (1, 0)}, r"balance\(speeds=\) is \(1, 0\)"),
+        ({"max_batch_size": 0}, "is 0; it must be positive"),
+        ({"loss": "total"}, "must be 'mean' or 'sum'"),
+    ],
+)
+def test_invalid_settings_are_named(settings, message):
+    with pytest.raises(ValueError, match=message):
+        Balance(**settings)
