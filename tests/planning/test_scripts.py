@@ -149,7 +149,7 @@ def test_a_balanced_row_follows_each_synchronous_method(launches, capsys):
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0
     names = ["AllReduceSGD", "AllReduceSGD (balanced)", "ADPSGD"]
     assert pd.read_csv("out/summary.csv")["method"].tolist() == names
-    assert compare(f"AllReduceSGD {options} --cluster.slow {{0:3}} --step_seconds 1") == 0
+    assert compare(f"AllReduceSGD {options} --cluster.slow '{{0: 3}}' --step_seconds 1") == 0
     assert pd.read_csv("out/summary.csv")["step_seconds"].tolist() == pytest.approx([3, 1.5], 0.1)
     assert compare(f"ADPSGD {options}") == 2
     assert "needs a synchronous method" in capsys.readouterr().err
