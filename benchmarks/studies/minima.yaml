@@ -62,9 +62,9 @@ parts:
     settings: {reuse: {part: main}}
     arms: {SGD: {}, Adam: {optimizer: Adam}, AdaGrad: {optimizer: Adagrad}}
     measures:
-      first: {value: reached * sensitivity().first, label: sensitivity of the first layer}
-      last: {value: reached * sensitivity().last, label: sensitivity of the last layer}
-      largest: {value: reached * sensitivity().largest, label: largest layer sensitivity}
+      first: {value: reached * layer_sensitivity().first, label: sensitivity of the first layer}
+      last: {value: reached * layer_sensitivity().last, label: sensitivity of the last layer}
+      largest: {value: reached * layer_sensitivity().largest, label: largest layer sensitivity}
   staleness:
     title: ASGD at its tuned learning rate, by number of workers
     measures: {train_loss: {value: train_loss, label: training loss}}

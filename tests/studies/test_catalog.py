@@ -7,7 +7,7 @@ from offbeat import Budget, Cluster, simulate
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
 from offbeat.studies import check_study, load_study, run_study, study_names
-from offbeat.studies.probes import sensitivity, stale_error
+from offbeat.studies.probes import layer_sensitivity, stale_error
 from offbeat.studies.schema import Tuning
 
 pytestmark = pytest.mark.usefixtures("no_figure_layout")
@@ -45,7 +45,7 @@ def test_stale_error_finds_an_identity_hessian():
     run = simulate(SGD(), problem, cluster=Cluster(workers=1), budget=Budget(samples=32))
     cosines = stale_error(run, 3)
     assert cosines["identity"] == pytest.approx(1, abs=1e-4)
-    assert sensitivity(run)["largest"] == pytest.approx(1, rel=0.3)
+    assert layer_sensitivity(run)["largest"] == pytest.approx(1, rel=0.3)
     # The step is parallel to the gradient, so g * g * dx is parallel to g ** 3.
     g = (run.vector - problem.optimum()).double()
     expected = torch.cosine_similarity(g**3, g, dim=0)

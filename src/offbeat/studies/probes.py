@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ..analysis import coordinates
+from ..analysis.coordinates import sensitivity
 from ..analysis.objective import objective
 from ..analysis.runs import Settings, _batches, _prepare, analyze, sharpness
 from ..experiments.runs import Run
@@ -46,14 +46,14 @@ def curvature(run: Run, samples: int = 1024) -> dict[str, float]:
     }
 
 
-def sensitivity(run: Run) -> dict[str, float]:
+def layer_sensitivity(run: Run) -> dict[str, float]:
     """Return the gradient's sensitivity to the standardized coordinates of three layers.
 
     They are the first and the last layer with a weight matrix, and the most sensitive tensor.
     """
     model, samples, size = _prepare(run, Settings())
     batches = _batches(samples, size, 0)
-    found = coordinates.sensitivity(model, run.experiment.problem.loss, batches, by="layer")
+    found = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
     weights = [found[n] for n, p in model.named_parameters() if p.ndim > 1 and n in found]
     first, last = (weights[0], weights[-1]) if weights else (math.nan, math.nan)
     return {"first": first, "last": last, "largest": max(found.values())}
@@ -91,7 +91,7 @@ def stale_error(run: Run, delay: int) -> dict[str, float]:
 
 PROBES: dict[str, Callable[..., Any]] = {
     "sharpness": sharpness,
-    "sensitivity": sensitivity,
+    "layer_sensitivity": layer_sensitivity,
     "stale_error": stale_error,
     "curvature": curvature,
     "spectral_gap": _of_topology(lambda topology, size: 1 - contraction(topology, size)),
