@@ -424,7 +424,7 @@ async def stops_talking(self, node):
         (fails("is not serial SGD", step=rounds_once_more), "serial_equivalence"),
         (fails("computed different numbers", step=uses_the_hash), "repeats"),
         (fails("have different traces", step=sleeps_for_ever_longer), "repeats"),
-        (fails("did not converge on a quadratic", step=ascends), "solves_quadratic"),
+        (fails("must fall by a factor of 1000", step=ascends), "solves_quadratic"),
         (fails("invalid version 1 to", step=claims_the_future), "staleness"),
         (fails("invalid version -5", step=claims_the_past), "staleness"),
         (fails("applied no gradient", step=applies_nothing), "staleness"),

@@ -558,6 +558,7 @@ def test_settings_that_are_refused(make, text):
         ("0 1\n\n# x\n1 2 3\n", "line 4: 3 values; expected 2"),
         ("0 -1\n", "line 1: expected two ranks such as `0 1`, got 0 and -1"),
         ("# nothing\n", "has no edges"),
+        ("% path\n2\n0 1\n1 2\n", "line 4: rank 2 does not fit the node count 2"),
     ],
 )
 def test_edge_lists_that_cannot_be_read(tmp_path, content, text):
@@ -583,6 +584,8 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
         "0 1 {}\n1 2 {'color': '#fff', 'weight': 2}\n",
         ",0,1\n0,0,1\n1,1,2\n",
         "0\t1\n1, 2 # mixed\n",
+        "3\r\n0 1\r\n1 2\r\n",
+        "% sym unweighted\n% 2 3 3\n0 1\n1 2\n",
     ],
 )
 def test_edge_list_layouts(tmp_path, text):

@@ -192,7 +192,9 @@ def check_device(method: Method, device: str, *, steps: int = 64) -> None:
     amplifies = method.needs_whole_vector or isinstance(method, ChocoSGD | SparseAsyncSGD)
     assert error < 1e-3 or (amplifies and abs(own_loss - loss) < 0.25 * loss), (
         f"the parameters on {device} differ from the CPU's by {error:.2%}, and the loss is "
-        f"{own_loss:.4g} instead of {loss:.4g}"
+        f"{own_loss:.4g} instead of {loss:.4g}; the parameters must agree within 0.1%"
+        + ", or the losses within 25%"
+        * amplifies
     )
     assert torch.equal(first, second), f"two simulations on {device} gave different parameters"
 
@@ -219,7 +221,9 @@ def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1)
             return
     raise AssertionError(
         f"{type(method).__name__} did not converge on a quadratic: the loss went from "
-        f"{before:.3g} to {after:.3g} in 200 steps per worker at learning rate {lr:g}"
+        f"{before:.3g} to {after:.3g} in 200 steps per worker at learning rate {lr:g}, but must "
+        f"fall by a factor of 1000, to below {before / 1000:.3g}; check the update rule, or pass "
+        "another lr to check_method"
     )
 
 
@@ -274,7 +278,8 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
         kept, grown = (sum(n for k, n in left.items() if k[2] == kind) for left in (unread, later))
         assert count <= 1 or grown <= 4 * kept, (
             f"{name} left {count} {kind} messages from node {source} unread on node {to}; the "
-            f"total grows from {kept:,} to {grown:,} in a run 8 times as long"
+            f"total grows from {kept:,} to {grown:,} in a run 8 times as long, but may grow "
+            "at most fourfold"
         )
 
 
@@ -330,11 +335,15 @@ def check_loss_of_workers(method: Method, *, workers: int = 4) -> None:
         ended = gradients["end_ns"][gradients["node"] == rank] / 1e9
         assert len(ended), f"{name}: worker {rank} computed no gradients"
         if rank in {fault.rank for fault in faults if fault.kind in ("crash", "leave")}:
-            assert ended.max() < 0.4, f"{name}: worker {rank} kept running after it departed"
+            assert ended.max() < 0.4, (
+                f"{name}: worker {rank} kept running until {ended.max():.3g} s after it departed; "
+                "it must stop before 0.4 s"
+            )
         else:
             assert ended.max() > 0.4, (
                 f"{name}: worker {rank} stalled at {ended.max():.3g} s after worker 1 crashed at "
-                "0.1 s; let PeerLost end the run, or continue without the worker"
+                "0.1 s, but must run beyond 0.4 s; let PeerLost end the run, or continue without "
+                "the worker"
             )
 
 

@@ -12,7 +12,10 @@ from ..textio.text import DataError, read_text
 def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     """Return the (source, target) ranks in a file, or raise DataError with the invalid line."""
     text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # The attributes of networkx.
-    text = without_comments(text)
+    text = without_comments(re.sub(r"(?m)^([ \t]*)%", r"\1#", text))
+    count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
+    if count:
+        text = text[: count.start(1)] + text[count.end() :]
     if re.fullmatch(r"[\d,\s]*", text) and not text.startswith(",0,1\n"):
         text = re.sub(r"[,\t]", " ", text)  # Files typed by hand mix separators.
     table = parse_table(text, str(path))
@@ -30,4 +33,7 @@ def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     for row, (i, j) in enumerate(edges):
         if min(i, j) < 0 or i % 1 or j % 1:
             raise table.error(row, f"expected two ranks such as `0 1`, got {i:g} and {j:g}")
+        if count and max(i, j) >= int(count[1]):
+            reason = f"rank {max(i, j):g} does not fit the node count {count[1]} at the start"
+            raise table.error(row, f"{reason}; ranks begin at 0")
     return tuple((int(i), int(j)) for i, j in edges)

@@ -87,9 +87,9 @@ class EdgeList(Listed):
     """A static graph read from a text file with one line `i j` per edge from rank i to rank j.
 
     The file is a table with an optional header, or the output of networkx's `write_edgelist`, whose
-    attributes are ignored; `#` starts a comment. Edges are bidirectional unless `directed`. The
-    file is read once, at construction, and `path` is made absolute. Equality compares the path
-    and the edges.
+    attributes are ignored. It may begin with the number of nodes. `#` starts a comment, as does
+    `%` at the start of a line. Edges are bidirectional unless `directed`. The file is read once,
+    at construction, and `path` is made absolute. Equality compares the path and the edges.
 
     Raises ValueError, with the line number, if the file is malformed.
     """

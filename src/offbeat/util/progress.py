@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import functools
 import itertools
+import os
 import sys
 import threading
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 LOG_SECONDS = 5.0
@@ -34,8 +35,12 @@ def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | Non
     if transient and not (sys.stderr and sys.stderr.isatty()):
         yield None
         return
+    size: dict[str, int] = {}
+    with suppress(AttributeError, OSError, ValueError):
+        if not all(os.get_terminal_size(sys.stderr.fileno())):  # tqdm would draw nothing.
+            size = {"ncols": 79, "nrows": 24}
     with _bar_class()(
-        desc=label, total=1000, bar_format=_FORMAT, miniters=0, leave=not transient
+        desc=label, total=1000, bar_format=_FORMAT, miniters=0, leave=not transient, **size
     ) as bar:
 
         def show(done: float, status: str) -> None:

@@ -46,6 +46,7 @@ def test_dayfirst_settles_the_order():
     "cells",
     [
         [f"{'PC ' * (k % 4 == 0)}{17000 + k // 2}" for k in range(200)],
+        [*(536365 + k // 2 for k in range(200)), "C536379"],
         ["0", "1", "2", "3+"] * 2,
         ["2", "3", "4", "5more"] * 2,
         ["1st", "2nd", "3rd"],
@@ -66,6 +67,7 @@ def test_codes_are_categories(cells):
         (["01/01/2020", "01/02/2020"], ",", "'01/02/2020' in column 'x' .*problem.dayfirst"),
         (["13/01/2020", "01/14/2020"], ",", "'01/14/2020' in column 'x' is not a valid date"),
         (["2020-02-28", "2020-02-30"], ",", "'2020-02-30' in column 'x' is not a valid date"),
+        ([*range(100, 200), "1O5"], ",", "'1O5' in column 'x' is not a number"),
         (["$5", "€7"], ",", "'€7' in column 'x' has another unit.*problem.categorical"),
         (["$5", "$6", "free"], ",", "'free' in column 'x' is not an amount.*problem.missing"),
         ([*range(30), *["unknown"] * 9], ",", "'unknown' in column 'x' .*problem.missing"),

@@ -15,6 +15,9 @@ from offbeat.textio.tables import Cells, Table, is_missing
 
 FEW = 20
 """Up to this many distinct, repeated values are taken to be labels rather than measurements."""
+IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
+"""The name of a column of identifiers."""
+_PREFIXED = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")
 _MISSING_TEXT = MISSING - {"-", "none"}
 _CURRENCY = r"(?:[A-Z]{0,2}[$€£¥₹₩₽₺]|USD|EUR|GBP|CHF|JPY|CNY|INR|Rs\.?)"
 # A capital letter or an ordinal suffix right after the digits makes a code, as in 12A and 3rd.
@@ -174,7 +177,9 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
     distinct = len(cells.values)
     are_labels = distinct <= FEW and cells.counts()[odd].min() > 1  # Such as 1, 2 and "3+".
     are_codes = len(odd) > max(3, distinct / 50) and _mostly(spread, _is_code, 0.95)
-    if are_labels or are_codes:
+    # Identifiers may have only a few codes, such as the invoice C536379 among 536365 and others.
+    is_id = IDENTIFIER.fullmatch(name) or all(_PREFIXED.fullmatch(cells.values[k]) for k in odd)
+    if are_labels or are_codes or (is_id and all(map(_is_code, spread))):
         return Categories(name)
     raise _refusal(table, name, odd[0], "is not a number like most of the others", _FIX)
 

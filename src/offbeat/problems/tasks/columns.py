@@ -13,20 +13,26 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from offbeat.problems.problem import DataError
-from offbeat.problems.tasks.column_types import FEW, Amounts, Categories, Column, Numbers
+from offbeat.problems.tasks.column_types import (
+    FEW,
+    IDENTIFIER,
+    Amounts,
+    Categories,
+    Column,
+    Numbers,
+)
 from offbeat.problems.tasks.common import note
 from offbeat.system.capacity import memory_capacity
 from offbeat.textio.tables import Cells, Table
 
 Task = Literal["auto", "classification", "regression"]
 _Places = tuple[int, list[NDArray[np.int32]]]
-_IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
 _SERIAL = re.compile(r"(.*[ _.-])?[Nn][or]\.?")
 
 
 def is_identifier(table: Table, name: str, version: int) -> bool:
     """Return whether a column is named like an ID and has no repeated value."""
-    match = _IDENTIFIER.fullmatch(name) or (version > 1 and _SERIAL.fullmatch(name))
+    match = IDENTIFIER.fullmatch(name) or (version > 1 and _SERIAL.fullmatch(name))
     return bool(match) and is_unique(table, name)
 
 
