@@ -101,7 +101,7 @@ def _chart(
         raise ValueError(
             f"these results are plotted one figure at a time; got {', '.join(metrics)}"
         )
-    return relabeled(next(iter(exhibits.charts.values())), labels)
+    return next(iter(relabeled(exhibits, labels).charts.values()))
 
 
 def _exhibits(

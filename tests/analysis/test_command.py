@@ -52,7 +52,7 @@ def test_table_files_and_report_agree_with_the_functions(saved, command, tmp_pat
     )
     page, cell = (tmp_path / "out/report.html").read_text(), f"{top:.3g}"
     assert f"<td>{cell}</td>" in page
-    assert page.count("<figcaption>") == 11
+    assert page.count("<figcaption>") == 12
     assert cell in capsys.readouterr().out
 
 

@@ -154,7 +154,7 @@ def test_other_tuned_settings_are_not_extended_and_are_shown_everywhere(tmp_path
     assert tried == {(rate, value) for rate in (0.01, 0.02, 0.04) for value in (0.5, 0.9)}
     for source in (result, tmp_path):
         table = rankings(source)[0].table.table()
-        assert table.head[:3] == ["method", "optimizer.momentum", "learning rate"]
+        assert table.head[:3] == ["method", "momentum", "learning rate"]
         assert table.rows[0][:3] == ["a", "0.9", "0.04*"]
     assert result.table(["lr", "optimizer.momentum"]).rows == [["a", "0.04*", "0.9"]]
     page = write_report(tmp_path, tmp_path / "report.html").read_text("utf-8")
@@ -339,7 +339,7 @@ def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved
         saved(f"workers={workers}", cluster=Cluster(workers=workers))
     result = compare_runs(tmp_path, varying=["cluster.workers"], target=1.0)
     assert [row[:2] for row in result.table(["loss"]).rows] == [["SGD", "2"], ["SGD", "10"]]
-    names = "SGD, lr 0.1, cluster.workers 2; SGD, lr 0.1, cluster.workers 10"
+    names = "SGD, workers 2; SGD, workers 10"
     assert f"not reached: {names} did not" in footnotes(result)[0]
 
 
@@ -398,7 +398,11 @@ def test_the_command_tells_methods_from_directories(saved, tmp_path, monkeypatch
         ("one", "--rates", "1"): "--rates does not apply to saved runs",
         ("./nowhere",): "directory not found: nowhere",
         ("table",): "no runs found in table",
-        ("SGD", "--varying", "seed"): "--varying applies only to saved runs",
+        ("SGD", "--varying", "seed"): "--varying seed: expected NAME=VALUES",
+        ("SGD", "--varying", "optimizer.lr=1,2"): "cannot vary optimizer.lr; it is tuned",
+        ("DPSGD", "--varying", "method.topology=Ring,Star"): "list each variant as a method",
+        ("LARS", "lamb"): "use `offbeat compare AllReduceSGD --varying optimizer=LARS,LAMB`",
+        ("DiLoCo", "Adam"): "use `offbeat compare DiLoCo --optimizer Adam`",
         ("SGD", "--tune", "best"): "tune must be one of",
         ("SGD", "--tune", "optuna", "--trials", "0"): "trials is 0",
         ("SGD", "--at", "-1"): "the common time is -1 s",

@@ -104,7 +104,7 @@ def test_a_comparison_exports_a_document_under_the_problems_own_name(capsys):
 
 def test_a_sweep_exports_its_pivot_table():
     rows = sweep(small_experiment(SGD()), {"optimizer.lr": [0.1, 1e30], "delay": [0, 1]}, "out")
-    assert {"delay=1", "optimizer.lr"} <= texts(
+    assert {"delay 1", "learning rate"} <= texts(
         Path("svg", *export("out", "svg", "--metrics", "loss"))
     )
     table = Path("latex", *export("out", "latex")).read_text("utf-8")

@@ -143,9 +143,11 @@ def test_the_problem_s_own_metrics_are_columns():
     folder = Path("out/cells", row.cell)
     assert float(rows_of("out")[0]["r2"]) == load_run(folder).metrics[-1]["r2"]
     stored = json.loads((folder / "cell.json").read_text())
-    del stored["extra"]  # As 0.2.0 saved it.
+    stored = {name: stored[name] for name in ("measured", "error")}  # As 0.2.0 saved it.
     (folder / "cell.json").write_text(json.dumps(stored))
-    assert sweep(experiment, {"seed": [0]}, "out")[0].extra == row.extra
+    (again,) = sweep(experiment, {"seed": [0]}, "out")
+    assert (again.extra, again.stop) == (row.extra, "sample budget reached")
+    assert again.get("parameter_norm") == row.get("parameter_norm") > 0
 
 
 def test_labels_stay_text_in_markdown():

@@ -62,17 +62,18 @@ def opened(
     earlier = (
         _trials_in_tables(plan, directory, tune, rates) if is_used and not path.exists() else []
     )
-    finals = (plan.final(name, rates[0], 0).experiment for name in plan.methods)
-    shared = to_config(plan.final(next(iter(plan.methods)), rates[0], 0).experiment)
+    finals = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
+    shared = to_config(plan.final(next(iter(plan.entries)), rates[0], 0).experiment)
+    methods = {entry.label: entry.method for entry in plan.entries.values()}
     manifest: dict[str, Any] = {
-        "methods": sorted(plan.methods),
+        "methods": sorted(plan.entries),
         "tune": tune,
         "rates": to_config(rates),
         "trials": trials if tune == "optuna" else None,
         "tune_for": "time" if plan.timed else "final",
         "target": str(plan.goal) if plan.timed else f"{plan.goal.mode} {plan.goal.metric}",
         "seeds": to_config(list(plan.seeds)),
-        "experiment": shared | {"method": to_config(plan.methods)},
+        "experiment": shared | {"method": to_config(methods)},
     }
     if over:
         manifest["over"] = [*map(list, shown(tuple(over.items())).items())]
@@ -97,7 +98,7 @@ def opened(
 
 def _require_distinct_folders(plan: Plan) -> None:
     taken = {"", ".", "..", TRIALS, SCREENING, MANIFEST}
-    for label in plan.methods:
+    for label in plan.entries:
         name = file_name(label).lower()
         if name in taken:
             raise ValueError(
@@ -122,7 +123,7 @@ def _trials_in_tables(
         )
 
     entries = {entry.label: entry for entry in kept_entries(directory).values()}
-    if entries.keys() != plan.methods.keys():
+    if entries.keys() != plan.entries.keys():
         raise different(f"its methods are {', '.join(entries)}")
     trials = [trial for entry in entries.values() for trial in entry.trials]
     tried = sorted({trial.rate for trial in trials})

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from ..exhibits.summary import Summary
 from ..experiments.metrics import REQUIRED_COLUMNS
+from ..experiments.naming import RATE, group_runs
 from ..experiments.runs import Metrics, Run
 from .settings import Settings
 from .target import Mode, Target
@@ -61,6 +62,8 @@ class Entry:
         varying: this entry's values of the settings that are allowed to differ.
         metric: the name of the target's metric.
         mode: whether lower ("min") or higher ("max") values of `metric` are better.
+        key: if the comparison varied settings, the name of this entry's folders and trials.
+        varied: the names in `varying` that define the entry, instead of having been tuned.
     """
 
     label: str
@@ -74,6 +77,8 @@ class Entry:
     varying: Mapping[str, str] = field(default_factory=dict[str, str])
     metric: str = "accuracy"
     mode: Mode = "max"
+    key: str = ""
+    varied: Sequence[str] = ()
 
     def __repr__(self) -> str:
         error = f", error={self.error!r}" if self.error else ""
@@ -86,6 +91,17 @@ class Entry:
     def goal(self) -> Target:
         """The target with its metric and direction."""
         return Target(metric=self.metric, value=self.target, mode=self.mode)
+
+    @property
+    def tuned(self) -> dict[str, str]:
+        """The values in `varying` that do not define the entry."""
+        return {name: text for name, text in self.varying.items() if name not in self.varied}
+
+    @property
+    def identity(self) -> dict[str, str]:
+        """The columns of comparison.csv that hold `varying`, `key` and `varied`."""
+        named = {"entry": self.key, "varied": " ".join(self.varied)} if self.key else {}
+        return {**named, **self.varying}
 
     def row(self, run: Run) -> dict[str, float]:
         """Return the results of one final run, keyed by CSV column."""
@@ -129,14 +145,15 @@ class Entry:
         return sum(self.goal.first(run) is not None for run in self.runs)
 
 
-def distinct_names(entries: Sequence[Entry]) -> list[str]:
-    """Return the labels. One that different entries share is followed by their settings."""
-    return [
-        ", ".join([e.label, f"lr {e.rate}", *(f"{k} {v}" for k, v in e.varying.items())])
-        if any(o.label == e.label and (o.rate, o.varying) != (e.rate, e.varying) for o in entries)
-        else e.label
-        for e in entries
-    ]
+def entry_names(entries: Sequence[Entry]) -> list[str]:
+    """Return the name of each entry in tables and legends."""
+    ran = [entry for entry in entries if entry.runs]
+    tuned = [RATE] * any(entry.key for entry in entries)
+    groups = group_runs(
+        [e.runs[0] for e in ran], [e.label for e in ran], tuned=tuned, by_problem=False
+    )
+    names = {id(ran[k]): group.name for group in groups for k in group.members}
+    return [names.get(id(entry), entry.key or entry.label) for entry in entries]
 
 
 def final_metrics(run: Run) -> Metrics:

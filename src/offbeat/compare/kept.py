@@ -40,12 +40,15 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             folder / "grid.csv", "rate", "seed", "validation_loss", "validation_accuracy", "error"
         )
     ]
-    errors = {row.get("method"): row.get("error") for row in rows if not row.get("seed")}
+    errors = {_key(row): row.get("error") for row in rows if not row.get("seed")}
     entries: dict[str, Entry] = {}
     for row in rows:
-        label, seed, rate = row.get("method") or "", row.get("seed"), row.get("rate")
+        label, seed, rate = _key(row), row.get("seed"), row.get("rate")
+        varied = row.get("varied", "").split()
         entry = Entry(
-            label=label,
+            label=row.get("method") or "",
+            key=row.get("entry", ""),
+            varied=varied,
             family=row.get("family") or "",
             rate=float(rate) if rate else None,
             at_edge=row.get("rate_at_edge", "").lower() == "true",
@@ -53,7 +56,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             runs=[],
             target=math.nan,
             error=errors.get(label) or None,
-            varying=_tuned(row),
+            varying={name: row.get(name, "") for name in varied} | _tuned(row),
         )
         for text in (label, f"{label} seed {seed}") if seed else (label,):
             entries.setdefault(file_name(text), entry)
@@ -95,6 +98,10 @@ def _target(folder: Path) -> Target | None:
         raise ValueError(f"{table}: {error}") from error
 
 
+def _key(row: dict[str, str]) -> str:
+    return row.get("entry") or row.get("method") or ""
+
+
 def _tuned(row: dict[str, str]) -> dict[str, str]:
     return {k: v for k, v in row.items() if k.startswith(("method.", "optimizer.")) and v}
 
@@ -109,6 +116,7 @@ def _rows(path: Path, *required: str) -> list[dict[str, str]]:
         return []
     table = read_table(path, header=True)
     optional = ("family", "seed", "rate", "rate_at_edge", "error", "target", "seconds_to_target")
+    optional += ("entry", "varied")
     names = [*table.names, "method", *required, *(n for n in optional if table.find(n) is not None)]
     columns = {name: list(map(unescape, table.text(name))) for name in names if name}
     for name, cells in columns.items():

@@ -26,9 +26,12 @@ from ..util.progress import count_runs
 from .directory import as_started, opened, write_csv
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import HALF_DECADES, RateSearch, best_trial, rate_search, score_rate, tuning_seeds
-from .settings import Settings, equal_grids, shown, spaces
+from .settings import Settings, Varying, candidates, equal_grids, shown, spaces
 from .target import DEFAULT_TARGET, Target
 from .tasks import Plan
+
+EXTEND = 6
+"""The default number of learning rates that may be added to the grid if the optimizer varies."""
 
 
 def compare(
@@ -38,7 +41,7 @@ def compare(
     rates: Sequence[float] = HALF_DECADES,
     tune: Tune = "grid",
     trials: int = 20,
-    extend: int = 0,
+    extend: int | None = None,
     target: float | str = DEFAULT_TARGET,
     tune_for: TuneFor = "final",
     seeds: Sequence[int] = (0,),
@@ -50,6 +53,7 @@ def compare(
     replicas: bool = True,
     early_stopping: bool = False,
     over: Mapping[str, Sequence[Any]] | None = None,
+    varying: Varying | None = None,
 ) -> Comparison:
     """Tune each method's learning rate on the validation set, then evaluate it on the test set.
 
@@ -65,7 +69,8 @@ def compare(
             "none" uses the experiment's learning rate.
         trials: number of Optuna trials per method.
         extend: how many times a method's grid may be continued geometrically when its best
-            learning rate is at an end. The lists in `over` are not extended.
+            learning rate is at an end. The lists in `over` are not extended. Defaults to 0, or
+            to 6 if the optimizer varies, since optimizers need very different learning rates.
         target: an accuracy such as `0.9`, or a threshold on any recorded metric, such as
             `"loss=0.3"` or `"f1>=0.8"`. A name alone, such as `"perplexity"`, selects the best
             value that every run reaches.
@@ -86,6 +91,8 @@ def compare(
         over: other settings to tune with the learning rate, such as
             `{"method.local_steps": [4, 16], "optimizer.momentum": [0, 0.9]}`. A method that lacks
             a setting gets a finer grid of learning rates, so that all have equally many trials.
+        varying: settings to compare, such as `{"optimizer": [LARS, LAMB], "problem.batch_size":
+            [64, 256]}`. Each method is tuned and reported for every combination.
 
     Raises:
         ValueError: if a setting is invalid or the target's metric is not recorded.
@@ -96,30 +103,29 @@ def compare(
         if len(named) < len(methods):
             raise ValueError("two methods have the same name; pass a dict keyed by display name")
         methods = named
+    found = candidates(methods, as_started(experiment, directory), varying or {})
     own = learning_rate(experiment)
     tried_rates = (own,) if tune == "none" else tuple(sorted(set(rates)))
     _check(methods, tried_rates, seeds, trials)
+    if extend is None:
+        can_extend = tune == "grid" and len(tried_rates) > 1
+        extend = EXTEND * (can_extend and any("optimizer" in c.values for c in found.values()))
     if extend < 0 or (extend and (tune != "grid" or len(tried_rates) < 2)):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
         )
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
-    if experiment.budget.accuracy is not None:
-        # Of runs that stop there the last accuracy tells by how much they overshot.
-        raise ValueError(
-            f"budget.accuracy is {experiment.budget.accuracy:g}, but methods are compared at "
-            "equal budgets; use --target to measure the time to that accuracy"
-        )
-    if experiment.budget.train_loss is not None:
-        raise ValueError(
-            f"budget.train_loss is {experiment.budget.train_loss:g}, but methods are compared at "
-            "equal budgets; use --target to measure the time to that loss"
-        )
+    for name, word in (("accuracy", "accuracy"), ("train_loss", "loss")):
+        # The final value of a run that stops there only tells by how much it overshot.
+        for limit in filter(None, (getattr(c.experiment.budget, name) for c in found.values())):
+            raise ValueError(
+                f"budget.{name} is {limit:g}, but methods are compared at equal budgets; use "
+                f"--target to measure the time to that {word}"
+            )
     execution = Execution(jobs, backend, replicas, early_stopping)
     plan = Plan(
-        methods=methods,
-        experiment=as_started(experiment, directory),
+        entries=found,
         seeds=seeds,
         goal=goal,
         timed=tune_for == "time",
@@ -127,19 +133,19 @@ def compare(
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
-    others = spaces(over or {}, methods, experiment)
+    others = spaces(over or {}, found)
     for name, space in others.items():  # Invalid combinations raise before anything runs.
         for seed, *values in itertools.product(seeds, *space.values()):
             plan.final(name, own, seed, tuple(zip(space, values, strict=True)))
     grids = equal_grids(tried_rates, others) if tune == "grid" else {}
-    tried: dict[str, list[Trial]] = {name: [] for name in methods}
-    chosen: dict[str, float | None] = dict.fromkeys(methods)
-    settings: dict[str, Settings] = dict.fromkeys(methods, ())
-    outcomes: dict[str, list[Run | str]] = {name: [] for name in methods}
+    tried: dict[str, list[Trial]] = {name: [] for name in found}
+    chosen: dict[str, float | None] = dict.fromkeys(found)
+    settings: dict[str, Settings] = dict.fromkeys(found, ())
+    outcomes: dict[str, list[Run | str]] = {name: [] for name in found}
     search = functools.partial(rate_search, trials=trials, extend=extend, seed=seeds[0])
     searches = {
         name: search(name, tune, grids.get(name, tried_rates), others=others[name])
-        for name in methods
+        for name in found
     }
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
     interrupted = False
@@ -150,11 +156,11 @@ def compare(
             Executor(execution, plan.directory, advance) as executor,
         ):
             run_searches([*searches.values()], functools.partial(_score, plan, executor, tried))
-            for name in methods:
+            for name in found:
                 if best := best_trial(tried[name]):
                     chosen[name], settings[name] = best.rate, best.settings
                 elif tune == "none":
-                    chosen[name] = own
+                    chosen[name] = learning_rate(found[name].experiment)
             finals = [
                 plan.final(name, rate, seed, settings[name])
                 for name, rate in chosen.items()
@@ -167,11 +173,13 @@ def compare(
     goal = goal.resolve([o for some in outcomes.values() for o in some if isinstance(o, Run)])
     entries = [
         Entry(
-            label=name,
-            family=method.family,
+            label=candidate.label,
+            key=name if candidate.values else "",
+            varied=tuple(candidate.values),
+            family=candidate.method.family,
             rate=chosen[name],
             at_edge=chosen[name] is not None and "rate" in searches[name].edges,
-            varying=shown(settings[name]),
+            varying={**candidate.values, **shown(settings[name])},
             trials=tried[name],
             runs=[o for o in outcomes[name] if not isinstance(o, str)],
             target=goal.value,
@@ -179,7 +187,7 @@ def compare(
             mode=goal.mode,
             error=_reason(chosen[name], tried[name], outcomes[name], interrupted, len(seeds)),
         )
-        for name, method in methods.items()
+        for name, candidate in found.items()
     ]
     comparison = Comparison(
         entries=entries,
@@ -192,8 +200,8 @@ def compare(
         seconds=seconds if seconds is not None else common_seconds(entries),
         interrupted=interrupted,
         notes=[
-            f"{entry.label}: no stable learning rate reached {goal.describe('validation')}; "
-            f"tuned for final {goal.metric} instead"
+            f"{entry.key or entry.label}: no stable learning rate reached "
+            f"{goal.describe('validation')}; tuned for final {goal.metric} instead"
             for entry in entries
             if tune_for == "time"
             and entry.rate is not None

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+import re
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
 from ..exhibits.model import Table
@@ -13,7 +15,7 @@ from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment
 from .entries import Entry as Entry
 from .entries import Trial as Trial
-from .entries import distinct_names, evaluation_at
+from .entries import entry_names, evaluation_at
 from .table import ResultsTable
 from .target import Mode, Target
 from .target import incomplete as incomplete
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from pandas import DataFrame
 
-_RESERVED = ("method", "family", "seed", "rate", "error", "target", "shortfall")
+_RESERVED = ("method", "family", "seed", "rate", "error", "target", "shortfall", "entry", "varied")
 """Columns of comparison.csv that a custom metric of the same name must not replace."""
 
 TuneFor = Literal["final", "time"]
@@ -65,7 +67,7 @@ class Comparison:
         arrived = [e for e in self.entries if e.runs and e.reached == len(e.runs)]
         if arrived:
             fastest = min(arrived, key=lambda entry: entry.mean()["seconds_to_target"])
-            parts.append(f"fastest={fastest.label!r}")
+            parts.append(f"fastest={fastest.key or fastest.label!r}")
         if self.interrupted:
             parts.append("interrupted=True")
         return f"Comparison({', '.join(parts)})"
@@ -98,7 +100,7 @@ class Comparison:
                 "seed": run.description.seed,
                 "rate": entry.rate,
                 "rate_at_edge": entry.at_edge,
-                **entry.varying,
+                **entry.identity,
                 **{f"final_{k}" if k in _RESERVED else k: v for k, v in entry.row(run).items()},
                 **self._at_common_time(run),
                 "error": incomplete(run) or "",
@@ -110,14 +112,22 @@ class Comparison:
         ]
         for entry in self.entries:
             if entry.error and not any(map(incomplete, entry.runs)):
-                rows.append({"method": entry.label, "family": entry.family, "error": entry.error})
+                row = {"method": entry.label, "family": entry.family, "error": entry.error}
+                rows.append({**row, **(entry.identity if entry.key else {})})
         return rows
 
     @property
     def summary(self) -> ResultsTable:
         """The means over seeds, from which all tables take their columns."""
         goal = self.goal if self.has_target else None
-        return ResultsTable(self.entries, self.measure, self.judged_on, goal, self.seconds)
+        counts = Counter(entry.label for entry in self.entries)
+        entries: list[Entry] = []
+        for entry, name in zip(self.entries, entry_names(self.entries), strict=True):
+            if counts[entry.label] > 1 or entry.key:  # Columns show the other settings.
+                call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
+                name = call[0] if call and entry.runs else entry.label
+            entries.append(replace(entry, label=name))
+        return ResultsTable(entries, self.measure, self.judged_on, goal, self.seconds)
 
     def table(self, columns: Sequence[str] | None = None) -> Table:
         """Return one row per method, with a caption. A notebook displays it.
@@ -157,9 +167,12 @@ class Comparison:
     def runs(self) -> dict[str, list[Run]]:
         """The final runs by method. Repeated labels get their distinguishing settings appended."""
         found: dict[str, list[Run]] = {}
-        for name, entry in zip(distinct_names(self.entries), self.entries, strict=True):
+        counts = Counter(entry.label for entry in self.entries)
+        for name, entry in zip(entry_names(self.entries), self.entries, strict=True):
             if entry.runs:
-                found.setdefault(name, []).extend(entry.runs)
+                found.setdefault(name if counts[entry.label] > 1 else entry.label, []).extend(
+                    entry.runs
+                )
         return found
 
     def _at_common_time(self, run: Run) -> dict[str, float]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..experiments.config_diff import differing, settings, shown, within
+from ..experiments.config_diff import differing, shown, within
+from ..experiments.naming import group_runs, settings_of
 from ..experiments.runs import Run, load_run, run_directories
 from ..experiments.saved import held_experiment
 from .kept import kept_of, kept_target
@@ -129,7 +129,7 @@ def _read(where: Path) -> _Saved:
     run = load_run(where)
     if not run.metrics:
         raise ValueError(f"the run in {where} has no evaluations")
-    return _Saved(where=where, run=run, flat={"mode": run.mode} | settings(run.description.config))
+    return _Saved(where=where, run=run, flat=settings_of(run))
 
 
 def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
@@ -152,17 +152,15 @@ def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
 
 def _groups(found: Sequence[_Saved]) -> list[list[_Saved]]:
     """Runs that differ in nothing but their seed, and in what is noted only."""
-    groups: dict[str, list[_Saved]] = {}
-    for saved in found:
-        flat = {k: v for k, v in saved.flat.items() if k not in ("seed", *NOTED)}
-        groups.setdefault(json.dumps(flat, sort_keys=True, default=str), []).append(saved)
-    for group in groups.values():
+    runs = [saved.run for saved in found]
+    groups = [[found[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
+    for group in groups:
         by_seed: dict[int, Path] = {}
         for saved in group:
             twin = by_seed.setdefault(saved.run.description.seed, saved.where)
             if twin is not saved.where and saved.run.mode == "simulated":
                 raise ValueError(f"{twin} and {saved.where} have the same experiment and seed")
-    return list(groups.values())
+    return groups
 
 
 def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
@@ -195,4 +193,6 @@ def _entry(
         mode=goal.mode,
         error=next(filter(None, map(incomplete, runs)), kept and kept.error),
         varying={**(kept.varying if kept else {}), **{n: shown(flat, n) for n in differ}},
+        key=kept.key if kept else "",
+        varied=kept.varied if kept else (),
     )

@@ -5,19 +5,87 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import math
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import product, starmap
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from ..core.method import Method
 from ..experiments.experiment import Experiment
+from ..experiments.naming import RATE, value_label
+from ..experiments.overrides import replaced
 from ..util.labels import label, optimizer_class
 
 Settings = tuple[tuple[str, Any], ...]
 """Names such as "method.local_steps" or "optimizer.momentum", and their values."""
 Space = dict[str, list[Any]]
 MISSING = object()
+_FIXED = {
+    "method": "list each variant as a method, such as 'DPSGD(topology=Complete)'",
+    RATE: "it is tuned, so list its values as rates",
+    "seed": "results are averaged over the seeds, so list its values as seeds",
+    "evaluate_on": "it tunes on the validation set and reports on the test set",
+}
+
+
+class Variant(Protocol):
+    """An experiment, and its value of each varied setting as text."""
+
+    @property
+    def values(self) -> Mapping[str, str]: ...
+    @property
+    def experiment(self) -> Experiment: ...
+
+
+Varying = Mapping[str, Sequence[Any]] | Sequence[Variant]
+
+
+class Candidate(NamedTuple):
+    """A method with one combination of the varied settings. Each is tuned separately."""
+
+    label: str
+    method: Method
+    values: Mapping[str, str]
+    experiment: Experiment
+
+
+def candidates(
+    methods: Mapping[str, Method], experiment: Experiment, varying: Varying
+) -> dict[str, Candidate]:
+    """Return every method with every combination of the varied settings, by a unique name.
+
+    Raises:
+        ValueError: if a setting cannot be varied, or its values are invalid.
+    """
+    names = list(varying if isinstance(varying, Mapping) else varying[0].values)
+    check_varied(names)
+    if isinstance(varying, Mapping):
+        for name, values in varying.items():
+            _require_distinct(name, values)
+        chosen = [tuple(zip(names, row, strict=True)) for row in product(*varying.values())]
+        variants = [(shown(own), replaced(experiment, dict(own))) for own in chosen]
+    else:
+        variants = [(variant.values, variant.experiment) for variant in varying]
+    return {
+        ", ".join([name, *starmap(value_label, values.items())]): Candidate(
+            name, method, values, varied
+        )
+        for name, method in methods.items()
+        for values, varied in variants
+    }
+
+
+def check_varied(names: Iterable[str]) -> None:
+    """Raise ValueError for a setting that a comparison sets itself."""
+    for name in names:
+        if advice := _FIXED.get(name) or _FIXED.get(name.partition(".")[0]):
+            raise ValueError(f"a comparison cannot vary {name}; {advice}")
+
+
+def _require_distinct(setting: str, values: Sequence[Any]) -> None:
+    if not values or len({*map(label, values)}) < len(values):
+        raise ValueError(f"the values of {setting} are {label(values)}; list distinct ones")
 
 
 def current(method: Method, name: str) -> Any:
@@ -41,30 +109,30 @@ def shown(settings: Settings) -> dict[str, str]:
     return {name: label(value) for name, value in settings}
 
 
-def spaces(
-    over: Mapping[str, Sequence[Any]], methods: Mapping[str, Method], experiment: Experiment
-) -> dict[str, Space]:
-    """Return the settings in `over` that apply to each method.
+def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) -> dict[str, Space]:
+    """Return the settings in `over` that apply to each entry.
 
     Raises:
-        ValueError: if one applies to none, or has no values.
+        ValueError: if one applies to none, is also varied, or has no values.
     """
-    optimizer = optimizer_class(experiment.optimizer)
-    arguments = inspect.signature(optimizer).parameters.keys() - {"lr", "params"}
-    found: dict[str, Space] = {name: {} for name in methods}
-    for setting, values in over.items():
+
+    def has(entry: Candidate, setting: str) -> bool:
         head, _, rest = setting.partition(".")
         if head == "method" and rest:
-            having = [n for n, method in methods.items() if current(method, setting) is not MISSING]
-        else:
-            having = [*methods] if head == "optimizer" and rest in arguments else []
-        if not having:
+            return current(entry.method, setting) is not MISSING
+        arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
+        return head == "optimizer" and rest in arguments.keys() - {"lr", "params"}
+
+    found: dict[str, Space] = {name: {} for name in entries}
+    for setting, values in over.items():
+        if any(setting in entry.values for entry in entries.values()):
+            raise ValueError(f"{setting} is both tuned and varied; remove one of them")
+        if not (having := [name for name, entry in entries.items() if has(entry, setting)]):
             raise ValueError(
                 f"cannot tune {setting}; name a setting of a method or the optimizer, such as "
                 "method.local_steps or optimizer.momentum, and give learning rates as rates"
             )
-        if not values or len({*map(label, values)}) < len(values):
-            raise ValueError(f"the values of {setting} are {label(values)}; list distinct ones")
+        _require_distinct(setting, values)
         for name in having:
             found[name][setting] = list(values)
     return found

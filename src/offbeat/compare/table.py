@@ -11,10 +11,11 @@ from ..exhibits.model import NONE, Table
 from ..exhibits.summary import Summary
 from ..experiments.curves import AXES, FRACTIONS, failure, metric_label, own_metrics, recorded
 from ..experiments.description import has_staleness
+from ..experiments.naming import setting_label
 from ..experiments.outcome import shortfall_note
 from ..experiments.runs import Run
 from ..experiments.setting_text import setup_text
-from .entries import Entry, distinct_names, evaluation_at, final_metrics
+from .entries import Entry, entry_names, evaluation_at, final_metrics
 from .target import Target
 
 EDGE = "* at the edge of the grid: a better learning rate may lie outside it"
@@ -75,7 +76,7 @@ class ResultsTable:
         self.varying = list(dict.fromkeys(name for entry in entries for name in entry.varying))
         for name in self.varying:
             self.columns[name] = Column(
-                name, [(e.varying.get(name, NONE), math.nan) for e in entries]
+                setting_label(name), [(e.varying.get(name, NONE), math.nan) for e in entries]
             )
 
     def filled(self, *names: str) -> list[str]:
@@ -114,7 +115,8 @@ class ResultsTable:
     @property
     def setup(self) -> str:
         """The problem, cluster, partition and budget, in sentences."""
-        return setup_text([(run.description, run.mode) for run in self.runs])
+        about = [(run.description, run.mode) for run in self.runs]
+        return setup_text(about, labels=[entry.label for entry in self.entries])
 
     @property
     def seeds_note(self) -> str:
@@ -125,7 +127,9 @@ class ResultsTable:
     @property
     def shortfall_notes(self) -> list[str]:
         """A note for each entry with a run that fell short of what was asked."""
-        named = zip(distinct_names(self.entries), self.entries, strict=True)
+        is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
+        names = entry_names(self.entries) if is_ambiguous else [e.label for e in self.entries]
+        named = zip(names, self.entries, strict=True)
         return [
             note
             for name, entry in named

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ..core.method import Method
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run, load_run
 from ..experiments.serialization import to_config
@@ -19,7 +18,7 @@ from ..grid.storage import read_result, write_result
 from ..grid.tasks import Outcome, Task, TrialTask
 from ..util.labels import file_name, optimizer_class
 from .results import Trial
-from .settings import Settings, changed, shown
+from .settings import Candidate, Settings, changed, shown
 from .target import Target
 
 TRIALS = "trials"
@@ -29,8 +28,7 @@ TRIALS = "trials"
 class Plan:
     """Builds the tasks of a comparison. `timed` selects tuning for the time to the target."""
 
-    methods: Mapping[str, Method]
-    experiment: Experiment
+    entries: Mapping[str, Candidate]
     seeds: Sequence[int]
     goal: Target
     timed: bool
@@ -66,7 +64,7 @@ class Plan:
     def _experiment(
         self, label: str, rate: float, seed: int, split: Any, settings: Settings
     ) -> Experiment:
-        base, method = self.experiment, self.methods[label]
+        base, method = self.entries[label].experiment, self.entries[label].method
         keywords = {**getattr(base.optimizer, "keywords", {}), "lr": rate}
         for name, value in settings:
             head, _, path = name.partition(".")

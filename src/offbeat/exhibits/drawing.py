@@ -199,7 +199,9 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         (handle[0] if isinstance(handle, tuple) else handle).set_gid("series")
         if name:
             handles[name] = handle
-        _mark_events(axes, series, style, keys)
+        places = dict(zip((mark.x for mark in marks), x, strict=True))
+        # A marker would hide a cross.
+        _mark_events(axes, series, style, keys, places, rings=chart.kind != "curve")
         if len(missing := x[np.isnan(y) | partial]) and chart.kind != "curve":
             top = np.full(len(missing), 1.03 + 0.04 * failed)
             above = axes.get_xaxis_transform()
@@ -216,10 +218,16 @@ def _line(style: Style) -> dict[str, Any]:
     return {"color": style.color, "linestyle": (0, style.dashes) if style.dashes else "-"}
 
 
-def _mark_events(axes: Axes, series: Series, style: Style, keys: Handles) -> None:
+def _mark_events(
+    axes: Axes, series: Series, style: Style, keys: Handles, places: dict[Any, Any], *, rings: bool
+) -> None:
     for event in series.events:
-        axes.plot(event.x, event.mean, "x", color=style.color, ms=6, mew=1.5, clip_on=False)
-        keys[event.note] = Line2D([], [], ls="", marker="x", color=GREY, ms=6, mew=1.5)
+        look: Any = {"marker": "x", "ms": 6, "mew": 1.5, "ls": ""}
+        look |= {"marker": "o", "ms": 9, "mew": 0.8, "mfc": "none"} if rings else {}
+        axes.plot(
+            places.get(event.x, event.x), event.mean, color=style.color, clip_on=False, **look
+        )
+        keys[event.note] = Line2D([], [], color=GREY, **look)
 
 
 def _scale(axes: Axes, chart: Chart, panel: Panel, room: int) -> None:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from .model import Chart, Series, position_text
+from .model import Chart, Exhibits, Mark, Series, Table, position_text
 
 Scale = Literal["linear", "log"]
 Labels = Mapping[str, str] | Sequence[str]
@@ -51,10 +52,18 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     """Return the new name of each series. Raises ValueError if `labels` does not fit them."""
     labels = [labels] if isinstance(labels, str) else labels or {}
     if not isinstance(labels, Mapping):
+        heads = list(dict.fromkeys(name.partition(", ")[0] for name in names))
+        if len(labels) == len(heads) < len(names):  # Such as LARS and LAMB over batch sizes.
+            new = dict(zip(heads, labels, strict=True))
+            labels = [_renamed(name, new) for name in names]
         if len(labels) != len(names):
             listed = "; ".join(names) or "the only series"
             raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
         labels = dict(zip(names, labels, strict=True))
+    # A sweep's series can also be given as a setting, such as "cluster.workers=4".
+    for old in (old for old in labels.keys() - set(names) if "=" in old):
+        found = [n for n in names if f" {n}".endswith(f" {old.partition('=')[2]}")]
+        labels = {(found or [k])[0] if k == old else k: new for k, new in labels.items()}
     for name in labels.keys() - set(names):
         raise ValueError(f"no series is named {name!r}; choose from {'; '.join(names)}")
     renamed = {name: str(labels.get(name, name)) for name in names}
@@ -63,20 +72,46 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     return renamed
 
 
-def relabeled(chart: Chart, labels: Labels | None) -> Chart:
-    """Return the chart with its series renamed, or the categories of a single unnamed series."""
-    if not labels:
-        return chart
-    old = list(map(position_text, chart.names))
+def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
+    """Rename the series of the first chart, or its categories, in every chart and table."""
+    first = next((chart for chart in exhibits.charts.values() if not chart.is_map), None)
+    if not labels or first is None:
+        return exhibits
+    old = list(map(position_text, first.names))
     is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
     if old == [""] and not is_single:  # A single label names the series.
-        old = [x for x in chart.panels[0].positions if isinstance(x, str)] or old
+        old = [x for x in first.panels[0].positions if isinstance(x, str)] or old
     names = renaming(old, labels)
+    # Charts against a numeric setting have only the first part of such names.
+    names = {o.partition(", ")[0]: n.partition(", ")[0] for o, n in names.items()} | names
 
-    def renamed(series: Series) -> Series:
-        if (name := position_text(series.name)) in names:
-            return replace(series, name=names[name])
-        return replace(series, marks=[replace(m, x=names.get(str(m.x), m.x)) for m in series.marks])
+    def text(value: str) -> str:
+        return value and _renamed(value, names)
 
-    panels = [replace(panel, series=list(map(renamed, panel.series))) for panel in chart.panels]
-    return replace(chart, panels=panels)
+    def marks(found: list[Mark]) -> list[Mark]:
+        return [replace(m, x=text(m.x)) if isinstance(m.x, str) else m for m in found]
+
+    def series(one: Series) -> Series:
+        name = names.get(position_text(one.name), one.name)
+        return replace(one, name=name, marks=marks(one.marks), events=marks(one.events))
+
+    def chart(one: Chart) -> Chart:
+        panels = [replace(panel, series=list(map(series, panel.series))) for panel in one.panels]
+        title = text(one.title) if one.is_map else one.title
+        title = re.sub(r"(?<=^From ).*(?= \(0\))", lambda start: text(start[0]), title)
+        return replace(one, title=title, panels=one.panels if one.is_map else panels)
+
+    def table(one: Table) -> Table:
+        rows = [[*map(text, row[: one.stub]), *row[one.stub :]] for row in one.rows]
+        return replace(one, head=list(map(text, one.head)), rows=rows)
+
+    charts = {name: chart(one) for name, one in exhibits.charts.items()}
+    return replace(
+        exhibits, charts=charts, tables={k: table(t) for k, t in exhibits.tables.items()}
+    )
+
+
+def _renamed(text: str, names: Mapping[str, str]) -> str:
+    """Replace a name that is the whole text, or precedes its settings."""
+    head, comma, rest = text.partition(", ")
+    return names.get(text, names.get(head, head) + comma + rest)

@@ -81,7 +81,7 @@ class Series:
 
     Args:
         note: follows the name in the legend.
-        events: crosses on the line, each explained by its note.
+        events: crosses on a curve, or rings around marks, each explained by its note.
     """
 
     name: Position
@@ -100,6 +100,7 @@ class Panel:
 
     Args:
         percent: whether the values are fractions that are labeled as percentages.
+        ceiling: the largest value that the quantity can have, which bands do not exceed.
         references: the heights of dashed horizontal lines, by name.
     """
 
@@ -109,6 +110,7 @@ class Panel:
     log: bool = False
     group: str = ""
     percent: bool = False
+    ceiling: float | None = None
     limits: tuple[float, float] | None = None
     references: dict[str, float] = field(default_factory=dict[str, float])
 
@@ -124,10 +126,11 @@ class Panel:
     def _bounds(self) -> tuple[float, float]:
         values = [v for series in self.series for mark in series.marks for v in mark.values]
         low = -math.inf if any(value < 0 for value in values) else 0
-        return low, 1 if self.percent and not any(value > 1 for value in values) else math.inf
+        high = self.ceiling or (1 if self.percent else math.inf)
+        return low, math.inf if any(value > high for value in values) else high
 
     def band(self, mark: Mark) -> tuple[float, float]:
-        """Return the edges of a mark's band, cut at 0 and 100% if no value is beyond."""
+        """Return the edges of a mark's band, cut at 0 and at the ceiling if no value is beyond."""
         low, high = self._bounds
         return max(mark.band[0], low), min(mark.band[1], high)
 

@@ -10,7 +10,7 @@ from ..exhibits.look import Look
 from ..exhibits.model import Chart, Mark, Panel, Series
 from ..exhibits.summary import Summary
 from .description import SCRIPT_SPLIT
-from .metrics import Metrics, higher_is_better
+from .metrics import Metrics, ceiling_of, higher_is_better
 from .outcome import History, tally
 
 if TYPE_CHECKING:
@@ -119,6 +119,7 @@ def curve_chart(
             series=series,
             log=log,
             percent=all(name in FRACTIONS for name in names),
+            ceiling=ceiling_of(names[0]),
             limits=limits,
             references={"target": targets[marked[0]]} if marked else {},
         )

@@ -186,6 +186,14 @@ def _non_default(config: Config) -> Config:
     }
 
 
+def default_of(flat: Mapping[str, Any], name: str) -> Any:
+    """Return the default of a built-in setting that a run's dotted settings omit, or None."""
+    owner, _, key = name.rpartition(".")
+    made = _builtin({"class_path": flat.get(owner)}) if owner else Experiment
+    found = inspect.signature(made).parameters.get(key) if made else None
+    return found.default if found and isinstance(found.default, int | float) else None
+
+
 def config_name(config: Any) -> str:
     """Return the name of the class or function that a setting selects."""
     return re.split(r"[.:]", config["class_path"] if isinstance(config, dict) else config)[-1]

@@ -92,6 +92,12 @@ _MAXIMIZED = re.compile(
 )
 
 
+def ceiling_of(name: str) -> float | None:
+    """Return 1 for a metric such as accuracy, F1 or R2, judging by its name, and otherwise None."""
+    is_fraction = higher_is_better(name) and not re.search("bleu|chrf|psnr|reward", name.lower())
+    return 1 if is_fraction else None
+
+
 def higher_is_better(name: str) -> bool:
     """Return whether a metric should be maximized, judging by the words in its name.
 

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Collection, Sequence
 from pathlib import PurePath
 
+from .config import DEFAULTS
 from .config_diff import settings
-from .description import Description, config_label, config_name
+from .description import Description, config_label, config_name, default_of
+
+_LIMITS = {
+    "epochs": ("number of epochs", "{:,.10g} epochs"),
+    "samples": ("number of samples", "{:,.10g} samples"),
+    "seconds": ("time", "{:,.10g} seconds"),
+    "accuracy": ("accuracy", "accuracy {:g}"),
+    "train_loss": ("training loss", "training loss {:g}"),
+}
 
 
 def problem_name(about: Description) -> str:
@@ -21,26 +32,48 @@ def problem_name(about: Description) -> str:
     return about.problem
 
 
-def setup_text(runs: Sequence[tuple[Description, str]], swept: Collection[str] = ()) -> str:
+def setup_text(
+    runs: Sequence[tuple[Description, str]],
+    swept: Collection[str] = (),
+    labels: Collection[str] = (),
+) -> str:
     """Name the problem, cluster, partition and budget of runs, each given with its mode.
 
     Args:
         swept: settings that vary although `runs` does not show it. Their sentences are left out.
             A sweep's text also names the method, which its tables do not.
+        labels: the names that the reader sees. If they omit the only method, the text names it.
     """
-    is_varied = any(name.startswith("method.") for name in swept)
+    methods = {about.method for about, _ in runs}
+    is_omitted = len(methods) == 1 and any(min(methods) not in name for name in labels)
+    is_varied = len({a.label for a, _ in runs}) > 1 or any(n.startswith("method.") for n in swept)
     parts = {
-        "method": [about.method if is_varied else about.label for about, _ in runs if swept],
+        "method": [
+            about.method if is_varied else about.label for about, _ in runs if swept or is_omitted
+        ],
         "problem": [problem_name(about) for about, _ in runs],
         "cluster": [_cluster(about, mode == "simulated") for about, mode in runs],
         "partition": [_partition(about) for about, _ in runs],
-        "budget": [_budget(about) for about, _ in runs],
+        "budget": [_budget(about, swept) for about, _ in runs],
     }
     for name in swept:
-        if not name.startswith(("problem.", "method.")):
+        if not name.startswith(("problem.", "method.", "budget.")):
             parts.pop("cluster" if name == "workers" else name.partition(".")[0], None)
     known = {name: " or ".join(filter(None, dict.fromkeys(texts))) for name, texts in parts.items()}
     return " ".join(f"{name.capitalize()}: {text}." for name, text in known.items() if text)
+
+
+def rates_text(runs: Sequence[Description]) -> str:
+    """Give the learning rate of each optimizer, and say if it is only the default."""
+    found: dict[str, None] = {}
+    for about in runs:
+        name, rate = config_name(about.config["optimizer"]), about.learning_rate
+        default = default_of(settings(about.config), "optimizer.lr")
+        is_default = rate == (
+            DEFAULTS["optimizer"]["init_args"]["lr"] if name == "SGD" else default
+        )
+        found[f"{rate:g} for {name}" + " (untuned default)" * is_default] = None
+    return f"Learning rate: {', '.join(found)}." * all(math.isfinite(a.learning_rate) for a in runs)
 
 
 def _cluster(about: Description, simulated: bool) -> str:
@@ -71,10 +104,12 @@ def _partition(about: Description) -> str:
     return config_label(partition) if partition else ""
 
 
-def _budget(about: Description) -> str:
+def _budget(about: Description, swept: Collection[str]) -> str:
     budget = about.config.get("budget") or {}
-    units = [unit for unit in ("epochs", "samples", "seconds") if budget.get(unit)]
-    limits = [f"{budget[unit]:,.10g} {unit}" for unit in units]
-    limits += [f"{100 * value:g}% accuracy"] if (value := budget.get("accuracy")) else []
-    limits += [f"training loss {value:g}"] if (value := budget.get("train_loss")) else []
-    return " or ".join(limits) + ", whichever comes first" * (len(limits) > 1)
+    limits = [
+        f"the swept {metric}" if f"budget.{name}" in swept else form.format(value)
+        for name, (metric, form) in _LIMITS.items()
+        if (value := budget.get(name))
+    ]
+    text = re.sub(r"^1 epochs", "1 epoch", " or ".join(limits))
+    return text + ", whichever comes first" * (len(limits) > 1)

@@ -23,7 +23,7 @@ from ..exhibits.palette import VERMILION
 from ..experiments.curves import recorded
 from ..experiments.runs import Run
 from ..util.labels import file_name
-from .runs.curves import chart_of
+from .runs.curves import chart_of, final_exhibits
 from .runs.ranking import Ranking, rankings
 
 COMPUTING, WAITING, TRANSFERRING = "#56A0D3", "#E4E4E4", VERMILION
@@ -42,8 +42,14 @@ def plot_run(run: Run, directory: Path | str) -> list[Path]:
 def plot_comparison(comparison: Comparison, directory: Path | str) -> list[Path]:
     """Write the metric plot and timeline.png for all methods that have a result."""
     firsts = {label: several[0] for label, several in comparison.runs.items()}
-    curves = _save_metric(rankings(comparison)[0], directory, comparison.measure)
-    return [curves, plot_timelines(firsts, directory)]
+    ranking = rankings(comparison)[0]
+    paths = [
+        _save_metric(ranking, directory, comparison.measure),
+        plot_timelines(firsts, directory),
+    ]
+    for name, chart in final_exhibits(ranking, [comparison.measure]).charts.items():
+        paths.append(save_figure(draw(chart), Path(directory, f"{file_name(name)}.png")))
+    return paths
 
 
 def plot_metric(

@@ -19,7 +19,7 @@ from ..sweep.execute import MANIFEST as SWEEP
 from ..util.files import whole
 from ..util.labels import file_name
 from .plots import timeline_figure
-from .runs.curves import chart_of, default_figures
+from .runs.curves import chart_of, default_figures, final_exhibits
 from .runs.ranking import CHOSEN, MISSED, Ranking, rankings
 from .sweep import sweep_exhibits
 
@@ -166,8 +166,7 @@ def _selected(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] 
         for name, table in exhibits.tables.items()
         if not columns or set(columns) & set(table.keys)
     }
-    charts = {name: relabeled(chart, labels) for name, chart in exhibits.charts.items()}
-    return replace(exhibits, charts=charts, tables=tables)
+    return relabeled(replace(exhibits, tables=tables), labels)
 
 
 def _run_exhibits(
@@ -181,6 +180,9 @@ def _run_exhibits(
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
         notes = [CHOSEN] * ranking.is_chosen + [n for n in ranking.notes if MISSED not in n]
         tables[f"results{suffix}"] = ranking.table.table(columns, notes)
+        finals = final_exhibits(ranking, [text for text in metrics or () if "+" not in text])
+        charts |= {name + suffix: chart for name, chart in finals.charts.items()}
+        tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
     problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in found)
     answer = " ".join(ranking.answer for ranking in found)
     return Exhibits(charts, tables, f"Results on {' and '.join(problems)}", answer)

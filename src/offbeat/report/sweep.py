@@ -10,24 +10,27 @@ from pathlib import Path
 from ..exhibits.model import Exhibits
 from ..experiments.description import describe_saved
 from ..experiments.parsing.config_file import read_settings
-from ..experiments.setting_text import setup_text
 from ..grid.manifest import read_flat
+from ..grid.storage import CELLS
 from ..sweep import Row, Rows
 from ..sweep.execute import MANIFEST
+from ..sweep.results import MEASURED, OTHERS, completed
 from ..textio.csv_output import read_rows
-
-_NUMBERS = ("accuracy", "loss", "seconds", "staleness_mean", "bytes")
 
 
 def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exhibits:
     """Return the charts and pivot tables of the sweep in `directory`."""
     manifest = read_flat(directory / MANIFEST)
     over = {k.removeprefix("over."): v for k, v in manifest.items() if k.startswith("over.")}
-    rows = Rows(_read_rows(directory / "sweep.csv", over))
+    cells = directory / CELLS
+    rows = Rows(
+        completed(row, cells / row.cell) for row in _read_rows(directory / "sweep.csv", over)
+    )
     rows.split = manifest.get("experiment.evaluate_on", "test")
     with suppress(KeyError, TypeError, ValueError):  # The tables do not depend on the cells.
-        about = describe_saved(read_settings(min(directory.glob("cells/*/experiment.yaml"))), None)
-        rows.setup = setup_text([(about, "simulated")], over)
+        rows.describe(
+            lambda r: describe_saved(read_settings(cells / r.cell / "experiment.yaml"), None)
+        )
     return rows.exhibits(metrics)
 
 
@@ -39,8 +42,11 @@ def _read_rows(path: Path, over: dict[str, list[str]]) -> list[Row]:
             Row(
                 cell=row["cell"],
                 values={name: row[name] for name in over},
-                **{name: float(row.get(name) or "nan") for name in _NUMBERS},
+                **{name: float(row.get(name) or "nan") for name in MEASURED},
                 extra=_own_metrics(row),
+                others={name: float(row.get(name) or "nan") for name in OTHERS},
+                stop=row.get("stop") or "",
+                shortfall=row.get("shortfall") or "",
                 error=row["error"] or None,
             )
             for row in read_rows(path, ["cell", "accuracy", "loss", "error", *over])
@@ -59,4 +65,4 @@ def _own_metrics(row: dict[str, str]) -> dict[str, float]:
     for name in list(row)[list(row).index("error") + 1 :]:
         with suppress(ValueError):
             found[name.removeprefix("metric.")] = float(row[name])
-    return found
+    return {name: value for name, value in found.items() if name not in OTHERS}

@@ -10,7 +10,7 @@ from rich.table import Table
 
 from ..compare import Comparison, Entry, Trial
 from ..compare.directory import write_csv as write_csv
-from ..compare.entries import distinct_names
+from ..compare.entries import entry_names
 from ..compare.settings import shown
 from ..compare.table import EDGE
 from ..compare.target import MODES
@@ -24,7 +24,8 @@ _FAILURE = re.compile(r"(\d+ of \d+ )?(failed|interrupted|diverged|seeds|not rea
 
 def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
     """Return one row per method, split into as few tables as fit in `width`."""
-    entries, table = comparison.entries, comparison.summary
+    table = comparison.summary
+    entries = table.entries
     head = [Column(title="method", cells=[escape(entry.label) for entry in entries])]
     head += [
         Column(
@@ -62,7 +63,7 @@ def footnotes(comparison: Comparison) -> list[str]:
         notes.append(table.ended_note)
     if comparison.has_target:
         goal = comparison.goal.describe(comparison.judged_on)
-        named = list(zip(distinct_names(entries), entries, strict=True))
+        named = list(zip(entry_names(entries), entries, strict=True))
         join = ("; " if any(", " in name for name, _ in named) else ", ").join
         if never := join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
@@ -81,7 +82,7 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
     notes: list[str] = []
     if any(entry.at_edge for entry in entries):
         notes.append(f"{EDGE}; widen --rates, or continue a grid with --extend 3")
-    named = list(zip(distinct_names(entries), entries, strict=True))
+    named = list(zip(entry_names(entries), entries, strict=True))
     notes += [f"{name}: {entry.error}" for name, entry in named if entry.error]
     for name, entry in named:
         if stopped := [trial for trial in entry.trials if is_stopped(trial.error)]:

@@ -72,17 +72,17 @@ def check_size(over: Mapping[str, Sequence[Any]]) -> None:
         )
 
 
-def check_over(labels: Mapping[str, Sequence[str]]) -> None:
+def check_over(labels: Mapping[str, Sequence[str]], option: str = "--over") -> None:
     """Raise ValueError if there are no settings, no values, duplicates or too many cells."""
     if not labels:
         raise ValueError("no settings to sweep: pass --over FIELD=VALUE,VALUE")
     check_size(labels)
     for name, values in labels.items():
         if not values:
-            raise ValueError(f"--over {name} has no values")
+            raise ValueError(f"{option} {name} has no values")
         twice = next((value for value, count in Counter(values).items() if count > 1), None)
         if twice is not None:
-            raise ValueError(f"--over {name} lists {twice} twice")
+            raise ValueError(f"{option} {name} lists {twice} twice")
 
 
 def check_cells(cells: Sequence[Cell]) -> list[Cell]:

@@ -11,9 +11,7 @@ from typing import Any
 
 from ..experiments.description import describe
 from ..experiments.experiment import Experiment
-from ..experiments.runs import Run, read_metrics
 from ..experiments.serialization import to_config
-from ..experiments.setting_text import setup_text
 from ..grid.backends import Backend
 from ..grid.executor import Execution, Executor
 from ..grid.manifest import changed_settings, claimed, read_flat, with_saved_data_version
@@ -22,7 +20,7 @@ from ..grid.tasks import Outcome, TrialTask
 from ..textio import yaml12
 from ..util.progress import count_runs
 from .cells import Cell, grid
-from .results import Row, columns_of, write_csv
+from .results import MEASURED, Row, columns_of, completed, results_of, write_csv
 from .rows import Rows
 
 MANIFEST = "sweep.yaml"
@@ -117,8 +115,8 @@ def run_cells(
         results = dict(executor.run_trials(tasks))
         rows = Rows(results[task] for task in tasks)
         write_csv(rows, directory / "sweep.csv")
-    about = describe(cells[0].experiment)
-    rows.split, rows.setup = about.evaluate_on, setup_text([(about, "simulated")], over)
+    by_name = {cell.name: cell for cell in cells}
+    rows.describe(lambda row: describe(by_name[row.cell].experiment))
     return rows
 
 
@@ -161,10 +159,7 @@ class _CellTask(TrialTask[Row]):
                 "cell, or choose another directory"
             )
         try:
-            stored = json.loads(path.read_bytes())
-            if "extra" not in stored and (folder / "metrics.csv").is_file():  # Saved by 0.2.0.
-                stored["extra"] = read_metrics(folder / "metrics.csv")[-1].extra
-            return self._row(stored)
+            return completed(self._row(json.loads(path.read_bytes())), folder)
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             text = " ".join(str(error).split())
             raise ValueError(f"cannot read {path}: {text}; delete its folder") from error
@@ -176,8 +171,9 @@ class _CellTask(TrialTask[Row]):
             text = yaml12.dump(to_config(self.experiment))
             (folder / "experiment.yaml").write_text(text, encoding="utf-8")
         else:
-            stored = {"measured": _measured(run), "error": run.error}
-            stored["extra"] = _finite(run.metrics[-1].extra)
+            stored = results_of(run)
+            stored["measured"] = {name: stored.pop(name) for name in MEASURED}
+            stored |= {part: _finite(stored[part]) for part in ("measured", "extra", "others")}
             run.save(folder)
             if self.light:
                 (folder / "trace.npz").unlink()
@@ -191,27 +187,20 @@ class _CellTask(TrialTask[Row]):
         return math.nan if result.error else result.loss
 
     def _row(self, stored: Mapping[str, Any]) -> Row:
-        measured, extra = (
+        measured, extra, others = (
             {name: math.nan if value is None else value for name, value in part.items()}
-            for part in (stored["measured"], stored.get("extra", {}))
+            for part in (stored["measured"], stored.get("extra", {}), stored.get("others", {}))
         )
         return Row(
-            cell=self.name, values=self.values, error=stored["error"], extra=extra, **measured
+            cell=self.name,
+            values=self.values,
+            error=stored["error"],
+            extra=extra,
+            others=others,
+            stop=stored.get("stop", ""),
+            shortfall=stored.get("shortfall", ""),
+            **measured,
         )
-
-
-def _measured(run: Run) -> dict[str, float | None]:
-    last, stale = run.metrics[-1], run.staleness
-    measured = {
-        "accuracy": last.accuracy,
-        "loss": last.loss,
-        "seconds": run.seconds,
-        "samples": last.samples,
-        "staleness_mean": float(stale.mean()) if len(stale) else 0.0,
-        "staleness_max": int(stale.max()) if len(stale) else 0,
-        "bytes": last.bytes,
-    }
-    return _finite(measured)
 
 
 def _finite(values: Mapping[str, float]) -> dict[str, float | None]:

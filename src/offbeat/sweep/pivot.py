@@ -83,6 +83,11 @@ def text_of(group: Group | None, measure: str) -> str:
     """Format a group's mean and standard deviation, or its number of failed runs."""
     if group is None:
         return ""
+    short = f", {group.shortfall}" if group.shortfall and not group.failed else ""
+    return _value_text(group, measure) + short
+
+
+def _value_text(group: Group, measure: str) -> str:
     if group.failed:
         errors = [row.error for row in group.rows if row.error is not None]
         if all(map(is_stopped, errors)):

@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from ..exhibits.summary import Summary
+from ..experiments.metrics import COLUMNS
+from ..experiments.outcome import stop_text, tally
+from ..experiments.runs import Run, load_run, read_metrics
 from ..textio.csv_output import write_rows
 from .cells import Cell
 
 SEED = "seed"
+MEASURED = ("accuracy", "loss", "seconds", "samples", "staleness_mean", "staleness_max", "bytes")
+OTHERS = tuple(name for name in COLUMNS if name not in MEASURED)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,6 +31,9 @@ class Row:
         bytes: bytes sent by all nodes.
         error: the error message, if the run failed.
         extra: the problem's own metrics, such as r2 or perplexity.
+        others: the remaining columns of metrics.csv, such as train_loss.
+        stop: the reason for stopping, in words.
+        shortfall: the label of `Run.shortfall`, or "".
     """
 
     cell: str
@@ -37,6 +47,14 @@ class Row:
     bytes: float = math.nan
     error: str | None = None
     extra: Mapping[str, float] = field(default_factory=dict[str, float])
+    others: Mapping[str, float] = field(default_factory=dict[str, float])
+    stop: str = ""
+    shortfall: str = ""
+
+    def get(self, metric: str) -> float:
+        """Return the final value of any metric, or NaN."""
+        own = getattr(self, metric) if metric in MEASURED else self.others.get(metric, math.nan)
+        return self.extra.get(metric, own)
 
     @property
     def measured(self) -> float:
@@ -55,6 +73,11 @@ class Group:
         return sum(row.error is not None for row in self.rows)
 
     @property
+    def shortfall(self) -> str:
+        """A phrase such as "2 of 3 missed the target", or "" if no run fell short."""
+        return tally([row.shortfall for row in self.rows])
+
+    @property
     def mean(self) -> float:
         return Summary(row.measured for row in self.rows).mean
 
@@ -62,6 +85,34 @@ class Group:
     def spread(self) -> float:
         """The sample standard deviation, or NaN for a single row."""
         return Summary(row.measured for row in self.rows).deviation
+
+
+def results_of(run: Run) -> dict[str, Any]:
+    """Return the fields of `Row` that a run determines."""
+    last, stale = run.metrics[-1], run.staleness
+    return {
+        **{name: last[name] for name in MEASURED if name in COLUMNS},
+        "seconds": run.seconds,
+        "staleness_mean": float(stale.mean()) if len(stale) else 0.0,
+        "staleness_max": int(stale.max()) if len(stale) else 0,
+        "error": run.error,
+        "extra": last.extra,
+        "others": {name: last[name] for name in OTHERS},
+        "stop": stop_text(run),
+        "shortfall": run.shortfall.label if run.shortfall else "",
+    }
+
+
+def completed(row: Row, folder: Path) -> Row:
+    """Add what a cell that was saved by an earlier release has only in its run directory."""
+    if row.stop or not (folder / "metrics.csv").is_file():
+        return row
+    last = read_metrics(folder / "metrics.csv")[-1]
+    row = replace(row, extra=row.extra or last.extra, others={name: last[name] for name in OTHERS})
+    with suppress(ValueError):  # A light cell cannot be loaded.
+        found = results_of(load_run(folder))
+        return replace(row, stop=found["stop"], shortfall=found["shortfall"])
+    return row
 
 
 def columns_of(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
@@ -77,16 +128,20 @@ def write_csv(rows: Sequence[Row], path: Path | str) -> None:
 
 def csv_table(rows: Sequence[Row]) -> tuple[list[str], list[list[object]]]:
     """Return the column names and rows of sweep.csv."""
-    measured = [f.name for f in fields(Row) if f.name not in ("cell", "values", "extra")]
+    measured = [*MEASURED, "error"]
     extra = list(dict.fromkeys(name for row in rows for name in row.extra))
     names = ["cell", *rows[0].values, *measured]
-    names += [f"metric.{name}" if name in names else name for name in extra]
-    return names, [
+    last = [*OTHERS, "stop", "shortfall"]
+    names += [f"metric.{name}" if name in (*names, *last) else name for name in extra]
+    return [*names, *last], [
         [
             row.cell,
             *row.values.values(),
             *(getattr(row, name) for name in measured),
             *(row.extra.get(name, math.nan) for name in extra),
+            *map(row.get, OTHERS),
+            row.stop,
+            row.shortfall,
         ]
         for row in rows
     ]

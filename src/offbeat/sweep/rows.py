@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from itertools import starmap
 from typing import TYPE_CHECKING
 
-from ..exhibits.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
-from ..experiments.curves import metric_label
+from ..exhibits.model import Chart, Exhibits, Mark, Panel, Series, Table
+from ..experiments.config_diff import within
+from ..experiments.curves import FRACTIONS, metric_label
+from ..experiments.description import Description
+from ..experiments.metrics import ceiling_of
+from ..experiments.naming import RATE, setting_label, value_label
+from ..experiments.setting_text import rates_text, setup_text
 from .pivot import Pivot, measure_of, pivot, text_of
-from .results import SEED, Row, csv_table
+from .results import MEASURED, OTHERS, SEED, Group, Row, columns_of, csv_table
 
 if TYPE_CHECKING:
     from pandas import DataFrame
@@ -22,10 +29,26 @@ class Rows(list[Row]):
     Attributes:
         split: the data split that the cells were evaluated on.
         setup: sentences that name the method, problem, cluster, partition and budget.
+        rates: the last of them, which gives the learning rates unless they are swept.
     """
 
     split = ""
     setup = ""
+    rates = ""
+
+    def describe(self, read: Callable[[Row], Description]) -> None:
+        """Set the attributes, given a function that returns the settings of a cell."""
+        swept = list(self[0].values)
+        unlike = {tuple(v for k, v in r.values.items() if within(k, "optimizer")): r for r in self}
+        about = list(map(read, unlike.values()))
+        self.split, self.rates = about[0].evaluate_on, "" if RATE in swept else rates_text(about)
+        self.setup = f"{setup_text([(about[0], 'simulated')], swept)} {self.rates}".strip()
+
+    @property
+    def shortfall(self) -> str:
+        """A sentence that counts the runs that fell short, or ""."""
+        counts = Group(rows=self).shortfall
+        return counts and f"The results include runs that fell short: {counts}."
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per cell, with the columns of sweep.csv. Swept values are text."""
@@ -43,58 +66,67 @@ class Rows(list[Row]):
             ValueError: if a metric was not recorded.
         """
         main, extras = measure_of(self), [name for row in self for name in row.extra]
-        known = dict.fromkeys([main, "loss", *extras, "seconds", "staleness_mean", "bytes"])
+        names = [
+            name for name in (*MEASURED, *OTHERS) if not all(math.isnan(r.get(name)) for r in self)
+        ]
+        known = dict.fromkeys([main, "loss", *extras, *names])
         for name in set(metrics or ()) - known.keys():
             raise ValueError(f"{name!r} was not recorded; choose from {', '.join(known)}")
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
         for metric in metrics or dict.fromkeys([main, "loss", *extras]):
-            # A pivot shows `loss` for rows without an accuracy.
-            rows = [replace(r, accuracy=math.nan, loss=_value(r, metric)) for r in self]
-            pivots = pivot(self if metric == "accuracy" else rows)
             stem = "sweep" if metric == main else f"sweep-{metric}"
-            charts[stem] = self._chart(pivots, metric)
-            for k, found in enumerate(pivots if metrics or metric == main else (), 1):
-                tables[stem + f"-{k}" * (len(pivots) > 1)] = self._table(found, metric)
-        swept = [name for name in self[0].values if name != SEED]
+            charts[stem] = self.chart(metric)
+            tables |= self.tables(metric, stem) if metrics or metric == main else {}
+        swept = [setting_label(name) for name in self[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}")
+
+    @property
+    def axis(self) -> str | None:
+        """The first swept setting other than the seed that has several values, all numbers."""
+        over = columns_of(self).items()
+        return next((n for n, v in over if n != SEED and v[1:] and _numbers(v)), None)
 
     def _repr_html_(self) -> str | None:
         return "".join(table.html() for table in self.exhibits().tables.values()) if self else None
 
-    def _quantity(self, metric: str) -> str:
-        return metric_label(metric, self.split) + " (%)" * (metric == "accuracy")
+    def tables(self, metric: str, stem: str) -> dict[str, Table]:
+        """Return the pivot tables of a metric, by the names of their files."""
+        pivots, tables = self._pivots(metric), dict[str, Table]()
+        measure = "accuracy" if metric in FRACTIONS else "loss"
+        for k, found in enumerate(pivots, 1):
+            columns = [_column(found, v) or metric_label(metric) for v in found.column_values]
+            rows = [
+                [row] + [text_of(found.groups.get((row, v)), measure) for v in found.column_values]
+                for row in found.row_values
+            ]
+            rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
+            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed(found)]))
+            table = Table(title, [setting_label(found.rows), *columns], rows, self._caption(found))
+            tables[stem + f"-{k}" * (len(pivots) > 1)] = table
+        return tables
 
-    def _caption(self, found: Pivot) -> str:
-        seeds = max(len(group.rows) for group in found.groups.values())
-        spread = f" Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
-        return (self.setup + spread).strip()
-
-    def _table(self, found: Pivot, metric: str) -> Table:
-        head = [found.rows, *(_column(found, value) or metric for value in found.column_values)]
-        measure = "accuracy" if metric == "accuracy" else "loss"
-        rows = [
-            [row] + [text_of(found.groups.get((row, v)), measure) for v in found.column_values]
-            for row in found.row_values
-        ]
-        rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
-        title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed(found)]))
-        return Table(title, head, rows, self._caption(found))
-
-    def _chart(self, pivots: Sequence[Pivot], metric: str) -> Chart:
+    def chart(self, metric: str) -> Chart:
+        """Return the final values of a metric against `axis`, or else the first swept setting."""
+        pivots, scale = self._pivots(metric), 100 if metric in FRACTIONS else 1
         panels = [
-            Panel(title=_fixed(found), y=self._quantity(metric), series=_series(found, metric))
+            Panel(
+                title=_fixed(found),
+                y=self._quantity(metric),
+                series=[_series(found, column, scale) for column in found.column_values],
+                ceiling=scale if ceiling_of(metric) else None,
+            )
             for found in pivots
         ]
         means = [
             m.mean for p in panels for s in p.series for m in s.marks if not math.isnan(m.mean)
         ]
-        if metric != "accuracy" and max(means, default=0) > 50 * min(means, default=0) > 0:
+        if scale == 1 and max(means, default=0) > 50 * min(means, default=0) > 0:
             panels = [replace(panel, log=True) for panel in panels]
-        numbers = [x for x in _positions(pivots[0]) if not isinstance(x, str)]
+        numbers = _numbers(pivots[0].row_values)
         return Chart(
             kind="line" if numbers else "bar",
-            x=pivots[0].rows,
+            x=setting_label(pivots[0].rows),
             panels=panels,
             log=len(numbers) > 2 and max(numbers) >= 8 * min(numbers) > 0,
             discrete=True,
@@ -102,38 +134,47 @@ class Rows(list[Row]):
             caption=self._caption(pivots[0]),
         )
 
+    def _pivots(self, metric: str) -> list[Pivot]:
+        """A pivot shows `accuracy` as a percentage, or else `loss`, so the metric replaces one."""
+        if metric in FRACTIONS:
+            return pivot([replace(row, accuracy=row.get(metric)) for row in self], self.axis)
+        return pivot([replace(r, accuracy=math.nan, loss=r.get(metric)) for r in self], self.axis)
 
-def _value(row: Row, metric: str) -> float:
-    return row.extra.get(metric, getattr(row, metric, math.nan))
+    def _quantity(self, metric: str) -> str:
+        return metric_label(metric, self.split) + " (%)" * (metric in FRACTIONS)
+
+    def _caption(self, found: Pivot) -> str:
+        seeds = max(len(group.rows) for group in found.groups.values())
+        spread = f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+        return " ".join(filter(None, [self.setup, spread, self.shortfall]))
 
 
 def _fixed(found: Pivot) -> str:
-    return ", ".join(f"{name}={value}" for name, value in found.fixed.items())
+    return ", ".join(starmap(value_label, found.fixed.items()))
 
 
 def _column(found: Pivot, value: str) -> str:
-    return f"{found.columns}={value}" if found.columns else ""
+    return value_label(found.columns, value) if found.columns else ""
 
 
-def _positions(found: Pivot) -> list[Position]:
-    try:
-        return [float(value) for value in found.row_values]
-    except ValueError:
-        return list(found.row_values)
+def _numbers(texts: Sequence[str]) -> list[float]:
+    """Return the values if all are finite numbers, and otherwise none."""
+    with suppress(ValueError):
+        return list(map(float, texts)) * all(math.isfinite(float(text)) for text in texts)
+    return []
 
 
-def _series(found: Pivot, metric: str) -> list[Series]:
+def _series(found: Pivot, column: str, scale: float) -> Series:
     def value(row: Row) -> float:
-        return math.nan if row.error else 100 * row.accuracy if metric == "accuracy" else row.loss
+        return math.nan if row.error else scale * row.accuracy if scale > 1 else row.loss
 
-    return [
-        Series(
-            _column(found, column),
-            [
-                Mark(x, list(map(value, group.rows)))
-                for x, row in zip(_positions(found), found.row_values, strict=True)
-                if (group := found.groups.get((row, column)))
-            ],
-        )
-        for column in found.column_values
-    ]
+    marks: list[Mark] = []
+    events: list[Mark] = []
+    for x, row in zip(
+        _numbers(found.row_values) or found.row_values, found.row_values, strict=True
+    ):
+        if group := found.groups.get((row, column)):
+            marks.append(Mark(x, list(map(value, group.rows))))
+            labels = dict.fromkeys(row.shortfall for row in group.rows if row.shortfall)
+            events += [replace(marks[-1], note=f"a run {' or '.join(labels)}")] if labels else []
+    return Series(_column(found, column), marks, events=events)

@@ -74,7 +74,7 @@ _RELATIVE = {
     "report.exhibits.markup": "exhibits.markup",
     "report.exhibits.model": "exhibits.model",
     "report.hogwild.plots": "report.hogwild.page",
-    "report.html.names": "report.runs.names",
+    "report.html.names": "experiments.naming",
     "report.html.settings": "report.html.page",
     "report.html.sources": "report.runs.sources",
     "report.html.styles": "exhibits.palette",

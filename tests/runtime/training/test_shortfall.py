@@ -63,7 +63,7 @@ def test_a_missed_target_is_reported():
     assert f"training loss 0.01 (it ended at {run.metrics[-1].train_loss:.4g})" in run.notes[-1]
     assert stop_text(run) == "epoch budget reached before the target"
     setup = rankings(run)[0].table.setup
-    assert "Budget: 1 epochs or training loss 0.01, whichever comes first." in setup
+    assert "Budget: 1 epoch or training loss 0.01, whichever comes first." in setup
     assert simulate(AllReduceSGD(), epochs=5, train_loss=2.25).shortfall is None
 
 

@@ -12,9 +12,11 @@ from rich.text import Text
 
 from ... import analysis
 from ...analysis.objective import noting
+from ...experiments.naming import problem_key
 from ...experiments.runs import Run
+from ...experiments.setting_text import setup_text
 from ...report.analysis import Results, write_page
-from ...report.runs.names import problem_key
+from ...report.analysis.results import Member
 from ...report.runs.sources import find_runs, named_runs
 from ...util.notices import say
 from ...util.progress import progress_bar
@@ -50,6 +52,13 @@ def analyze(options: Sequence[str]) -> int:
         for entry in entries:
             name = entry.name if counts[entry.name] == 1 else f"{entry.name} ({entry.directory})"
             runs[name], results.directories[name] = entry.run, str(entry.directory)
+            group = entry.group.name if counts[entry.name] == 1 else name
+            short = entry.run.shortfall.label if entry.run.shortfall else ""
+            results.members[name] = Member(group, dict(entry.group.values), short)
+        about = [(run.description, run.mode) for run in runs.values()]
+        results.setup = setup_text(
+            about, labels=[member.group for member in results.members.values()]
+        )
         _measure(runs, results)
         if not results.analyses:
             raise UsageError("; ".join(results.notes))
@@ -62,8 +71,8 @@ def analyze(options: Sequence[str]) -> int:
 
 
 def _measure(runs: dict[str, Run], results: Results) -> None:
-    """Analyze each run, and its path from the first run of the same problem."""
-    settings, origins = results.settings, dict[str, str]()
+    """Analyze each run, and its paths from the first run of its problem, and of its seed too."""
+    settings, origins, seeded = results.settings, dict[str, str](), dict[object, str]()
     with progress_bar("analyze", transient=True) as bar:
 
         def show(measure: str) -> None:
@@ -73,11 +82,14 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
         for name, run in runs.items():
             try:
                 result = results.analyses[name] = analysis.analyze(run, settings, show)
-                origin = origins.setdefault(problem_key(run), name)
-                if origin != name and "path" in settings.measures:
-                    with noting(results.notes):
-                        path = analysis.path_between(runs[origin], run, settings)
-                    results.paths[origin, name] = path
+                key = problem_key(run)
+                first = origins.setdefault(key, name)
+                paired = seeded.setdefault((key, run.description.seed), name)
+                for origin in dict.fromkeys([first, paired]):
+                    if origin != name and "path" in settings.measures:
+                        with noting(results.notes):
+                            path = analysis.path_between(runs[origin], run, settings)
+                        results.paths[origin, name] = path
             except Exception as error:
                 reason = usage_error(error)
                 results.notes.append(f"cannot analyze {results.directories[name]}: {reason}")
@@ -90,7 +102,7 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
 
 
 def _print(results: Results) -> None:
-    names, rows = list(results.analyses), results.table()
+    names, rows = list(results.groups), results.table()
     for start in range(0, len(names), RUNS_PER_TABLE):
         columns = slice(start, start + RUNS_PER_TABLE)
         table = Table(box=None, pad_edge=False)
@@ -100,5 +112,7 @@ def _print(results: Results) -> None:
         for title, cells in rows.items():
             table.add_row(title, *map(Text, cells[columns]))
         console().print(table, "")
+    if results.seeds_note:
+        print(results.seeds_note)
     for note in results.notes:
         say(note)

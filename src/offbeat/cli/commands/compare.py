@@ -17,15 +17,17 @@ from ...cluster import Cluster
 from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare import compare as compare_methods
 from ...compare.directory import as_started, has_comparison
-from ...compare.methods import run_count
-from ...compare.settings import current
+from ...compare.methods import EXTEND, run_count
+from ...compare.settings import check_varied, current
 from ...compare.target import DEFAULT_TARGET
 from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.config import Arguments, build, experiment_parser, read_arguments, resolve
+from ...experiments.parsing.classes import optimizers_as_methods
 from ...experiments.parsing.config_file import Config, merged
 from ...methods import ADPSGD, METHODS
 from ...report.tables import comparison_tables, footnotes, write_csv
+from ...sweep import Cell
 from ...textio import yaml12
 from ...util.call_syntax import setting_name
 from ...util.labels import file_name
@@ -34,6 +36,7 @@ from ...util.progress import counting
 from ...util.userfile import is_reference
 from ..directories import claimed_output
 from ..errors import UsageError, one_line, usage_errors
+from ..grid_cells import cells_of, listed_values
 from ..grid_options import (
     BACKEND_ERRORS,
     add_execution_options,
@@ -54,6 +57,9 @@ _IGNORED = (*OWN, "methods")
 
 OF_SAVED = ("target", "at", "varying", "out")
 """Options that have a meaning for saved runs."""
+
+_TUNING = {"optimizer.lr": ("none",), "rates": ("grid", "optuna"), "trials": ("optuna",)}
+"""Options that only some values of --tune use."""
 
 
 def compare(options: Sequence[str]) -> int:
@@ -88,7 +94,7 @@ def compare(options: Sequence[str]) -> int:
             return _compare_script(parser, parsed, chosen, arguments)
         if unused := given.intersection(compare_script.OWN):
             raise UsageError(f"--{min(unused)} applies only with --script; remove it")
-        return _compare_methods(parser, parsed, chosen)
+        return _compare_methods(parser, parsed, chosen, arguments)
     others = [text for text in chosen if text not in directories]
     if others:
         raise UsageError(
@@ -137,9 +143,9 @@ def _parser() -> ArgumentParser:
     )
     parser.add_argument(
         "--extend",
-        type=int,
-        default=0,
-        help="Add up to this many learning rates beyond the grid when the best is at its edge.",
+        type=int | None,
+        help="Add up to this many learning rates beyond the grid when the best is at its edge. "
+        f"Defaults to 0, or to {EXTEND} if the optimizer varies.",
     )
     parser.add_argument(
         "--target",
@@ -173,7 +179,8 @@ def _parser() -> ArgumentParser:
         type=str,
         action="append",
         default=[],
-        help="A setting that may differ between saved runs, such as cluster.workers. Repeatable.",
+        help="A setting to compare, such as optimizer=LARS,LAMB or problem.batch_size=64,256. Each "
+        "combination is tuned separately. For saved runs, give only its name. Repeatable.",
     )
     compare_script.add_options(parser)
     add_execution_options(parser)
@@ -193,23 +200,33 @@ def names_directory(text: str) -> bool:
     return Path(text).exists() or "/" in text or os.sep in text
 
 
-def _compare_methods(parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object]) -> int:
-    if parsed.varying:
-        raise UsageError(
-            "--varying applies only to saved runs; methods are compared with identical settings"
-        )
+def _compare_methods(
+    parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object], arguments: Arguments
+) -> int:
+    if hint := optimizers_as_methods([text for text in chosen if isinstance(text, str)]):
+        raise UsageError(hint)
     methods = dict(map(labeled_method, chosen or METHODS))
     rates, seeds = numbers("--rates", parsed.rates, float), numbers("--seeds", parsed.seeds, int)
     execution = execution_arguments(parsed, parsed.device)
     first = next(iter(methods.values()))
     with usage_errors():
         experiment = as_started(build(parser, parsed, method=first), parsed.out)
+        cells: list[Cell] = []
+        if parsed.varying:
+            values = listed_values("--varying", parsed.varying)
+            check_varied(values)
+            cells = cells_of("--varying", values, parser, arguments, _IGNORED, method=first)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], experiment)
-    check_experiment(experiment, parsed.backend)
+    for each in [cell.experiment for cell in cells] or [experiment]:
+        check_experiment(each, parsed.backend)
+    for name, modes in _TUNING.items():
+        if name in dict(arguments.options) and parsed.tune not in modes:
+            say(f"--{name} has no effect with --tune {parsed.tune}; it needs --tune {modes[0]}")
     over = dict(_tuned_setting(text, methods.values()) for text in parsed.over)
     grid = math.prod(map(len, over.values()))
-    total = run_count(len(methods), rates, parsed.tune, parsed.trials, seeds, grid)
+    count = len(methods) * (len(cells) or 1)
+    total = run_count(count, rates, parsed.tune, parsed.trials, seeds, grid)
     with grid_directory(parsed.out, "compare", has_comparison) as directory:
         resume = f"rerun the command with --out {directory} to resume"
         try:
@@ -228,6 +245,7 @@ def _compare_methods(parser: ArgumentParser, parsed: Namespace, chosen: Sequence
                     progress=advance,
                     directory=directory,
                     over=over,
+                    varying=cells,
                     **execution,
                 )
         except BACKEND_ERRORS as error:
@@ -287,13 +305,7 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
 
 def _write_report(result: Comparison, directory: Path) -> Path | None:
     """Write the plots and the report, and return its path. Without runs there is none."""
-    labels = [
-        run_label(entry.label, run.experiment.seed, result.seeds)
-        for entry in result.entries
-        for run in entry.runs
-    ]
-    saved = {label: directory / file_name(label) for label in labels}
-    if not saved:
+    if not result.runs:
         return None
     # Imported here: other commands do without matplotlib and Plotly.
     from ...report.html import write_report
@@ -301,7 +313,12 @@ def _write_report(result: Comparison, directory: Path) -> Path | None:
 
     plot_comparison(result, directory)
     page = directory / "report.html"
-    write_report(saved, page)
+    names = (
+        run_label(e.key or e.label, r.experiment.seed, result.seeds)
+        for e in result.entries
+        for r in e.runs
+    )
+    write_report([directory / file_name(name) for name in names], page)
     return page
 
 

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import itertools
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
 
-from ...experiments.config import Arguments, build, experiment_parser, read_arguments, resolve
-from ...experiments.experiment import Experiment
-from ...experiments.parsing.assignments import with_overrides
+from ...experiments.config import experiment_parser, read_arguments
 from ...grid.early_stopping import is_stopped
-from ...methods.names import with_class_names
 from ...report.columns import Column, fitted
-from ...sweep import Cell, Row, pivot, run_cells, stable_rates
-from ...sweep.cells import cell_name, check_cells, check_over
+from ...sweep import Cell, Row, Rows, pivot, run_cells, stable_rates
 from ...sweep.execute import MANIFEST, as_started, is_done
 from ...sweep.pivot import markdown, measure_of, text_of
 from ...sweep.results import SEED, columns_of
 from ...sweep.stable import MARGIN, chance_of
-from ...util.call_syntax import config_of, is_call, nearest, setting_name
 from ...util.files import whole
 from ...util.notices import say
 from ...util.progress import counting
 from ..errors import UsageError, one_line, usage_errors
+from ..grid_cells import cells_of, field_name, listed_values
 from ..grid_options import (
     BACKEND_ERRORS,
     add_execution_options,
@@ -35,7 +30,7 @@ from ..grid_options import (
 )
 from ..main import INTERRUPTED
 from ..output import console
-from ..parsers import HelpFormatter, named_values, own_options
+from ..parsers import HelpFormatter, own_options
 from ..training import prepare_jobs, with_config_options
 
 Table = tuple[str, list[Column], list[Column]]
@@ -53,7 +48,10 @@ def sweep(options: Sequence[str]) -> int:
         parser.parse_args(["--help"])
     own, rest = _own(with_config_options(parser, options))
     with usage_errors():
-        cells = as_started(_cells(_over(own.over), rest), directory=Path(own.out))
+        over, plain = listed_values("--over", own.over), experiment_parser("offbeat sweep")
+        cells = as_started(
+            cells_of("--over", over, plain, read_arguments(plain, rest)), Path(own.out)
+        )
     execution = execution_arguments(own, cells[0].experiment.device)
     if own.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
@@ -74,7 +72,8 @@ def sweep(options: Sequence[str]) -> int:
         done = sum(is_done(where, cell) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
-    _print(_tables(cells, own, rows), _tuned_on_test(cells), rows, directory)
+    notes = [*_untuned(rows), *filter(None, [rows.shortfall]), *_tuned_on_test(cells)]
+    _print(_tables(cells, own, rows), notes, rows, directory)
     return 0
 
 
@@ -92,12 +91,12 @@ def _add_own(parser: Any) -> None:
     )
     add_execution_options(parser)
     parser.add_argument("--light", action="store_true", help="Do not save traces.")
-    parser.add_argument("--rows", type=_field, help="Swept field to use for the table's rows.")
+    parser.add_argument("--rows", type=field_name, help="Swept field to use for the table's rows.")
     parser.add_argument(
-        "--columns", type=_field, help="Swept field to use for the table's columns."
+        "--columns", type=field_name, help="Swept field to use for the table's columns."
     )
     parser.add_argument(
-        "--stable", type=_field, help="Report the largest stable value of this swept field."
+        "--stable", type=field_name, help="Report the largest stable value of this swept field."
     )
     parser.add_argument(
         "--margin",
@@ -122,66 +121,6 @@ def _own(options: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
     if not 0 <= own.margin < 1:
         raise UsageError(f"--margin is {own.margin:g}; it must be at least 0 and below 1")
     return own, rest
-
-
-def _field(option: str) -> str:
-    """Return the full name of the setting that an option sets."""
-    name = setting_name(option.strip().removeprefix("--"))
-    return "cluster.workers" if name == "workers" else name
-
-
-def _over(given: Sequence[str]) -> dict[str, list[str]]:
-    """The texts of each field's values."""
-    over: dict[str, list[str]] = {}
-    known = [f.name for f in dataclasses.fields(Experiment)]
-    for text in given:
-        name, values = named_values("--over", text)
-        name = _field(name)
-        head = name.partition(".")[0]
-        if head not in known:
-            hint = nearest(head, known, f"; choose from {', '.join(known)}")
-            raise UsageError(f"--over {name}: an experiment has no field {head}{hint}")
-        if name in over:
-            raise UsageError(f"--over {name} is given twice; list all its values in one option")
-        over[name] = list(map(with_class_names, values)) if name == "method" else values
-    check_over(over)
-    return over
-
-
-def _cells(over: Mapping[str, Sequence[str]], rest: Sequence[str]) -> list[Cell]:
-    """An experiment for each combination, of the options and the values in it."""
-    parser = experiment_parser("offbeat sweep")
-    files, options = read_arguments(parser, rest)
-    cells: list[Cell] = []
-    # Parsing a cell is slower than simulating a replica. The optimizer and the seed do not depend
-    # on other settings, so each is parsed once. Replicas also need to share one problem object.
-    heads = [name.partition(".")[0] for name in over]
-    parts = [head if head in ("optimizer", SEED) else "other" for head in heads]
-    known: dict[tuple[str, ...], Experiment] = {}
-    for chosen in itertools.product(*over.values()):
-        values = dict(zip(over, chosen, strict=True))
-        keys = [
-            (wanted, *(v for v, part in zip(chosen, parts, strict=True) if part == wanted))
-            for wanted in ("other", "optimizer", SEED)
-        ]
-        if new := [key for key in keys if key not in known]:
-            parsed = resolve(parser, Arguments(files, with_overrides(options, values)))
-            known |= dict.fromkeys(new, build(parser, parsed))
-            _require_no_conflict(values, dict(options))
-        base, tuned, seeded = (known[key] for key in keys)
-        experiment = dataclasses.replace(base, optimizer=tuned.optimizer, seed=seeded.seed)
-        cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))
-    return check_cells(cells)
-
-
-def _require_no_conflict(values: Mapping[str, str], options: Mapping[str, Any]) -> None:
-    """Reject `--over 'optimizer=Adam(lr=0.1)' --optimizer.lr 0.2`, which would misname the cell."""
-    for name, value in values.items():
-        for setting in config_of(value).get("init_args", {}) if is_call(value) else ():
-            if f"{name}.{setting}" in options:
-                raise UsageError(
-                    f"--{name}.{setting} conflicts with --over {name}={value}; remove one of them"
-                )
 
 
 def _check_all(cells: Sequence[Cell], backend: str) -> None:
@@ -233,6 +172,12 @@ def _stable_tables(
             [Column(title=name, cells=[at[name] for at, _ in stable]) for name in stable[0][0]],
             [Column(title=own.stable, cells=found)],
         )
+
+
+def _untuned(rows: Rows) -> list[str]:
+    """A line that shows the learning rates if one is a default, and how to tune them."""
+    advice = "Add --over optimizer.lr=VALUES, or use `offbeat compare --varying` to tune each cell."
+    return [f"{rows.rates} {advice}"] * ("untuned" in rows.rates)
 
 
 def _tuned_on_test(cells: Sequence[Cell]) -> list[str]:

@@ -8,10 +8,11 @@ import inspect
 import itertools
 import pkgutil
 import re
+import shlex
 import sys
 import typing
 from abc import ABC
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from jsonargparse import ArgumentError, ArgumentParser
@@ -137,6 +138,20 @@ def _subclasses(base: type) -> Iterator[type]:
         yield from _subclasses(kind)
 
 
+def optimizers_as_methods(given: Sequence[str]) -> str | None:
+    """Return the command that compares these optimizers, if some were given as methods."""
+    known = {kind.__name__.lower(): kind.__name__ for kind in _subclasses(Optimizer)}
+    methods = {kind.__name__.lower() for kind in _subclasses(Method)}
+    parts = [text.partition("(") for text in given]
+    found = {known[n.lower()] + b + rest: n.lower() for n, b, rest in parts if n.lower() in known}
+    if not (wrong := [text for text, name in found.items() if name not in methods]):
+        return None
+    others = [text for text in given if text.partition("(")[0].lower() not in known]
+    option = ["--varying", f"optimizer={','.join(found)}"] if found.keys() - wrong[:1] else []
+    command = shlex.join([*(others or ["AllReduceSGD"]), *(option or ["--optimizer", wrong[0]])])
+    return f"{wrong[0]} is an optimizer, not a method; use `offbeat compare {command}`"
+
+
 def _unknown_class(name: str, base: type, setting: str) -> str:
     if name.endswith(".py"):
         return f"{setting}: specify a class or function in {name}, as in {name}:MyClass"
@@ -144,6 +159,9 @@ def _unknown_class(name: str, base: type, setting: str) -> str:
         return f"to train on the table {name}, use --problem CSV --problem.path {name}"
     if base is Method and name.lower() == "muloco":
         return "for MuLoCo, use --method DiLoCo --optimizer offbeat.optim.muon_adamw"
+    if base is Method and (hint := optimizers_as_methods([name])):
+        optimizer = hint.partition(" ")[0]
+        return f"{hint.partition(';')[0]}; use --method AllReduceSGD --optimizer {optimizer}"
     # Other subclasses depend on which libraries happen to be imported.
     built_in = (k for k in _subclasses(base) if k.__module__.startswith(("offbeat.", "torch.")))
     known = list(_REGISTRIES.get(base) or dict.fromkeys(k.__name__ for k in built_in))

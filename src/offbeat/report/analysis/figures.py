@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +11,10 @@ import numpy as np
 
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
 from ...exhibits.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
-from .results import Results
+from ...experiments.outcome import tally
+from ...sweep import Row, Rows
+from ..runs.curves import grid_rows
+from .results import TITLES, Results
 
 Figures = Iterator[Chart]
 """A chart without panels is one whose measure was not computed."""
@@ -19,12 +22,17 @@ Figures = Iterator[Chart]
 
 def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
-    found = [chart for *_, charts in sections(results) for chart in charts if chart.panels]
-    names = (re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60] for chart in found)
-    charts = {f"{k + 1}-{name}": found[k] for k, name in enumerate(names)}
+    found = [(c, note) for _, note, charts in sections(results) for c in charts if c.panels]
+    parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
+    caption = " ".join(filter(None, parts))
+    charts: dict[str, Chart] = {}
+    for k, (chart, note) in enumerate(found, 1):
+        name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]
+        has_bars = not chart.is_map and chart.panels[0].y != "density"
+        text = caption if has_bars else caption.replace(" ± standard deviation", "")
+        charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption or note} {text}")
     rows = [[title, *cells] for title, cells in results.table().items()]
-    note = f"Measured on the {results.settings.split} split."
-    table = Table("Shape of the minimum", ["", *results.analyses], rows, note)
+    table = Table("Shape of the minimum", ["", *results.groups], rows, caption)
     return Exhibits(charts, {"analysis": table}, table.title)
 
 
@@ -54,7 +62,22 @@ def sections(results: Results) -> list[tuple[str, str, Figures]]:
             "Two filter-normalized random directions. All runs share the color scale.",
             _surfaces(results),
         ),
+        ("Sharpness", "A larger value means a sharper minimum.", _sharpness(results)),
     ]
+
+
+def _sharpness(results: Results) -> Figures:
+    """The top eigenvalue against a numeric setting if the runs vary one, or else by group."""
+    title = TITLES["top_eigenvalue"]
+    rows = [
+        Row(cell=m.group, values=m.values, shortfall=m.shortfall, extra={title: a.eigenvalues[0]})
+        for name, a in results.analyses.items()
+        if a.eigenvalues is not None and (m := results.member(name))
+    ]
+    if len({row.cell for row in rows}) > 1:
+        found = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
+        if len((chart := found.chart(title)).panels) == 1:  # A page cannot show more.
+            yield replace(chart, title="Top Hessian eigenvalue", caption="")
 
 
 def _ball(results: Results) -> Figures:
@@ -86,6 +109,9 @@ def _curvature(results: Results) -> Figures:
         if a.density
     }
     chart = _lines(results, "Spectral density", densities, "eigenvalue", "density", log=True)
+    for series in (series for panel in chart.panels for series in panel.series):
+        # Peaks move between seeds, so a band would only show where one seed has none.
+        series.marks[:] = [Mark(mark.x, [mark.mean]) for mark in series.marks]
     yield replace(chart, kind="curve")
     values = {name: (a.sensitivity, a.sensitivity.values()) for name, a in named if a.sensitivity}
     yield _lines(results, "Sensitivity", values, "parameter", "sensitivity", log=True)
@@ -95,18 +121,27 @@ def _slices(results: Results) -> Figures:
     lines = {
         name: (a.slice.steps, a.slice.losses) for name, a in results.analyses.items() if a.slice
     }
-    yield _lines(results, "Filter-normalized random direction", lines, "step", "loss")
-    for origin in dict.fromkeys(first for first, _ in results.paths):
-        paths = {b: (p.steps, p.losses) for (a, b), p in results.paths.items() if a == origin}
-        yield _lines(results, f"From {origin} (0) to each run (1)", paths, "step", "loss")
+    kind = "curve" if results.seeds_note else "line"
+    chart = _lines(results, "Filter-normalized random direction", lines, "step", "loss")
+    yield replace(chart, kind=kind)
+    paths: dict[str, dict[str, tuple[Any, Any]]] = {}
+    for (start, end), path in results.paired_paths.items():
+        paths.setdefault(results.member(start).group, {})[end] = path.steps, path.losses
+    for origin, curves in paths.items():
+        chart = _lines(results, f"From {origin} (0) to each run (1)", curves, "step", "loss")
+        yield replace(chart, kind=kind)
 
 
 def _surfaces(results: Results) -> Figures:
     surfaces = {name: a.surface for name, a in results.analyses.items() if a.surface}
     losses = np.ma.masked_invalid([surface.losses for surface in surfaces.values()])
-    for name, surface in surfaces.items():
-        rows = zip(surface.steps, surface.losses.T, strict=True)
-        series = [_series(float(step), surface.steps, row) for step, row in rows]
+    for name, runs in results.groups.items():
+        if not (own := [surfaces[run] for run in runs if run in surfaces]):
+            continue
+        series = [
+            _series(float(step), [(each.steps, each.losses[:, k]) for each in own])
+            for k, step in enumerate(own[0].steps)
+        ]
         yield Chart(
             kind="contour",
             title=name,
@@ -128,13 +163,25 @@ def _lines(
     log: bool = False,
     limit: float | None = None,
 ) -> Chart:
-    """Return one line per run. Runs without a curve are listed too, so that styles agree."""
-    series = [_series(name, *curves.get(name, ((), ()))) for name in results.analyses]
+    """Return one line per group. Those without a curve are listed too, so that styles agree."""
+    series = [
+        replace(
+            _series(name, [curves[run] for run in runs if run in curves]),
+            note=tally([results.member(run).shortfall for run in runs]),
+        )
+        for name, runs in results.groups.items()
+    ]
     log = log and all(min(ys) > 0 for _, ys in curves.values())
     panel = Panel(y=y, series=series, log=log, references={"limit": limit} if limit else {})
     return Chart(title=title, x=x, panels=[panel] if curves else [])
 
 
-def _series(name: Position, xs: Any, ys: Any) -> Series:
-    pairs = zip(xs, ys, strict=True)
-    return Series(name, [Mark(x if isinstance(x, str) else float(x), [float(y)]) for x, y in pairs])
+def _series(name: Position, seeds: Sequence[tuple[Any, Any]]) -> Series:
+    """Collect the seeds' values at each position, by interpolation if their positions differ."""
+    xs = list(seeds[0][0]) if seeds else []
+    if any(list(own) != xs for own, _ in seeds):
+        xs = np.unique(np.concatenate([own for own, _ in seeds]))[:: len(seeds)]
+        seeds = [(xs, np.interp(xs, own, ys)) for own, ys in seeds]
+    points = zip(xs, *(ys for _, ys in seeds), strict=True)
+    marks = [Mark(x if isinstance(x, str) else float(x), [*map(float, ys)]) for x, *ys in points]
+    return Series(name, marks)

@@ -15,7 +15,9 @@ def write_page(results: Results, path: Path | str, command: str | None = None) -
     return write_document(
         "offbeat.report.analysis",
         Path(path),
-        names=list(results.analyses),
+        names=list(results.groups),
+        count=len(results.analyses),
+        caption=f"{results.setup} {results.seeds_note}",
         samples=" or ".join(f"{count:,}" for count in counts),
         split=results.settings.split,
         table=results.table(),

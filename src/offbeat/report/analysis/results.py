@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import json
 import math
+import re
+from collections import Counter
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -20,6 +22,8 @@ from ...analysis import (
     Settings,
     SpectralDensity,
 )
+from ...exhibits.summary import Summary
+from ...experiments.outcome import tally
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text
 from ...util.files import whole
@@ -45,6 +49,14 @@ TITLES = {
 }
 
 
+class Member(NamedTuple):
+    """A run's group of seeds, the settings that define that group, and its shortfall or ""."""
+
+    group: str
+    values: dict[str, str]
+    shortfall: str
+
+
 @dataclass
 class Results:
     """Analyses and directories by run name, and paths by the names of their two ends."""
@@ -54,18 +66,53 @@ class Results:
     paths: dict[tuple[str, str], LossPath] = field(default_factory=dict[tuple[str, str], LossPath])
     directories: dict[str, str] = field(default_factory=dict[str, str])
     notes: list[str] = field(default_factory=list[str])
+    members: dict[str, Member] = field(default_factory=dict[str, Member])
+    setup: str = ""
 
-    def columns(self) -> dict[str, list[Any]]:
+    def member(self, name: str) -> Member:
+        """Earlier releases saved only the names of runs."""
+        return self.members.get(name) or Member(re.sub(r", seed \d+$", "", name), {}, "")
+
+    @property
+    def groups(self) -> dict[str, list[str]]:
+        """The names of the runs in each group of seeds."""
+        found: dict[str, list[str]] = {}
+        for name in self.analyses:
+            found.setdefault(self.member(name).group, []).append(name)
+        return found
+
+    @property
+    def seeds_note(self) -> str:
+        """What ± means, if there are several seeds."""
+        seeds = max(map(len, self.groups.values()))
+        return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+
+    @property
+    def paired_paths(self) -> dict[tuple[str, str], LossPath]:
+        """The last path to each run, which starts at a run with the same seed if there is one."""
+        starts = {end: start for start, end in self.paths}
+        return {
+            (start, end): self.paths[start, end]
+            for end, start in starts.items()
+            if len(self.groups) == 1 or self.member(start).group != self.member(end).group
+        }
+
+    def columns(self, *, paired: bool = False) -> dict[str, list[Any]]:
         """Return each scalar result for all runs, with None where it is missing."""
         rows = {name: analysis.summary() for name, analysis in self.analyses.items()}
-        for (_, name), path in self.paths.items():
-            rows[name] |= {"distance": path.distance, "barrier": path.barrier}
+        for (_, name), path in (self.paired_paths if paired else self.paths).items():
+            rows[name] = {"distance": path.distance, "barrier": path.barrier} | rows[name]
         keys = [key for key in TITLES if any(key in row for row in rows.values())]
         return {key: [row.get(key) for row in rows.values()] for key in keys}
 
     def table(self) -> dict[str, list[str]]:
-        """Return `columns`, titled and formatted for display."""
-        return {TITLES[key]: list(map(_cell, values)) for key, values in self.columns().items()}
+        """Return one titled row per result, with a cell for each group of seeds."""
+        table: dict[str, list[str]] = {}
+        for key, values in self.columns(paired=True).items():
+            found = dict(zip(self.analyses, values, strict=True))
+            table[TITLES[key]] = [_cell([found[n] for n in own]) for own in self.groups.values()]
+        short = [tally([self.member(n).shortfall for n in own]) for own in self.groups.values()]
+        return table | ({"runs that fell short": [s or "-" for s in short]} if any(short) else {})
 
     def save(self, directory: Path) -> None:
         """Write the scalars to analysis.csv, and all results to analysis.json."""
@@ -73,6 +120,7 @@ class Results:
             "run": list(self.analyses),
             "directory": [self.directories.get(name) for name in self.analyses],
             **self.columns(),
+            "group": [self.member(name).group for name in self.analyses],
         }
         write_rows(directory / "analysis.csv", columns, zip(*columns.values(), strict=True))
         document = {
@@ -85,6 +133,8 @@ class Results:
             ],
             "paths": [{"from": a, "to": b} | asdict(path) for (a, b), path in self.paths.items()],
             "notes": self.notes,
+            "members": {name: member._asdict() for name, member in self.members.items()},
+            "setup": self.setup,
         }
         with whole(directory / "analysis.json") as path:
             path.write_text(json.dumps(_plain(document), indent=1) + "\n", encoding="utf-8")
@@ -102,6 +152,8 @@ class Results:
                 {(p["from"], p["to"]): _restored(LossPath, p) for p in saved["paths"]},
                 {run["run"]: run["directory"] for run in saved["runs"]},
                 saved["notes"],
+                {name: Member(**member) for name, member in saved.get("members", {}).items()},
+                saved.get("setup", ""),
             )
         except FormatError:
             raise
@@ -134,10 +186,16 @@ def _restored(kind: Any, saved: dict[str, Any]) -> Any:
     return kind(**{f.name: restore(f.name, saved.get(f.name)) for f in fields(kind)})
 
 
-def _cell(value: float | str | None) -> str:
-    if value is None or isinstance(value, str):
-        return value or "-"
-    return f"{value:,.0f}" if 100 <= abs(value) < 1e6 else f"{value:.3g}"
+def _cell(seeds: list[Any]) -> str:
+    values = [value for value in seeds if value is not None]
+    if not values or isinstance(values[0], str):
+        text, count = Counter(values or ["-"]).most_common(1)[0]
+        return text + f" ({count} of {len(values)})" * (count < len(values))
+    found = Summary(values if len({*values}) > 1 else values[:1])
+    size = abs(found.mean)
+    if 100 <= size < 1e6 or (1e-4 <= size < 100 and found.deviation > 0):
+        return found.text(f",.{max(0, 2 - math.floor(math.log10(size)))}f")
+    return found.text(".3g")
 
 
 def _plain(value: Any) -> Any:

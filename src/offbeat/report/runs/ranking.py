@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import math
-import re
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from ...compare.kept import kept_of, kept_target
 from ...compare.results import Comparison, Entry, common_seconds
@@ -15,11 +12,11 @@ from ...compare.saved import FREE, NOTED
 from ...compare.table import ResultsTable, duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
 from ...exhibits.look import Labels, renaming
-from ...experiments.config_diff import differing, settings, within
+from ...experiments.config_diff import differing, within
 from ...experiments.curves import COMPUTED, failure, main_metric, metric_label, recorded
+from ...experiments.naming import settings_of
 from ...experiments.runs import Run
-from .names import problem_key
-from .sources import Named, Sources, compared_runs, named_runs
+from .sources import Named, Sources, named_runs
 
 CHOSEN = (
     "The target is the best value that every run reaches, excluding runs that failed or never "
@@ -120,14 +117,22 @@ def rankings(
     """
     goal = None if target is None else Target.parse(target)
     comparison = sources if isinstance(sources, Comparison) else None
-    named = compared_runs(sources) if isinstance(sources, Comparison) else named_runs(sources)
+    named = named_runs(sources)
     if goal is not None:
         goal.require(*(row for entry in named for row in entry.run.metrics))
-    problems: dict[str, list[Named]] = {}
+    problems: dict[str, dict[str, list[Named]]] = {}
     for entry in named:
-        problems.setdefault(problem_key(entry.run), []).append(entry)
-    series = list(map(_over_seeds, problems.values()))
-    names = renaming(list(dict.fromkeys(name for each in series for name in each)), labels)
+        problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
+    series, groups = (
+        list(problems.values()),
+        list(dict.fromkeys(entry.group.name for entry in named)),
+    )
+    # A method's own label selects its group too, such as "DPSGD" for "Ring".
+    methods = {e.run.description.label: e.group.name for e in named}
+    methods = {text: group for text, group in methods.items() if text not in groups}
+    if isinstance(labels, Mapping):
+        labels = {methods.get(old, old): new for old, new in labels.items()}
+    names, baseline = renaming(groups, labels), baseline and methods.get(baseline, baseline)
     if baseline is not None and baseline not in (*names, *names.values()):
         choices = ", ".join(map(repr, names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
@@ -140,23 +145,6 @@ def rankings(
         )
         for each in series
     ]
-
-
-def _flat(run: Run) -> dict[str, Any]:
-    return {"mode": run.mode} | settings(run.description.config)
-
-
-def _over_seeds(named: Sequence[Named]) -> dict[str, list[Named]]:
-    groups: dict[tuple[str, str], list[Named]] = {}
-    for entry in named:
-        name = re.sub(r",? seed \d+| \(\d+\)$", "", entry.name)
-        rest = json.dumps(_flat(entry.run) | {"seed": None}, sort_keys=True, default=str)
-        groups.setdefault((name, rest), []).append(entry)
-    names = [name for name, _ in groups]
-    return {
-        name if names.count(name) == 1 else members[0].name: members
-        for (name, _), members in groups.items()
-    }
 
 
 def _rank(
@@ -188,7 +176,7 @@ def _rank(
             family=first.run.description.family,
             rate=first.run.description.learning_rate,
             at_edge=first.run in kept and kept[first.run].at_edge,
-            varying=kept[first.run].varying if first.run in kept else {},
+            varying=kept[first.run].tuned if first.run in kept else {},
             trials=[],
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
@@ -199,12 +187,13 @@ def _rank(
         for name, (first, *rest) in series.items()
     ]
     seconds = common_seconds(entries) if all(run.metrics for run in runs) else None
-    entries += [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
-    shown = [name for entry in entries for name in entry.varying]
+    failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
+    entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
+    shown = [name for entry in (*entries, *tuned) for name in entry.varying]
     differences = dict.fromkeys(
         name
         for run in runs
-        for name in differing(_flat(runs[0]), _flat(run))
+        for name in differing(settings_of(runs[0]), settings_of(run))
         if not any(within(name, field) for field in (*FREE, *NOTED, *shown))
     )
     notes += [f"These runs also differ in {', '.join(differences)}."] * bool(differences)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
+import re
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...compare import Comparison
 from ...compare.kept import kept_entries, kept_of
+from ...experiments.naming import RATE, Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished, run_directories
-from .names import marked, problem_key, run_names
+from ...textio.csv_output import read_rows
 
 Source = Run | Path | str
 Sources = Comparison | Source | Mapping[str, Source | Iterable[Source]] | Iterable[Source]
@@ -20,9 +22,10 @@ Sources = Comparison | Source | Mapping[str, Source | Iterable[Source]] | Iterab
 
 @dataclass(frozen=True, kw_only=True)
 class Named:
-    """A run under the name that the report gives it; `directory` if it was read from one."""
+    """A run with its display name and its group of seeds."""
 
     name: str
+    group: Group
     run: Run
     directory: Path | None = None
 
@@ -30,7 +33,7 @@ class Named:
 def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     """Find runs in these directories, their direct subdirectories and their `cells` folders.
 
-    Runs are ordered as in comparison.csv if present, and otherwise by name.
+    Runs are ordered as in comparison.csv or sweep.csv if present, and otherwise by name.
 
     Raises:
         ValueError: if a directory contains no finished run.
@@ -39,7 +42,7 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     for given in map(Path, directories):
         if not given.is_dir():
             raise ValueError(f"directory not found: {given}")
-        order = {name: k for k, name in enumerate(kept_entries(given))}
+        order = {name: k for k, name in enumerate(kept_entries(given) or _swept(given))}
         # Sorting keeps the order of what is not in the table.
         inside = sorted(run_directories(given), key=lambda p: order.get(p.name, len(order)))
         if not inside:
@@ -48,53 +51,59 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     return list(dict.fromkeys(found))
 
 
-def named_runs(
-    runs: Source | Mapping[str, Source | Iterable[Source]] | Iterable[Source],
-) -> list[Named]:
-    """Every run with a name of its own: the one given, or its method with what sets it apart.
+def _swept(directory: Path) -> list[str]:
+    """Return the names of a sweep's cells, or none if its table is missing or was damaged."""
+    with suppress(OSError, ValueError):
+        return [row["cell"] for row in read_rows(directory / "sweep.csv", ["cell"])]
+    return []
+
+
+def named_runs(runs: Sources) -> list[Named]:
+    """Load runs, and give each of them and each group of seeds a name that its problem has once.
 
     Raises:
         ValueError: in one line, if there are none, or one cannot be read.
     """
-    if isinstance(runs, Mapping):
-        named = [
-            Named(name=marked(str(name), run), run=run, directory=directory)
+    is_varied = False  # Whether all runs are from comparisons that varied settings.
+    if isinstance(runs, Comparison):
+        if not runs.runs:
+            raise ValueError("no runs to report; the comparison has no finished run")
+        loaded = [(entry.label, run, None) for entry in runs.entries for run in entry.runs]
+        is_varied = any(entry.key for entry in runs.entries)
+    elif isinstance(runs, Mapping):
+        loaded = [
+            (re.sub(r",? seed \d+$", "", str(name)), *found)
             for name, source in runs.items()
-            for run, directory in _loaded(source)
+            for found in _loaded(source)
         ]
     else:
-        loaded = _loaded(runs)
-        kept, _ = kept_of(directory for _, directory in loaded if directory)
-        labels = [
-            kept[path].label if path in kept else run.description.label for run, path in loaded
-        ]
-        names = run_names([run for run, _ in loaded], labels)
-        named = [
-            Named(name=marked(name, run), run=run, directory=directory)
-            for name, (run, directory) in zip(names, loaded, strict=True)
-        ]
-    if not named:
+        found = _loaded(runs)
+        kept, _ = kept_of(directory for _, directory in found if directory)
+        loaded = [(kept[at].label if at in kept else r.description.label, r, at) for r, at in found]
+        is_varied = all(at in kept and bool(kept[at].key) for _, at in found)
+    if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
-    keys = [(entry.name, problem_key(entry.run)) for entry in named]
-    seen: Counter[tuple[str, str]] = Counter()
-    for k, (entry, key) in enumerate(zip(named, keys, strict=True)):
-        seen[key] += 1
-        if keys.count(key) > 1:
-            named[k] = dataclasses.replace(entry, name=f"{entry.name} ({seen[key]})")
-    return named
+    labels, every, directories = zip(*loaded, strict=True)
+    groups = group_runs(every, labels, tuned=[RATE] * is_varied, by_problem=not is_varied)
+    problems = [group.problem for group in groups]
+    named: dict[int, Named] = {}
+    for group, name in zip(groups, _numbered([g.name for g in groups], problems), strict=True):
+        seeds = [every[k].description.seed for k in group.members]
+        names = [f"{name}, seed {seed}" if len({*seeds}) > 1 else name for seed in seeds]
+        for k, own in zip(group.members, _numbered(names, names), strict=True):
+            named[k] = Named(
+                name=own, group=replace(group, name=name), run=every[k], directory=directories[k]
+            )
+    return [named[k] for k in sorted(named)]
 
 
-def compared_runs(comparison: Comparison) -> list[Named]:
-    """Return the final runs of a comparison, named by method and seed."""
-    if not comparison.runs:
-        raise ValueError("no runs to report; the comparison has no finished run")
+def _numbered(names: Sequence[str], scopes: Sequence[str]) -> list[str]:
+    """Number the names that occur more than once in their scope."""
+    keys = list(zip(names, scopes, strict=True))
+    counts = Counter(keys)
     return [
-        Named(
-            name=marked(f"{name} seed {run.description.seed}" if len(runs) > 1 else name, run),
-            run=run,
-        )
-        for name, runs in comparison.runs.items()
-        for run in runs
+        f"{key[0]} ({keys[: k + 1].count(key)})" if counts[key] > 1 else key[0]
+        for k, key in enumerate(keys)
     ]
 
 

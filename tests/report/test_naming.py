@@ -1,0 +1,172 @@
+"""Comparisons, sweeps and analyses name and group their runs alike."""
+
+import csv
+import re
+import statistics
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from offbeat.cli import main
+from offbeat.compare import compare, compare_runs
+from offbeat.exhibits.look import relabeled
+from offbeat.experiments.naming import group_runs
+from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
+from offbeat.report.publication import saved_exhibits
+from offbeat.report.runs.curves import final_exhibits
+from offbeat.report.runs.ranking import rankings
+from offbeat.sweep import Row, Rows
+from offbeat.testing import simulated, small_experiment
+from offbeat.topology import Complete
+from tests.support.curves import with_losses
+
+SMALL = "--problem.hidden 2 --budget.samples 128 --evaluate_every 128 --jobs 1"
+
+
+@pytest.fixture(autouse=True)
+def here(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def rows_of(path):
+    return list(csv.DictReader(Path(path).read_text("utf-8").splitlines()))
+
+
+def test_a_name_shows_what_differs_even_if_it_is_a_default():
+    base = simulated(small_experiment(AsyncSGD(), steps=2))
+
+    def names(*changes):
+        runs = [with_losses(base, [2, 1], seed=k, **own) for own in changes for k in (0, 1)]
+        groups = group_runs(runs)
+        assert [group.members for group in groups] == [[k, k + 1] for k in range(0, len(runs), 2)]
+        return [group.name for group in groups]
+
+    ring, complete = {"method": DPSGD()}, {"method": DPSGD(topology=Complete())}
+    assert names(ring, complete) == ["Ring", "Complete"]
+    assert names(ring, complete, {}) == [
+        "DPSGD(topology=Ring)",
+        "DPSGD(topology=Complete)",
+        "AsyncSGD",
+    ]
+    assert names({"method": LocalSGD()}, {"method": LocalSGD(local_steps=3)}) == [
+        f"LocalSGD(local_steps={LocalSGD().local_steps})",
+        "LocalSGD(local_steps=3)",
+    ]
+    assert names({}, {"delay": 2}) == ["AsyncSGD, delay 0", "AsyncSGD, delay 2"]
+    plain, heavy = (partial(torch.optim.SGD, lr=0.1, **own) for own in ({}, {"momentum": 0.9}))
+    adam = partial(torch.optim.Adam, lr=0.5)
+    assert names(*({"optimizer": each} for each in (plain, heavy, adam))) == [
+        "SGD, momentum 0",
+        "SGD, momentum 0.9",
+        "Adam",
+    ]
+    assert names({"optimizer": heavy}, {"optimizer": adam}) == ["SGD(momentum=0.9)", "Adam"]
+    runs = [with_losses(base, [2, 1], **own) for own in (ring, complete)]
+    (ranking,) = rankings(runs, baseline="DPSGD(topology=Complete)", labels={"DPSGD": "sparse"})
+    assert (list(ranking.groups), ranking.table.baseline.label) == (
+        ["sparse", "Complete"],
+        "Complete",
+    )
+    assert ranking.table.setup.startswith("Method: DPSGD. ")
+
+
+def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
+    line = f"compare AllReduceSGD --workers 1 --rates 0.01,0.1 --extend 0 {SMALL} --out out"
+    varying = "--varying optimizer=LARS,LAMB --varying problem.batch_size=32,64"
+    assert main([*line.split(), *varying.split(), "--trials", "3"]) == 0
+    assert "--trials has no effect with --tune grid" in capsys.readouterr().err
+    assert Path("out/final-accuracy.png").is_file()
+    finals, trials = rows_of("out/comparison.csv"), rows_of("out/grid.csv")
+    saved = compare_runs("out")
+    assert [len(entry.trials) for entry in saved.entries] == [6] * 4
+    assert len(trials) == 24
+    (ranking,) = rankings("out", labels=["A", "B"])
+    assert list(ranking.groups) == [f"{n}, batch size {b}" for n in "AB" for b in (32, 64)]
+    for (run,), row in zip(ranking.groups.values(), finals, strict=True):
+        used = run.experiment
+        assert (used.optimizer.func.__name__, used.batch_size, used.optimizer.keywords["lr"]) == (
+            row["optimizer"],
+            int(row["problem.batch_size"]),
+            float(row["rate"]),
+        )
+    exhibits = final_exhibits(ranking)
+    chart, table = exhibits.charts["final-accuracy"], exhibits.tables["final-accuracy"]
+    assert (chart.x, chart.names, table.head) == (
+        "batch size",
+        ["A", "B"],
+        ["batch size", "A", "B"],
+    )
+    means = [mark.mean for series in chart.panels[0].series for mark in series.marks]
+    assert means == pytest.approx([100 * float(row["accuracy"]) for row in finals])
+    assert main([*line.split(), *varying.replace("64", "16").split()]) == 2
+    assert "contains a different comparison" in capsys.readouterr().err
+
+
+def test_the_grid_follows_each_optimizer_to_its_own_learning_rate():
+    def scaled(parameters, lr):
+        return torch.optim.SGD(parameters, lr=lr / 100)
+
+    options = {"rates": [0.01, 0.1], "target": "loss", "replicas": False}
+    varying = {"optimizer": [torch.optim.SGD, partial(scaled, lr=1)]}
+    result = compare(
+        [SGD()], small_experiment(SGD(), workers=1, steps=8), varying=varying, **options
+    )
+    plain, other = result.entries
+    assert other.rate == pytest.approx(100 * plain.rate)
+    assert not other.at_edge
+
+
+def test_a_sweep_shows_default_rates_missed_targets_and_any_metric(capsys):
+    over = "--over optimizer=LARS,LAMB --over problem.batch_size=32,64 --budget.train_loss 0.01"
+    assert main(f"sweep --method SGD --workers 1 {over} {SMALL} --out out".split()) == 0
+    said = capsys.readouterr().out
+    rates = "Learning rate: 1 for LARS (untuned default), 0.001 for LAMB (untuned default)."
+    assert rates in said
+    assert "runs that fell short: missed the target" in said
+    rows = rows_of("out/sweep.csv")
+    assert rows[0]["stop"] == "sample budget reached before the target"
+    exhibits = saved_exhibits([Path("out")], ["parameter_norm"])
+    (chart,), (table,) = exhibits.charts.values(), exhibits.tables.values()
+    assert (chart.kind, chart.x, chart.names) == ("line", "batch size", ["LARS", "LAMB"])
+    first = chart.panels[0].series[0]
+    assert [mark.mean for mark in first.marks] == [float(r["parameter_norm"]) for r in rows[:2]]
+    assert [event.note for event in first.events] == ["a run missed the target"] * 2
+    assert table.rows[0][1].endswith(", missed the target")
+    assert f"128 samples or training loss 0.01, whichever comes first. {rates}" in table.note
+    for labels in (["a", "LAMB"], {"optimizer=LARS": "a"}):
+        (table,) = relabeled(exhibits, labels).tables.values()
+        assert table.head == ["batch size", "a", "LAMB"]
+
+
+def test_the_error_bars_of_a_sweep_end_at_the_largest_possible_value():
+    rows = Rows(
+        Row(cell="", values={"delay": "1", "seed": str(k)}, accuracy=value, extra={"r2": value})
+        for k, value in enumerate([0.7, 0.99, 0.99])
+    )
+    for metric, top in (("accuracy", 100), ("r2", 1)):
+        (panel,) = rows.chart(metric).panels
+        assert panel.band(panel.series[0].marks[0])[1] == top
+
+
+def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
+    over = "--over method.topology=Ring,Complete --over seed=0,1"
+    assert main(f"sweep --method DPSGD --workers 4 {over} {SMALL} --out runs".split()) == 0
+    measures = "--measures eigenvalues,density,path --samples 16 --eigenvalues 1"
+    assert main(f"analyze runs {measures} --out out".split()) == 0
+    rows = rows_of("out/analysis.csv")
+    assert [row["group"] for row in rows] == ["Ring", "Ring", "Complete", "Complete"]
+    exhibits = relabeled(saved_exhibits([Path("out")], None), ["a", "b"])
+    table, chart = exhibits.tables["analysis"], exhibits.charts["4-top-hessian-eigenvalue"]
+    assert table.head == ["", "a", "b"]
+    cells = {title: own for title, *own in table.rows}
+    values = [float(row["top_eigenvalue"]) for row in rows[:2]]
+    shown = list(map(float, re.split(" ± ", cells["top Hessian eigenvalue"][0])))
+    assert shown == pytest.approx([statistics.mean(values), statistics.stdev(values)], abs=0.01)
+    first, second = chart.panels[0].series[0].marks
+    assert (first.x, first.values, second.x) == ("a", pytest.approx(values), "b")
+    # Runs with one seed start from one model, and so end much closer than the others.
+    assert cells["distance to first run"][0] == "-"
+    assert float(cells["distance to first run"][1].split()[0]) < float(rows[3]["distance"]) / 10
+    assert exhibits.charts["3-from-ring-0-to-each-run-1"].title == "From a (0) to each run (1)"
