@@ -44,7 +44,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
     entries: dict[str, Entry] = {}
     for row in rows:
         label, seed, rate = _key(row), row.get("seed"), row.get("rate")
-        varied = row.get("varied", "").split()
+        varied, folded = row.get("varied", "").split(), {k.lower(): v for k, v in row.items()}
         entry = Entry(
             label=row.get("method") or "",
             key=row.get("entry", ""),
@@ -56,7 +56,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             runs=[],
             target=math.nan,
             error=errors.get(label) or None,
-            varying={name: row.get(name, "") for name in varied} | _tuned(row),
+            varying={name: folded.get(name, "") for name in varied} | _tuned(row),
         )
         for text in (label, f"{label} seed {seed}") if seed else (label,):
             entries.setdefault(file_name(text), entry)
@@ -90,7 +90,8 @@ def kept_target(runs: Iterable[Path]) -> Target | None:
 
 
 def _target(folder: Path) -> Target | None:
-    table = folder / "comparison.csv"
+    # A comparison on a script has only the second file.
+    table = folder / ("comparison.csv" if (folder / "comparison.csv").exists() else "summary.csv")
     text = next((row["target"] for row in _rows(table) if row.get("target")), None)
     try:
         return None if text is None else Target.parse(text)

@@ -148,7 +148,7 @@ class Results:
             take_format("analysis", saved := json.loads(text), path)
             return Results(
                 Settings(**saved["settings"]),
-                {run["run"]: _restored(Analysis, run) for run in saved["runs"]},
+                {str(run["run"]): _restored(Analysis, run) for run in saved["runs"]},
                 {(p["from"], p["to"]): _restored(LossPath, p) for p in saved["paths"]},
                 {run["run"]: run["directory"] for run in saved["runs"]},
                 saved["notes"],
