@@ -34,6 +34,13 @@ class Exchange:
     put_off: list[tuple[int, Offer]] = field(default_factory=list[tuple[int, Offer]])
 
 
+@dataclass
+class Overdue:
+    """The neighbors whose answers are awaited in the background. It is removed when empty."""
+
+    peers: set[int] = field(default_factory=set[int])
+
+
 @dataclass(frozen=True, kw_only=True)
 class ADPSGD(Method):
     """AD-PSGD: each worker averages with one random neighbor per step, at its own pace.
@@ -47,6 +54,9 @@ class ADPSGD(Method):
     Two simultaneous offers would swap x_i and x_j instead of averaging them. A worker with an
     outstanding offer therefore defers offers from higher ranks until it receives its reply. Only
     higher ranks wait for lower ranks, so no graph can deadlock.
+
+    In a training loop, a worker stops waiting for a neighbor that is silent for a few seconds. It
+    averages with the others until the answer arrives, and then adds it.
 
     Args:
         topology: Graph of the workers that can average with each other.
@@ -80,17 +90,31 @@ class ADPSGD(Method):
 
     async def _average(self, node: Node) -> None:
         neighbours = sorted(node.peers(self.topology).out)
+        if Overdue in node.states:
+            neighbours = [rank for rank in neighbours if rank not in node.state(Overdue).peers]
         if not neighbours:
             return
         exchange, peer = node.state(Exchange), node.rng.choice(neighbours)
         exchange.under_way = True
         node.send(peer, Offer(node.parameters))
-        with contextlib.suppress(PeerLost):  # Then this round has no averaging.
+        try:
             _, answer = await node.recv(Difference, source=peer)
             node.mix(add=answer.delta)
+        except PeerLost:  # Then this round has no averaging.
+            if peer not in node.departed:
+                node.state(Overdue).peers.add(peer)
+                node.start(self._add_late_answer(node, peer))
         exchange.under_way = False
         while exchange.put_off:
             self._accept(node, *exchange.put_off.pop(0))
+
+    async def _add_late_answer(self, node: Node, peer: int) -> None:
+        with contextlib.suppress(PeerLost):
+            _, answer = await node.recv(Difference, source=peer)
+            node.mix(add=answer.delta)
+        node.state(Overdue).peers.remove(peer)
+        if not node.state(Overdue).peers:
+            del node.states[Overdue]
 
     async def answer(self, node: Node) -> None:
         peer, offer = await node.recv(Offer)

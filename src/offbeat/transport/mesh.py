@@ -57,7 +57,12 @@ class Mesh:
         _raise_file_limit()
         self._host = host
         self._on_frame, self._on_lost, self._on_joined = on_frame, on_lost, on_joined
-        self._on_tick, self._tick, self._timeout = on_tick, tick, timeout
+        self._on_tick, self._tick = on_tick, tick
+        self.timeout_of: Callable[[int], float] = lambda host: timeout
+        self.silences: dict[int, float] = {}
+        """The seconds of silence after which each peer was dropped, if that was the reason."""
+        self._pause = (0.0, 0.0)
+        """The duration and the end of this thread's last long stall."""
         self._limit, self._terse = limit, terse
         self.pool = Pool()
         self._mapper = ContiguousMapper()
@@ -106,6 +111,12 @@ class Mesh:
         """Return whether a process is connected, as far as is known."""
         peer = self.peers.get(host)
         return peer is not None and peer.stream.reading
+
+    @property
+    def stall(self) -> float:
+        """The seconds for which this thread was stalled, if that has only just ended."""
+        (seconds, end), now = self._pause, time.monotonic()
+        return max(now - self._ticked, seconds if now - end < PAUSE_SECONDS else 0.0)
 
     def join(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
         """Concatenate flat shared-memory tensors without copying, or return None if impossible."""
@@ -159,6 +170,8 @@ class Mesh:
         pause, self._ticked = now - self._ticked - self._tick, now
         if pause < PAUSE_SECONDS:
             pause = 0.0
+        else:
+            self._pause = pause, now
         assert self._acceptor is not None
         self._acceptor.tick(now)
         self._egress.tick(now)
@@ -174,6 +187,7 @@ class Mesh:
                 liveness.discount(pause)
                 peer.tick(now)
                 if liveness.silence(now) > min(liveness.timeout, self.max_timeout):
+                    self.silences[peer.host] = liveness.silence(now)
                     self.lose(peer, graceful=False)
             if peer.stream.outbox.stalled:
                 self._serve(peer)
@@ -195,7 +209,7 @@ class Mesh:
             own=self._host,
             reactor=self.reactor,
             on_ready=lambda: self._serve(peer),
-            timeout=self._timeout,
+            timeout=self.timeout_of(host),
             scheduler=self._egress,
             on_queued=self._count_queued,
         )

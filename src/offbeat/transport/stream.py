@@ -11,10 +11,11 @@ from collections.abc import Callable, Sequence
 
 from .egress import MIN_SCHEDULED_BYTES, LinkScheduler, limit_unsent
 from .reactor import Reactor
+from .wire.addresses import outlast
 from .wire.framing import Kind
 from .wire.liveness import HEARTBEAT_SECONDS, Liveness
 from .wire.send_queue import Outbox
-from .wire.streams import Bundle, Connection
+from .wire.streams import Bundle, Connection, sockets_of
 
 _IN, _OUT = select.EPOLLIN, select.EPOLLOUT
 
@@ -59,6 +60,8 @@ class Stream:
         """The outbox size last reported through `on_queued`."""
         self.is_local = sock.family == socket.AF_UNIX
         self.liveness = None if self.is_local else Liveness(sock, time.monotonic(), timeout)
+        for each in () if self.is_local else sockets_of(sock):
+            outlast(each, timeout)
         self.scheduled_socket = None if self.is_local or isinstance(sock, Bundle) else sock
         """The socket, if its large frames are scheduled. A bundle needs full buffers instead."""
         self._scheduler = None if self.scheduled_socket is None else scheduler

@@ -348,6 +348,14 @@ class Transport:
         """Make `serve` check its condition again."""
         self._mesh.reactor.waker.wake()
 
+    def set_patience(self, patience: Callable[[int], float]) -> None:
+        """Replace `patience` with a function of the peer's ID. Call it before any peer connects."""
+        self._mesh.timeout_of = patience
+
+    def silence_before_loss(self, host: int) -> tuple[float, float]:
+        """Return for how long a peer that was just lost, and this process, had been silent."""
+        return self._mesh.silences.get(host, 0.0), self._mesh.stall
+
     def hurry(self, silence: float) -> None:
         """Cap the liveness timeout for remote peers at `silence` seconds."""
         self._mesh.max_timeout = silence

@@ -15,7 +15,8 @@ NOTICE = 10.0
 def say(text: str) -> None:
     """One line for the user, who may have closed the terminal."""
     with suppress(OSError):
-        print(f"offbeat: {text}", file=sys.stderr, flush=True)
+        # In one write, so that the lines of several ranks do not run into each other.
+        print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
 
 
 def named(unit: str, numbers: Collection[int]) -> str:

@@ -205,7 +205,8 @@ def fail_to_save(optimizer: DistributedOptimizer) -> None:
     with pytest.raises(
         RunError, match=r"state_dict\(\) requires all ranks, but rank 2 has disconnected"
     ):
-        optimizer.state_dict()
+        optimizer.state_dict(exact=True)
+    assert "nodes" not in optimizer.state_dict()
     with optimizer.consensus():
         pass
 

@@ -174,7 +174,8 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         channel = optimizer._block.channel
         channel.wait(lambda: 1 not in channel.others or None, "rank 1 to exit")
         with pytest.raises(RunError, match=r"rank . (has )?disconnected"):
-            optimizer.state_dict()
+            optimizer.state_dict(exact=True)
+        assert "parameters" in optimizer.state_dict()
         raise SystemExit(0)
 
 

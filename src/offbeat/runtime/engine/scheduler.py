@@ -178,6 +178,12 @@ class Scheduler:
                 self._receivers[rank].remove(task)
                 self.resume(task, error=PeerLost(peer), cause=Cause(Kind.LOST, peer))
 
+    def give_up(self, task: Task) -> None:
+        """End a task's wait for a message with PeerLost, although its sender has not departed."""
+        peer = task.waiting.source
+        self._receivers[task.node.rank].remove(task)
+        self.resume(task, error=PeerLost(peer), cause=Cause(Kind.LOST, peer))
+
     def forget(self, peer: int) -> list[tuple[int, int, Any]]:
         """Remove a peer's unread messages and return them as (source, destination, message)."""
         return [

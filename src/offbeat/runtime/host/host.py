@@ -143,6 +143,8 @@ class Host:
         self.elastic: ElasticHooks | None = None
         self.streams = 1
         """The maximum number of TCP connections between two processes, if the owner sets it."""
+        self.limits_outbox = True
+        """Whether a full outbox delays the next gradient."""
         self.exclusive = ExclusiveDrain(self)
         self._control_handler = on_control_message
         self._computing = False
@@ -431,7 +433,7 @@ class Host:
     # Gradients
 
     def _is_full(self) -> bool:
-        return self.transport.outbox_bytes > OUTBOX_LIMIT
+        return self.transport.outbox_bytes > OUTBOX_LIMIT and self.limits_outbox
 
     def _take_request(self, timeout: float | None) -> tuple[Task, GradientRequest] | None:
         with self.lock:

@@ -41,6 +41,7 @@ def distribute(
     ranks_per_worker: int | None = None,
     offload_outer: bool = False,
     tolerate_failures: bool = True,
+    patience: float | None = None,
     secret: str | Path | None = None,
     tls: str | Path | None = None,
     port: int | str | None = None,
@@ -87,7 +88,8 @@ def distribute(
         clip_norm: If given, clip each rank's gradient to this L2 norm.
         seed: The seed for the method's random choices. Must be the same on all ranks.
         record: A directory in which to record journals and gradients for `replay_loop`.
-        timeout: Seconds to wait for other ranks to connect or to take a step.
+        timeout: Seconds to wait for other ranks to connect or to take a step, and for a silent
+            rank that the method needs.
         all_reduce: The all-reduce algorithm or backend. By default, synchronous methods use "nccl"
             if every rank has its own GPU, and "ring" otherwise.
         sync_gradients: Whether `AllReduceSGD` averages `.grad` in each backward pass, as DDP does,
@@ -103,6 +105,8 @@ def distribute(
             `StreamingDiLoCo` or `SparseLoCo` in host memory.
         tolerate_failures: If False, `StochasticGradientPush` gossips over NCCL or Gloo like other
             synchronous methods, and then needs every rank.
+        patience: Seconds after which a fault-tolerant method continues without a silent rank on
+            another machine. Defaults to 30, or to `timeout` if `tolerate_failures` is False.
         secret: A private file with the secret that all ranks and `offbeat store` share. Defaults
             to the value of OFFBEAT_SECRET. Without one, whoever reaches the store can join.
         tls: A directory with `cert.pem`, `key.pem` and `ca.pem`, to encrypt connections between
@@ -147,6 +151,7 @@ def distribute(
         ranks_per_worker=ranks_per_worker,
         offload_outer=offload_outer,
         tolerate_failures=tolerate_failures,
+        patience=patience,
         output=None if out is None else Output(folder=Path(out), log=log),
         access=Access.of(secret, tls, port, advertise),
     )

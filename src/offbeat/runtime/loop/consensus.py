@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import methods
-from ...core.method import Method, ServerMethod
+from ...core.method import Method, ModelLost, ServerMethod
 from ...encoding import decode, encode
 from ...system.allocator import release_freed_memory
 from ...tensors.parameters import ALIGNED, PiecewiseVector
@@ -107,7 +107,11 @@ def _gathered_model(
                 )
     common = _received_by_all(copies.keys(), channel, what)
     common = common.difference(without) or common
-    return channel.host.scheduler.method.model([copies[rank] for rank in sorted(common)]), common
+    try:
+        model = channel.host.scheduler.method.model([copies[rank] for rank in sorted(common)])
+    except ModelLost:
+        raise channel.loss_of(max(set(range(len(channel.host.placement))) - common)) from None
+    return model, common
 
 
 def _received_by_all(nodes: Collection[int], channel: Channel, what: str) -> set[int]:

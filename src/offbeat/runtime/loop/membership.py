@@ -11,6 +11,7 @@ from .checkpointing.continuation import Continuation, agree, checksum, final_sta
 from .checkpointing.optimizer_state import broadcast_states, gather_states
 from .method_block import Membership
 from .options import is_built_in
+from .protocol.absences import UNFINISHED
 from .protocol.native import Native, default_backend, may_be_native
 from .protocol.rank_host import RankHost
 from .startup import broadcast_model, connected
@@ -100,6 +101,7 @@ class FixedMembership(Membership):
 
     def finish(self) -> None:
         block, local = self.block, self.block.local
+        block.stepper.release_roles()
         block.channel.require_alive()
         if block.stepper.pending is not None and block.phase is Phase.TRAINING:
             if local.native is not None or not block.options.method.survives_loss:
@@ -113,6 +115,8 @@ class FixedMembership(Membership):
         block.phase = Phase.STOPPED
         with block.checkpoints.collective():
             local.departures.leave_loop()
+            if block.losses is not None:
+                block.losses.report(UNFINISHED)
             local.quiescence.drain_last("the final synchronization")
             block.load_consensus("the final synchronization", local.quiescence.pause_number())
             states = final_states(local)

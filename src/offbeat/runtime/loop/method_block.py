@@ -26,6 +26,7 @@ from .checkpointing.optimizer_state import (
     OptimizerStates,
     load_states,
 )
+from .checkpointing.remains import Remains, require_finite
 from .consensus import consensus_model
 from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
 from .model.guard import Guard
@@ -33,6 +34,7 @@ from .model.inner_optimizer import require_copyable
 from .model.trained_parameters import TrainedParameters
 from .monitoring.counters import WAITING
 from .options import Options
+from .protocol.absences import TAKEN_OVER, UNUSED, LossReporter
 from .protocol.channel import RankGone, RankLeft
 from .protocol.join import Join
 from .protocol.rank_host import RankHost
@@ -72,8 +74,6 @@ class Membership(ABC):
     """The rendezvous of all ranks of all workers, or None if `rendezvous` has not created one."""
     restorations = 0
     """The number of times that a step replaced buffers or registered objects with a peer's."""
-    final_state: dict[str, Any] | None = None
-    """The state dict that `on_error` has kept for the script's error handler."""
 
     @abstractmethod
     def rendezvous(self) -> Rendezvous:
@@ -116,9 +116,6 @@ class Membership(ABC):
         self.block.local.wait_for_device(True)
         self.block.checkpoints.load(state_dict)
         self.block.completed_steps = saved_steps(state_dict)
-
-    def on_error(self) -> None:
-        """Called before a `RunError` stops training on this rank."""
 
     def release(self) -> None:
         """Drop all references to the user's objects."""
@@ -164,7 +161,8 @@ class MethodBlock(Block):
         require_carried(all_reduce := options.all_reduce or "ring", trained.device)
         self.completed_steps = 0 if previous is None else previous.completed_steps
         self.consensus_ranks = list(range(self.size))
-        self._has_restored = self._is_released = False
+        self._has_restored = self._is_released = self._has_started = False
+        self._remains: Remains | None = None
         self.log: GradientLog | None = None
         self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)
         self.local = membership.connect()
@@ -184,6 +182,7 @@ class MethodBlock(Block):
                 self._resume(loaded)
             if (options.ranks_per_worker or 1) == 1:
                 self._replace_ddp()
+            self._has_started = True
         except BaseException:
             self._abort()
             raise
@@ -227,6 +226,8 @@ class MethodBlock(Block):
         with self.host.lock:
             counts = Join(channel, self.settings.encoded)
             self._speeds = Speeds(channel)
+        is_quiet = self.membership.is_elastic or trained.shard or not method.survives_loss
+        self.losses = None if is_quiet else LossReporter(channel)
         self._may_advise = method.can_share_batches and self.size > 1 and not trained.shard
         self.stepper = Stepper(local, trained, self.gradients, self.guard, counts)
         averager = self.membership.averager_type(
@@ -320,6 +321,8 @@ class MethodBlock(Block):
                 self.settings.update()
                 self.membership.step(loss, is_averaged=is_averaged, has_data=True)
         self.completed_steps += 1
+        if self.host.router.departed and self.losses is not None:
+            self.losses.report(TAKEN_OVER if LOOPS else UNUSED)
         if self._may_advise and not LOOPS:
             self._speeds.count_step()
         return is_taken
@@ -374,18 +377,15 @@ class MethodBlock(Block):
         if self.membership.is_elastic:
             if exact or dcp.is_calling():
                 unsupported("checkpoints that need all ranks", "save one rank's state_dict()")
-            if self.membership.final_state is not None:
-                return self.membership.final_state
             exact = False
-        if self.phase is not Phase.CONSENSUS:
+        if self.phase is not Phase.CONSENSUS and (exact or dcp.is_calling()):
             self.require_training("state_dict()")
+        if self._remains is not None:
+            return self._remains.state_dict()
         self.local.wait_for_device(True)
         self._check.read()
-        if self._began_finite and not all_finite(self.trained.parameters):
-            raise Diverged(
-                f"rank {self.rank} has non-finite parameters after step {self.completed_steps}; "
-                "keep the previous checkpoint"
-            )
+        if self._began_finite:
+            require_finite(self.trained.parameters, self.rank, self.completed_steps)
         return self.checkpoints.save(
             self.completed_steps, exact=exact, in_consensus=self.phase is Phase.CONSENSUS
         )
@@ -446,7 +446,8 @@ class MethodBlock(Block):
         if self._is_released:
             return
         try:
-            if succeeded and not self.has_ended:
+            # A signal handler that ends the block during a step cannot wait for other ranks.
+            if succeeded and not (self.has_ended or self.checkpoints.stepping.depth):
                 self.membership.finish()
         finally:
             try:
@@ -465,7 +466,7 @@ class MethodBlock(Block):
             with WAITING, self.checkpoints.stepping, self.membership.stepping():
                 yield
         except RunError:
-            self._fail()
+            self._abort()
             raise
 
     @contextlib.contextmanager
@@ -484,19 +485,14 @@ class MethodBlock(Block):
         try:
             yield
         except RunError as error:
-            if not tolerates_failure:
-                self._fail()
-            elif not (self.options.method.survives_loss and isinstance(error, RankGone | RankLeft)):
+            survives = tolerates_failure and self.options.method.survives_loss
+            if not (survives and isinstance(error, RankGone | RankLeft)):
                 self._abort()
             raise
 
-    def _fail(self) -> None:
-        try:
-            self.membership.on_error()
-        finally:
-            self._abort()
-
     def _abort(self) -> None:
+        if self._is_released:  # By a signal handler, during the call that now fails.
+            return
         self.local.wait_for_device(False)  # A collective may block the stream forever.
         try:
             if not self._has_restored:
@@ -516,6 +512,8 @@ class MethodBlock(Block):
                     self.trained.binding.release()
                 self.host.finish()
                 self.host.abort()
+                if self._has_started and self.phase is Phase.STOPPED and self._remains is None:
+                    self._remains = self.checkpoints.remains(self.completed_steps)
                 if self.local.native is not None:
                     self.local.native.close(succeeded=self.phase is Phase.FINISHED)
                 if self.log is not None:

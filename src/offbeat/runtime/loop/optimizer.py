@@ -130,6 +130,11 @@ class DistributedOptimizer(Optimizer):
         return self._block.consensus_ranks
 
     @property
+    def has_final_consensus(self) -> bool:
+        """Whether the block has ended with the consensus model, rather than after an error."""
+        return self._block.phase is Phase.FINISHED
+
+    @property
     def host(self) -> Host:
         """The runtime of this rank's worker and servers."""
         return self._block.host
@@ -391,14 +396,16 @@ class DistributedOptimizer(Optimizer):
         the same number of steps, their results together allow an exact resume. After the `with`
         block, this returns the state dict of the wrapped optimizer.
 
+        It also works in a signal handler, and after an error or an interrupt has stopped training.
+
         Args:
             exact: True requires all ranks to call and returns only the data for an exact resume.
                 False omits that data and does not wait for slower ranks. By default it is
-                included unless another rank has continued without saving.
+                included unless another rank has continued without saving, or is gone.
 
         Raises:
-            RunError: If a rank has failed or timed out. Training can continue after a failure if
-                the method tolerates node failure.
+            RunError: If a rank has timed out or, with `exact=True`, has failed. Training can
+                continue after a failure if the method tolerates node failure.
         """
         if self._block.phase is Phase.FINISHED:
             return self._user.state_dict()
@@ -496,7 +503,7 @@ class DistributedOptimizer(Optimizer):
             if self._monitor is not None and succeeded:
                 self._monitor.send_last_report()
             self._sharing.finish(self._block, succeeded=succeeded)
-            if succeeded:
+            if self.has_final_consensus:
                 error = None
         finally:
             if self._monitor is not None:

@@ -13,6 +13,7 @@ from ... import methods
 from ...collectives import BACKENDS
 from ...core.method import Method, ServerMethod
 from ...methods.elastic import min_workers_of
+from ...transport.wire import liveness
 from ...util.arguments import require_made
 from ..rendezvous.access import Access
 from .output import Output
@@ -39,6 +40,7 @@ class Options:
     ranks_per_worker: int | None = None
     offload_outer: bool = False
     tolerate_failures: bool = True
+    patience: float | None = None
     output: Output | None = None
     access: Access = dataclasses.field(default_factory=Access.of)
 
@@ -48,6 +50,8 @@ class Options:
             raise ValueError(f"clip_norm is {self.clip_norm:g}; it must be positive")
         if self.timeout <= 0:
             raise ValueError(f"timeout is {self.timeout:g}; it must be positive, in seconds")
+        if self.patience is not None:
+            require_patience(self.method, self.patience)
         if self.all_reduce in BACKENDS and self.access.needs_transport:
             raise ValueError(
                 f"all_reduce is {self.all_reduce}, which cannot use TLS, a fixed port or an "
@@ -78,6 +82,15 @@ class Options:
                 "each rank's own gradient; call distribute() without them"
             )
 
+    def silence_limit(self, rank: int) -> float:
+        """Return the seconds after which a silent rank on another machine counts as failed."""
+        if self.method.survives_loss and rank >= self.method.server_count:
+            if self.patience is not None:
+                return self.patience
+            if self.tolerate_failures:
+                return liveness.LIVENESS_TIMEOUT
+        return max(self.timeout, liveness.LIVENESS_TIMEOUT)
+
     @property
     def needs_local_gradients(self) -> bool:
         return self.clip_norm is not None or self.record is not None
@@ -98,6 +111,16 @@ class Options:
         if any(part.background and not _is_built_in(part) for part in parts(method)):
             return f"{name}, a method with background coroutines,"  # Those can step at any time.
         return None
+
+
+def require_patience(method: Method, seconds: float) -> None:
+    if not method.survives_loss:
+        raise ValueError(
+            f"{type(method).__name__} cannot continue without a rank, so patience does not apply; "
+            "set timeout to limit how long it waits"
+        )
+    if not seconds >= (least := 2 * liveness.HEARTBEAT_SECONDS):
+        raise ValueError(f"patience is {seconds:g}; it must be at least {least:g} seconds")
 
 
 def require_offloadable(method: Method) -> None:

@@ -66,6 +66,13 @@ def keep_alive(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
 
 
+def outlast(sock: socket.socket, seconds: float) -> None:
+    """Keep the kernel, which gives up after five minutes or more, from ending a silence first."""
+    if seconds > 5 * KEEPALIVE_SECONDS:
+        milliseconds = int(min(2000 * seconds, (1 << 31) - 1))
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)
+
+
 def listen(
     address: str, buffer_bytes: int | None, *, anywhere: bool = False
 ) -> tuple[socket.socket, str]:

@@ -14,7 +14,8 @@ where bytes in flight are written but unacknowledged, and bandwidth is the recen
 rate under load. The constant, 30 s, is three times the longest outage to tolerate (10 s). TCP
 doubles its retransmission interval, so after an outage of T it can stay silent for another T, and
 the remainder covers a process that is too busy to send heartbeats. The second term covers a
-saturated link, where a heartbeat waits behind the data queued at both ends.
+saturated link, where a heartbeat waits behind the data queued at both ends. A training loop
+replaces the constant with its `timeout` or `patience`.
 """
 
 import array

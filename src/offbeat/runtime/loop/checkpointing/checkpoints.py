@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, cast
@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from ....core.messages import message
 from ....core.node import Node
 from ....encoding import encode
+from ....util.errors import RunError
 from ....util.notices import say
 from ...engine.scheduler import Scheduler
 from ..model.dtensors import local
@@ -41,14 +42,20 @@ from .optimizer_state import (
     receive_checkpoint,
     send_checkpoint,
 )
-from .portable import METHOD_STATE, Portable, as_optimizer, standard_state_dict
+from .portable import (
+    CUSTOM,
+    METHOD_STATE,
+    Portable,
+    as_optimizer,
+    embed,
+    standard_state_dict,
+    with_optimizer,
+)
+from .remains import Remains, report_missing
 
 _LOAD = "load_state_dict()"
-_CUSTOM = "custom"
-"""The key of the wrapped optimizer's state dict, if that has a format of its own."""
 STATELESS_RANK = "offbeat_follower"
 """Marks the state dict of a rank whose worker keeps its state on another rank."""
-_STANDARD = ("state", "param_groups")
 
 
 @message
@@ -138,44 +145,43 @@ class Checkpoints:
         with self.ending_on_error(tolerates_failure=True):
             if dcp.is_calling():
                 return self._save_for_dcp()
-            saved, part = header(self._channel, self.optimizer, self._shard), None
-            # "steps" omits skipped steps, and restarts after a resume that is not exact.
-            if saved["steps"] != steps:
-                saved["completed_steps"] = steps
-            if exact is not False:
-                part = self._saves.require() if exact else self._saves.attempt()
+            saved, part = self._header(steps), self._saves.require() if exact else None
+            if exact is None:
+                with suppress(RankGone):  # A portable state dict needs no other rank.
+                    part = self._saves.attempt()
             if part is not None:
                 part = part if in_consensus else self._with_writes(part)
                 scaled_steps = self.gradients.scaled_steps
                 saved |= exact_part(part, self.settings.current, self.optimizer, scaled_steps)
             if exact:
                 return saved
-            try:
-                standard = standard_state_dict(self._gather(self._channel.rank))
-            except RankGone:
-                if part is None:  # With a snapshot, a server's rank just exited after saving.
-                    raise
-                standard = {key: saved[key] for key in _STANDARD}
+            standard = standard_state_dict(self._gather(self._channel.rank))
         if part is None:
             saved["outer"] = self._outer_state()
-        embedded = {key: value for key, value in saved.items() if key not in _STANDARD}
-        if part is None or in_consensus:
-            saved["parameters"] = self._module_parameters()
-        saved = self._with_optimizer(saved, standard)
-        if not applies_mean_gradient(self._method):
-            # Embed the state in a parameter group, since the plain optimizer drops other keys.
-            embedded["checksum"] = checksum_of_values(self.trained)
-            first, *others = saved["param_groups"]
-            saved["param_groups"] = [first | {EMBEDDED: embedded}, *others]
-        return saved
+        parameters = {"parameters": self._module_parameters()} if not part or in_consensus else {}
+        result = self._with_optimizer(saved | parameters, standard)
+        if applies_mean_gradient(self._method):
+            return result
+        return embed(result, saved, self.trained.named)
+
+    def remains(self, steps: int) -> Remains:
+        """Return what a state dict needs once the optimizer has its state back."""
+        saved = self._header(steps) | {"outer": {}}
+        with suppress(RuntimeError):  # The device may have failed, or be out of memory.
+            saved["outer"] = self._outer_state()
+        servers = self._host.placement[self._channel.size :]
+        missing = [rank for rank in servers if rank != self._channel.rank]
+        embeds = not applies_mean_gradient(self._method)
+        return Remains(saved, self.trained, self.optimizer, embeds=embeds, missing=missing)
+
+    def _header(self, steps: int) -> dict[str, Any]:
+        saved = header(self._channel, self.optimizer, self._shard)
+        # "steps" omits skipped steps, and restarts after a resume that is not exact.
+        return saved if saved["steps"] == steps else saved | {"completed_steps": steps}
 
     def _with_optimizer(self, saved: dict[str, Any], standard: dict[str, Any]) -> dict[str, Any]:
-        """Add the inner optimizer's state, in the form that the plain optimizer loads."""
         own = self._worker.own
-        if own is None or (custom := copy.deepcopy(own.custom_state())) is None:
-            return saved | standard
-        standard |= {key: custom[key] for key in _STANDARD if key in custom}
-        return custom | saved | standard | {_CUSTOM: custom}
+        return with_optimizer(saved, standard, None if own is None else own.custom_state())
 
     def _with_writes(self, part: Part) -> Part:
         """Update a snapshot with the loop's changes to the model and optimizer."""
@@ -205,10 +211,16 @@ class Checkpoints:
         return standard_state_dict(gathered)
 
     def _gather(self, worker: int) -> Optimizer:
-        """Return a copy of the optimizer state of one worker and all servers."""
-        found = self._states.fetch(worker, of_servers=False)
+        """Return a copy of the optimizer state of one worker and all servers that remain."""
+        found, missing = self._states.fetch(worker, of_servers=False), list[int]()
         for rank in self._host.placement[self._channel.size :]:
-            found.add(self._states.fetch(rank, of_servers=True))
+            try:
+                found.add(self._states.fetch(rank, of_servers=True))
+            except RunError:
+                if not self._host.router.departed:
+                    raise
+                missing.append(rank)
+        report_missing(missing)
         gathered = as_optimizer(self.optimizer, self.trained.named, found)
         trained = {parameter for _, parameter in self.trained.named}
         for group in self.optimizer.param_groups:
@@ -242,7 +254,7 @@ class Checkpoints:
             if self.is_recorded:
                 applies[0] = False
                 say("the loaded method state is ignored, because this job is recorded")
-            elif embedded.get("checksum") != checksum_of_values(self.trained):
+            elif embedded.get("checksum") != checksum_of_values(self.trained.named):
                 applies[0] = False
                 say(
                     "the loaded method state is ignored, because the model's parameters are not "
@@ -321,7 +333,7 @@ class Checkpoints:
             return {}
         found = dict[str, Any](saved)
         if "offbeat" in found:
-            return found.get(_CUSTOM, {})
+            return found.get(CUSTOM, {})
         is_custom = self.trained.mesh is None and not has_standard_state(self.optimizer)
         return found if is_custom and not dcp.is_calling() else {}
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 import torch
@@ -87,11 +87,12 @@ def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> N
 
 
 def checksum(trained: TrainedParameters) -> int:
-    return checksum_of_values(trained, zlib.crc32(f"{trained.dtype} {trained.device}".encode()))
+    kind = f"{trained.dtype} {trained.device}"
+    return checksum_of_values(trained.named, zlib.crc32(kind.encode()))
 
 
-def checksum_of_values(trained: TrainedParameters, value: int = 0) -> int:
-    for _, parameter in trained.named:
+def checksum_of_values(named: Iterable[tuple[str, Tensor]], value: int = 0) -> int:
+    for _, parameter in named:
         if (tensor := local_tensor(parameter)).numel():
             value = zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data, value)
     return value

@@ -16,15 +16,19 @@ from ....core.method import Method
 from ....core.node import Node
 from ...engine.node_state import NodeState
 from ..model.dtensors import local
-from ..model.trained_parameters import hyperparameters, plain
+from ..model.trained_parameters import EMBEDDED, hyperparameters, plain
 from ..protocol.rounds import match_prefix
 from ..step.own_optimizer import OwnOptimizer
 from . import outer_state
+from .continuation import checksum_of_values
 from .optimizer_state import OptimizerStates, load_states
 
 Named = Sequence[tuple[str, nn.Parameter]]
 METHOD_STATE = "offbeat"
 """The prefix of the key under which method state is stored in a parameter's optimizer state."""
+CUSTOM = "custom"
+"""The key of the wrapped optimizer's state dict, if that has a format of its own."""
+STANDARD = ("state", "param_groups")
 _PER_ELEMENT = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum")
 
 
@@ -117,6 +121,24 @@ def as_optimizer(optimizer: Optimizer, named: Named, found: OptimizerStates) -> 
     stand_in = cast(Optimizer, SimpleNamespace(state={}, param_groups=groups))
     load_states(stand_in, named, found)
     return stand_in
+
+
+def with_optimizer(
+    saved: dict[str, Any], standard: dict[str, Any], custom: dict[str, Any] | None
+) -> dict[str, Any]:
+    """Add the inner optimizer's state, in the form that the plain optimizer loads."""
+    if (custom := copy.deepcopy(custom)) is None:
+        return saved | standard
+    standard |= {key: custom[key] for key in STANDARD if key in custom}
+    return custom | saved | standard | {CUSTOM: custom}
+
+
+def embed(saved: dict[str, Any], own: dict[str, Any], named: Named) -> dict[str, Any]:
+    """Copy the method's state into a parameter group, since a plain optimizer drops other keys."""
+    embedded = {key: value for key, value in own.items() if key not in STANDARD}
+    embedded["checksum"] = checksum_of_values(named)
+    first, *others = saved["param_groups"]
+    return saved | {"param_groups": [first | {EMBEDDED: embedded}, *others]}
 
 
 def standard_state_dict(optimizer: Optimizer) -> dict[str, Any]:

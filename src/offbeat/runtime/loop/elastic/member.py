@@ -63,7 +63,7 @@ class Member:
         if siblings is not None:
             self._shard, shards, token = siblings.rank, siblings.size, siblings.share(token)
         self.rank, self._size, self._steps = job.rank, job.size, steps
-        self._heartbeat_timeout = min(HEARTBEAT_TIMEOUT, options.timeout / 2)
+        self._heartbeat_timeout = options.patience or min(HEARTBEAT_TIMEOUT, options.timeout / 2)
         access, machines = options.access, [0] * job.size
         interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
         listen = [f"{socket_names()}/{job.rank}", interface]

@@ -250,15 +250,6 @@ class ElasticMembership(Membership):
                 text += "; catch this error and save optimizer.state_dict() to resume later"
             raise RunError(text) from None
 
-    def on_error(self) -> None:
-        block = self.block
-        if self._can_save and all_finite(block.trained.parameters):
-            self._can_save = False
-            block.host.finish()  # No later verdict may change the state.
-            self.final_state = block.checkpoints.save(
-                block.completed_steps, exact=False, in_consensus=False
-            )
-
     # Loading
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -305,13 +296,6 @@ class ElasticMembership(Membership):
         vars(self._handover).clear()
 
     def finish(self) -> None:
-        try:
-            self._finish()
-        except RunError:
-            self.on_error()
-            raise
-
-    def _finish(self) -> None:
         block = self.block
         block.channel.require_alive()
         self._handover.publish_objects()

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from typing import Any, TypeVar
 
 from ....core.suspensions import PeerLost
+from ....methods.elastic import supports_min_workers
 from ....util.errors import RunError
 from ...host.host import Host
 from .control_messages import Joined, Left, Paused
@@ -35,10 +36,11 @@ class Channel:
     Args:
         size: The number of ranks.
         timeout: The default number of seconds to wait for a message.
+        unit: What messages call a rank. It is "worker" if each has several processes.
     """
 
-    def __init__(self, host: Host, size: int, timeout: float) -> None:
-        self.host = host
+    def __init__(self, host: Host, size: int, timeout: float, unit: str) -> None:
+        self.host, self.unit = host, unit
         self.rank, self.size, self.timeout = host.index, size, timeout
         self.loop_ended = False
         """Whether this rank's training loop has ended."""
@@ -82,10 +84,19 @@ class Channel:
             return
         cause: BaseException | None = self.host.monitor.failure
         if isinstance(cause, RunError):
-            # Chain an exception from the method's code. The message already names a lost peer.
-            cause = cause.__cause__
-        raise RunError(str(self.host.monitor.failure)) from (
-            None if isinstance(cause, PeerLost) else cause
+            cause = cause.__cause__  # Chain an exception from the method's code.
+        if isinstance(cause, PeerLost):
+            raise self.loss_of(cause.peer) from None
+        raise RunError(str(self.host.monitor.failure)) from cause
+
+    def loss_of(self, node: int) -> RunError:
+        """Return the error for a departed worker or server that the method needs."""
+        rank, method = self.host.placement[node], self.host.scheduler.method
+        need = "its parameter server" if node >= self.size else f"every {self.unit}"
+        hint = "; set min_workers to continue without it" * supports_min_workers(method)
+        return RunError(
+            f"{self.unit} {rank} {self.host.executor.absence(rank)}, and {type(method).__name__} "
+            f"needs {need}{hint}"
         )
 
     @property

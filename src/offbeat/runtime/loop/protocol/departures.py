@@ -6,8 +6,9 @@ import contextlib
 import math
 import time
 
+from ....transport.wire.liveness import HEARTBEAT_SECONDS
 from ....util.errors import RunError
-from .channel import POLL_INTERVAL, Channel, RankGone
+from .channel import POLL_INTERVAL, Channel
 from .control_messages import Finished, Left, RepliesDone, RequestsDone
 
 DRAIN_TIMEOUT = 10.0
@@ -23,6 +24,9 @@ class Departures:
         """The (local server, exited rank) pairs for which the server has not been notified yet."""
         self._early: list[tuple[int, Left | RepliesDone]] = []
         """Messages that arrived before the local roles began."""
+        self._reasons: dict[int, str] = {}
+        """What is known about the departure of each rank."""
+        self._host.router.on_departure = self._note_silence
         channel.subscribe(Left, self._handle, queue=True)
         channel.subscribe(RepliesDone, self._handle)
 
@@ -88,7 +92,14 @@ class Departures:
     def explain_absence(self, rank: int) -> str | None:
         if self._channel.has_left(rank):
             return "has exited its training loop (all ranks must take the same number of steps)"
-        return None
+        return self._reasons.get(rank)
+
+    def _note_silence(self, rank: int) -> None:
+        theirs, own = self._host.transport.silence_before_loss(rank)
+        if theirs:
+            self._reasons[rank] = f"is gone: it was silent for {theirs:.0f} s"
+        elif own > 2 * HEARTBEAT_SECONDS:
+            self._reasons[rank] = f"is gone: it left while this rank was paused for {own:.0f} s"
 
     def leave_loop(self) -> None:
         """Announce this rank's exit, and serve the other ranks until all have exited their loops.
@@ -116,12 +127,7 @@ class Departures:
             unfinished = {rank for rank in channel.all_others if not channel.has_left(rank)}
             failed = unfinished & host.router.departed
             if failed and not host.scheduler.method.survives_loss:
-                raise RankGone(
-                    f"rank {min(failed)} disconnected before finishing its training loop, possibly "
-                    f"because rank {channel.rank} stopped after {worker.requests - 1} steps; "
-                    f"{type(host.scheduler.method).__name__} requires the same number of steps on "
-                    "all ranks"
-                )
+                raise channel.loss_of(min(failed))
             return unfinished == failed or None
 
         size = channel.size

@@ -71,7 +71,9 @@ class RankHost:
                 "port, so choose another or give a range such as OFFBEAT_PORT=29600-29607"
             ) from None
         # No message can arrive yet: the other ranks do not know this host's address.
-        self.channel = Channel(self.host, size, options.timeout)
+        self.host.transport.set_patience(options.silence_limit)
+        has_groups = (options.ranks_per_worker or 1) > 1 or options.mesh is not None
+        self.channel = Channel(self.host, size, options.timeout, "worker" if has_groups else "rank")
         self.departures = Departures(self.channel)
         self.quiescence = Quiescence(self.channel, secret)
         self.checkpointer = Checkpointer(self.channel)

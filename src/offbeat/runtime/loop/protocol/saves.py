@@ -91,6 +91,10 @@ class Saves:
         """The result of the snapshot at the current position, if one was attempted."""
         self._declined: Position | None = None
         self._answering = False
+        self.depth = 0
+        """The steps and collective calls in progress. Only a signal handler or hook sees any."""
+        self._is_interrupted = False
+        """Whether the worker may be anywhere in its round, so that it cannot be captured."""
         self.was_cached = False
         """Whether the last part that was returned had been captured before the call."""
         self.on_move: Callable[[], None] | None = None
@@ -105,16 +109,26 @@ class Saves:
 
     def __enter__(self) -> None:
         self._lock.acquire()
-        self._steps += 1
+        self._steps, self.depth, self._is_interrupted = self._steps + 1, self.depth + 1, False
         self.forget()
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.depth, self._is_interrupted = self.depth - 1, kind is not None
         self._lock.release()
+
+    @contextlib.contextmanager
+    def _calling(self) -> Generator[None]:
+        with self._lock:
+            self.depth += 1
+            try:
+                yield
+            finally:
+                self.depth -= 1
 
     @contextlib.contextmanager
     def collective(self) -> Generator[None]:
         """Exclude snapshots during a call that all ranks make."""
-        with self._lock:
+        with self._calling():
             with self._host.lock:
                 self._collectives, self._steps = self._collectives + 1, 0
             self.forget()
@@ -127,13 +141,16 @@ class Saves:
             return Part(self._quiescence.pause_number(), self._checkpointer.capture())
 
     def attempt(self) -> Part | None:
-        """Take a snapshot, or return None if another rank has moved on.
+        """Take a snapshot, or return None if another rank has moved on or this one is interrupted.
 
         Raises:
             RunError: If a rank has failed or timed out, or the method's state cannot be saved.
         """
+        self._is_interrupted |= self.depth > 0
+        if self._is_interrupted:
+            return None
         self._checkpointer.require_supported()
-        with self._lock:
+        with self._calling():
             self.was_cached = self._outcome is not None
             while self._outcome is None and self._declined != self._position:
                 with self._host.lock:
@@ -244,6 +261,7 @@ class Saves:
                 due = position >= wanted and now - behind_at >= grace
                 declines = (
                     self._is_declined(ballot)
+                    or self._is_interrupted
                     or position.collectives > wanted.collectives
                     or (due and position > wanted)
                     or now - moved_at > idle

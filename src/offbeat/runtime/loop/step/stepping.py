@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import torch
 
+from .... import methods
 from ....core.suspensions import GradientRequest
 from ....system.signals import DeferredSignals
 from ....tensors.parameters import COPIED, PiecewiseVector
@@ -18,6 +19,7 @@ from ...host.devices import without_autocast
 from ..model.guard import Guard
 from ..model.trained_parameters import TrainedParameters
 from ..options import is_built_in
+from ..protocol.absences import SILENCE, skip_silent_neighbor
 from ..protocol.join import Join
 from ..protocol.rank_host import RankHost
 from ..protocol.wait import Wait
@@ -43,9 +45,10 @@ class Stepper:
     ) -> None:
         self._local, self._host, self._channel = local, local.host, local.channel
         self._trained, self._gradients, self._guard, self._join = trained, gradients, guard, join
-        self.notice = min(NOTICE, self._channel.timeout)
-        """Seconds that a step waits before it checks whether to report the wait or time out."""
         method = self._host.scheduler.method
+        self._skips_silent = bool(method.background) and isinstance(method, methods.ADPSGD)
+        self.notice = min(SILENCE if self._skips_silent else NOTICE, self._channel.timeout)
+        """Seconds that a step waits before it checks whether to report the wait or time out."""
         self._is_synchronous = method.synchronous
         self._depends_on_timing = not method.synchronous or bool(method.absorbs)
         self._is_periodic = is_built_in(method) and type(method).__name__ in _PERIODIC
@@ -62,6 +65,10 @@ class Stepper:
     def use_this_thread(self) -> None:
         """During a step, run the method's code, and thus the optimizer, only in `step`'s thread."""
         self._running_roles = self._host.exclusive
+
+    def release_roles(self) -> None:
+        """Let the method continue with a step that an exception has interrupted."""
+        self._running_roles.__exit__(None, None, None)
 
     def start(self, elapsed: int = 0) -> None:
         """Start the nodes, with `elapsed` nanoseconds on their clock."""
@@ -178,15 +185,19 @@ class Stepper:
         pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
         has_loss = loss is not None and self._reads_loss
         value = float(torch.as_tensor(loss).detach()) if has_loss else float("nan")
-        host, began = self._host, time.monotonic()
-        with self._running_roles:
-            # A signal handler that raises could leave a message half sent.
-            with DeferredSignals(host.transport.wake) as arrived:
-                host.fulfil(task, request, gradient, value)
-                del gradient
-                asked = self._local.request_unless(arrived, self.notice)
-            self.pending = asked or self._next_request(began)
-            self._communicate(waits=False)
+        host, roles, began = self._host, self._running_roles, time.monotonic()
+        try:
+            with roles:
+                # A signal handler that raises could leave a message half sent.
+                with DeferredSignals(host.transport.wake) as arrived:
+                    host.fulfil(task, request, gradient, value)
+                    del gradient
+                    asked = self._local.request_unless(arrived, self.notice)
+                self.pending = asked or self._next_request(began)
+                self._communicate(waits=False)
+        except BaseException:
+            roles.__enter__()  # The script may now save the model, so no thread may change it.
+            raise
         # The pieces alias `.grad`, which the loop will overwrite, so copy them if the method still
         # needs them. The lock keeps the transport thread from running a role that reads them.
         if pieces is not None:
@@ -195,7 +206,7 @@ class Stepper:
                     still_wanted.keep()
 
     def _next_request(self, began: float) -> tuple[Task, GradientRequest]:
-        channel, host = self._channel, self._host
+        channel = self._channel
         wait = Wait(f"rank {channel.rank}", channel.timeout, began)
         seconds = began + self.notice - time.monotonic()
         while True:
@@ -203,11 +214,16 @@ class Stepper:
             if (asked := self._local.await_request(seconds)) is not None:
                 return asked
             channel.require_alive()
-            seconds = wait.check(
-                self._awaited,
-                channel.last_transfer_at,
-                lambda: f" ({'; '.join(host.status().waiting)})",
-            )
+            seconds = wait.check(self._awaited, channel.last_transfer_at, self._details)
+            if self._skips_silent and time.monotonic() - began >= SILENCE:
+                skip_silent_neighbor(channel)
+                seconds = min(seconds, 0.1)
+
+    def _details(self) -> str:
+        """Describe what the method awaits, unless that would name servers instead of ranks."""
+        if self._host.scheduler.method.server_count:
+            return ""
+        return f" ({'; '.join(self._host.status().waiting)})"
 
     def _awaited(self) -> str:
         """Name the ranks from which this rank's worker or server expects a message."""
