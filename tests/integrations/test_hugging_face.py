@@ -322,6 +322,25 @@ def accelerate_shares_batches_although_one_rank_overflows(out):
     assert gathered((scaler.get_scale(), inner.last_epoch)) == [(2**15, 12), (2**16, 12)]
 
 
+def launched_trainer_ends_with_the_consensus(out):
+    from tests.support.launching import job, start
+
+    start()  # For the rest of this process.
+    with job(LocalSGD(local_steps=100)):
+        trainer, agreed = fit(out, None)
+        assert not any(agreed)
+        assert same_on_both_ranks(flat(trainer.model))
+        trainer.train()
+        assert agreed[-1] is False
+        assert same_on_both_ranks(flat(trainer.model))
+    with job(AsyncSGD(), consensus_file=out / "best.pt"):
+        trainer, _ = fit(
+            out, None, eval_strategy="steps", eval_steps=3, load_best_model_at_end=True
+        )
+        dist.barrier()
+        torch.testing.assert_close(torch.load(out / "best.pt"), trainer.model.state_dict())
+
+
 def all_cases(out):
     os.environ.update(HF_HUB_OFFLINE="1", LOCAL_WORLD_SIZE="2", GLOO_SOCKET_IFNAME="lo")
     for case in (
@@ -333,6 +352,7 @@ def all_cases(out):
         accelerate_matches_ddp_saves_and_resumes,
         lora_example,
         stock_trainer_accepts_a_distributed_optimizer,
+        launched_trainer_ends_with_the_consensus,
     ):
         case(out / case.__name__)
 

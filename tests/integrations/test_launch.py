@@ -341,7 +341,7 @@ def test_ranks_must_resume_from_the_same_save(tmp_path):
 @pytest.mark.parametrize(
     ("code", "text"),
     [
-        (1, "failed with exit code 1; its error is above"),
+        (1, "failed with exit code 1; see the first error above"),
         (-9, "was killed by SIGKILL, which often means that memory ran out"),
         (-11, "was killed by SIGSEGV"),
     ],

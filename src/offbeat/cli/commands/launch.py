@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import importlib.util
+import logging
 import os
 import signal
 import sys
@@ -24,12 +25,12 @@ from ...core.method import Method
 from ...experiments.locks import require_unclaimed
 from ...experiments.scripts import require_recordable
 from ...integrations import ddp
-from ...integrations.ddp.environment import Settings
+from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED, Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.elastic import min_workers_of
 from ...runtime.loop.balancing.settings import LOSSES, Balance, require_balanceable
-from ...runtime.loop.options import require_offloadable
+from ...runtime.loop.options import require_offloadable, require_patience
 from ...runtime.loop.output import LOGS, Output, parse_metrics
 from ...runtime.loop.sharing.job import require_shareable
 from ...runtime.rendezvous.access import Access
@@ -101,6 +102,10 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
     },
     ("--seed",): {"type": int, "help": "Seed for the method's random choices."},
     ("--timeout",): {"help": "Seconds to wait for other ranks. Default: 1800."},
+    ("--patience",): {
+        "help": "Seconds after which a fault-tolerant method continues without a silent rank on "
+        "another machine. Default: the timeout."
+    },
     **{(f"--{name}",): {"help": text} for name, text in credentials.HELP.items()},
 }
 
@@ -171,7 +176,7 @@ def _settings(parsed: argparse.Namespace) -> Settings:
         )
     if method.chooses_samples or method.unequal_rounds or method.shares_parameters:
         raise UsageError(f"{type(method).__name__} cannot run in a script; use `offbeat run`")
-    names = ("all_reduce", "seed", "timeout", "ranks_per_worker", "offload_outer")
+    names = ("all_reduce", "seed", "timeout", "patience", "ranks_per_worker", "offload_outer")
     given = {name: getattr(parsed, name) for name in names}
     options = {name: value for name, value in given.items() if value is not None}
     try:
@@ -187,6 +192,9 @@ def _settings(parsed: argparse.Namespace) -> Settings:
             options["timeout"] = seconds = parse_seconds(options["timeout"], "--timeout")
             if seconds <= 0:
                 raise ValueError(f"--timeout is {seconds:g}; it must be positive")
+        if "patience" in options:
+            options["patience"] = parse_seconds(options["patience"], "--patience")
+            require_patience(method, options["patience"])
         output = _output(parsed)
     except (ValueError, RunError) as error:
         raise UsageError(str(error)) from error
@@ -261,20 +269,32 @@ def _describe_failure(error: ChildFailedError) -> str:
         error.failures.items(), key=lambda f: (f[1].timestamp, f[1].exitcode != -signal.SIGKILL)
     )
     if failure.exitcode >= 0:
-        return f"rank {rank} failed with exit code {failure.exitcode}; its error is above"
+        return f"rank {rank} failed with exit code {failure.exitcode}; see the first error above"
     hint = ", which often means that memory ran out" * (failure.exitcode == -signal.SIGKILL)
     return f"rank {rank} was killed by {failure.signal_name()}{hint}"
 
 
+def _is_not_about_signal(record: logging.LogRecord) -> bool:
+    """Drop what torchrun logs while it passes a signal on to the ranks."""
+    return not isinstance(sys.exception(), SignalException) or "Unable" in str(record.msg)
+
+
 def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
     parsed.module, parsed.training_script, parsed.training_script_args = True, ddp.__name__, command
+    os.environ[HAS_LAUNCHER] = "1"
+    if parsed.max_restarts or len(set(str(parsed.nnodes).split(":"))) > 1:
+        # Otherwise torchrun tells only the first attempt's machines where the store is.
+        os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
+    for name in ("agent.server.api", "multiprocessing.api"):
+        logging.getLogger(f"torch.distributed.elastic.{name}").addFilter(_is_not_about_signal)
     try:
         torchrun.run(parsed)
     except ChildFailedError as error:
         say(_describe_failure(error))
         return 1
-    except SignalException as error:
-        raise KeyboardInterrupt from error
+    except (SignalException, KeyboardInterrupt):
+        say(INTERRUPTED)
+        return 128 + signal.SIGINT
     except (ValueError, AssertionError) as error:
         raise UsageError(f"torchrun rejected its options: {one_line(error)}") from error
     except (RendezvousError, RuntimeError) as error:

@@ -6,6 +6,7 @@ import builtins
 import os
 import pkgutil
 import runpy
+import signal
 import sys
 import tempfile
 from importlib.machinery import SourceFileLoader, SourcelessFileLoader
@@ -13,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from ...util.notices import say
-from .environment import KEEPS_DDP, MARKER
+from .environment import HAS_LAUNCHER, INTERRUPTED, KEEPS_DDP, MARKER
 
 
 def _run(arguments: list[str]) -> None:
@@ -71,5 +72,15 @@ def main(arguments: list[str]) -> int:
     return 1
 
 
+def _report_interrupt() -> int:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Another would print a traceback after all.
+    if not (os.environ.get(HAS_LAUNCHER) or os.environ.get("LOCAL_RANK", "0") != "0"):
+        say(INTERRUPTED)
+    return 128 + signal.SIGINT
+
+
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(_report_interrupt())

@@ -25,6 +25,7 @@ from ...util.notices import say
 from ...util.torch_private import COMM_HOOKS, SCALER_STATES
 from .._common import overridden, parameters_of
 from .environment import Settings
+from .restarts import will_restart
 from .routing import unrouted
 
 
@@ -70,7 +71,7 @@ class Block:
                 tolerate_failures=False,  # The script's process group does not.
                 **settings.options,
             ).__enter__()
-        self.steps = 0
+        self.steps, self._will_restart = 0, will_restart()
         self.has_loaded_weights = False
         """Whether the script has loaded a state dict into the model since its last step."""
         self._has_stepped = False
@@ -78,9 +79,18 @@ class Block:
     def overlaps(self, optimizer: Optimizer) -> bool:
         return not parameters_of(optimizer).isdisjoint(parameters_of(self.inner))
 
+    def lost_workers(self) -> list[int]:
+        """Return those that have disconnected. Only the first rank of a worker knows them."""
+        own = self.distributed
+        gone = [*own.host.router.departed] if own.local_rank == 0 else []
+        return sorted(worker for worker in gone if worker < own.world_size)
+
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         if self._has_stepped:
             return None
+        if self._will_restart and (lost := self.lost_workers()):
+            # A restart gets the lost worker's data back, so do not continue without it.
+            raise RunError(f"worker {lost[0]} {self.distributed.host.executor.absence(lost[0])}")
         with marked(OWN_OPTIMIZERS):  # The optimizer may create others for its own use.
             loss = self.distributed.step(closure)
         self.steps += 1

@@ -27,6 +27,9 @@ SHARES_BATCHES = "OFFBEAT_LAUNCH_SHARES_BATCHES"
 """Likewise for `Settings.shares_batches`."""
 BALANCES_BATCHES = "OFFBEAT_LAUNCH_BALANCES_BATCHES"
 """Likewise for `Settings.balance`."""
+INTERRUPTED = "interrupted; run the same command again to resume from the script's last checkpoint"
+HAS_LAUNCHER = "OFFBEAT_LAUNCH_HAS_LAUNCHER"
+"""Is set if `offbeat launch` supervises this rank, and thus reports an interrupt."""
 
 
 def mark_wrapper() -> None:

@@ -9,6 +9,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 from weakref import WeakSet
 
@@ -17,18 +18,20 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 
+from ...runtime.loop.at_exit import is_preempted
 from ...runtime.loop.model.trained_parameters import EMBEDDED
 from ...runtime.loop.sharing.loop import CannotShare
 from ...runtime.loop.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
-from ...util.callers import is_called_from
-from ...util.errors import RunError, place_of
+from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
+from ...util.errors import Diverged, RunError, place_of
 from ...util.notices import named, say
 from ...util.patches import wrap
 from ...util.torch_private import default_store
 from .environment import RANKS
+from .restarts import will_restart
 
 _LOST = re.compile(
-    r"(rank|worker|server|node) \d+ (is gone|has failed|(has )?disconnected)"
+    r"(rank|worker|node) \d+ (is gone|has failed|(has )?disconnected)"
     r"|gloo.*Connection (closed|reset) by peer"
 )
 _loaded = WeakSet[Optimizer]()
@@ -58,8 +61,7 @@ class ResumeCheck:
     """Compares through the store which optimizer state the ranks of a group have loaded."""
 
     def __init__(self, group: Any) -> None:
-        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT")
-        prefix = f"offbeat/resume/{attempt}/{group.group_name}/{next(_checks)}"
+        prefix = f"offbeat/resume/{group.group_name}/{next(_checks)}"
         self._store: Any = PrefixStore(prefix, default_store())
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
@@ -101,19 +103,40 @@ def describe_loss(error: BaseException | None) -> str | None:
         return None
     if not isinstance(error, RunError):
         return "another rank has disconnected"
-    text = re.sub(r"^\w+ on node \d+ \(.*?\) cannot continue: |; set min_workers.*", "", text)
+    text = re.sub(r"; set min_workers.*", "", text)
     unit = "worker " if os.environ.get(RANKS) else "rank "
     return re.sub(r"\bworker (?=\d)|\bnode (?=\d+ has failed)", unit, text)
 
 
+def has_known_cause() -> bool:
+    """Return whether the script is ending for an interrupt, a lost rank or a `RunError`."""
+    error = sys.exception()
+    is_known = isinstance(error, KeyboardInterrupt | RunError) or is_preempted()
+    return is_known or describe_loss(error) is not None
+
+
 def _explain_loss(error: BaseException) -> bool:
     """If the error means that another rank was lost, say so and return True."""
-    if text := describe_loss(error):
+    if (text := describe_loss(error)) and will_restart():
+        say(f"{text}; torchrun restarts the script")
+    elif text:
         say(text)
         say("look for the cause in the lost rank's output")
         say("once that is fixed, run the same command again to resume from the last checkpoint")
         say("every machine needs that checkpoint, so first copy it to those that share no disk")
     return text is not None
+
+
+def leave_process_group() -> None:
+    """Fail the collectives in which other ranks wait for this one, as its exit would.
+
+    Gloo cannot be aborted, but closes all of its connections when an operation times out.
+    """
+    if dist.is_initialized() and dist.get_backend() == "gloo":
+        for rank in set(range(dist.get_world_size())) - {dist.get_rank()}:
+            with contextlib.suppress(RuntimeError), marked(OWN_COLLECTIVES):
+                work: Any = dist.irecv(torch.zeros(1), rank, tag=1 << 30)
+                work.wait(timedelta(milliseconds=1))
 
 
 def explain_lost_ranks() -> None:
@@ -125,8 +148,10 @@ def _print_error(original: Any, kind: type, error: BaseException, trace: Any) ->
         say(str(error))
     elif _explain_loss(error):
         pass
-    elif kind is RunError and error.__cause__ is None:
-        say(f"error: {error}{place_of(error)}")
+    elif kind in (RunError, Diverged) and error.__cause__ is None:
+        text = str(error).replace("pass a longer timeout to distribute()", "raise --timeout")
+        text = text.partition(", or use a method with min_workers")[0]
+        say(f"error: {text}{place_of(error)}")
     else:
         original(kind, error, trace)
 

@@ -64,6 +64,9 @@ def install() -> None:
     if os.environ.get(BALANCES_BATCHES):
         reason = "Exchange the indices of a step's samples between ranks"
         wrap(DataLoader, "__iter__", _iterate_early, reason)
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":
+        reason = "Keep restarted ranks from reading the previous attempt's addresses"
+        wrap(dist.distributed_c10d, "rendezvous", _rendezvous, reason)
     if os.environ.get(KEEPS_DDP):
         if SYNC_BUFFERS.exists():  # Otherwise a wrapper raises the error, rather than the import.
             reason = "Measure how long the script waits for other ranks"
@@ -83,6 +86,9 @@ def install() -> None:
 
 def finish(*, succeeded: bool) -> None:
     """End distributed training in this process, if it has begun."""
+    from ...runtime.loop.at_exit import is_preempted
+
+    succeeded = succeeded and not is_preempted()
     try:
         for balancer in _BALANCERS:
             balancer.leave()
@@ -117,9 +123,17 @@ def _iterate_early(original: Any, loader: DataLoader[Any], /) -> Any:
 def _close_balancer(succeeded: bool) -> None:
     if _BALANCERS:
         from ...runtime.loop import at_exit
+        from .failures import has_known_cause
 
+        is_innocent = succeeded or has_known_cause()  # Otherwise it suspects the batch size.
         at_exit.unregister(_close_balancer)
-        _BALANCERS.pop().close(succeeded=succeeded)
+        _BALANCERS.pop().close(succeeded=is_innocent)
+
+
+def _rendezvous(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    from .restarts import rendezvous_of_attempt
+
+    return rendezvous_of_attempt(original, *args, **kwargs)
 
 
 def _create_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:

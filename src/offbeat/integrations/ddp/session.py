@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from collections.abc import Iterable
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 import torch.distributed as dist
@@ -21,12 +23,27 @@ from ...util.torch_private import DIVIDES_BY_WORLD, JOIN_THROWS, JOINABLES
 from .._common import parameters_of, unfrozen
 from .block import Block, unwrapped
 from .environment import Settings, mark_wrapper
-from .failures import ResumeCheck, explain_lost_ranks, finish_at_exit, note_load, was_loaded
+from .failures import (
+    ResumeCheck,
+    describe_loss,
+    explain_lost_ranks,
+    finish_at_exit,
+    leave_process_group,
+    note_load,
+    was_loaded,
+)
+from .frameworks import watch_end_of_training
 from .reporting import Reporter
+from .restarts import will_restart
 from .routing import route, unrouted_class
 from .script_collectives import ScriptCollectives
 from .script_objects import ScriptObjects, Wrapper, inner_optimizers, trainable_parameters
 from .sharing import MAX_UNSHARED_STEPS, is_in_loop, nothing_shared
+
+
+class _Stopped(RunError):
+    def __init__(self) -> None:
+        super().__init__("training cannot continue, because an earlier error has stopped it")
 
 
 class Session:
@@ -34,7 +51,8 @@ class Session:
 
     An optimizer is distributed in its model's first training forward pass, because by then the
     script has loaded its checkpoint on all ranks. Otherwise it is distributed in its first step.
-    Its block ends when another optimizer takes over its parameters, or in `finish`.
+    Its block ends when another optimizer takes over its parameters, when a framework has finished
+    training, or in `finish`.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -43,8 +61,11 @@ class Session:
         self._blocks: list[Block] = []
         self._replaced = WeakSet[Optimizer]()
         """The optimizers that have stepped, and whose parameters another has taken over."""
+        self._aborted = WeakKeyDictionary[Optimizer, Block]()
+        """The blocks that have failed. A handler may still save the state of their method."""
         self._collectives = ScriptCollectives(settings, self._reporter, self._blocks)
         self._lacks_shared_loop = settings.shares_batches
+        self._patches = contextlib.ExitStack()
 
     # What the script creates
 
@@ -115,7 +136,11 @@ class Session:
             self.block_for_step(optimizer)
         if name == "load_state_dict":
             note_load(optimizer)
+        if name not in ("state_dict", "zero_grad"):
+            self._aborted.pop(optimizer, None)
         if (block := self._block_of(optimizer)) is None:
+            if name == "state_dict" and optimizer in self._aborted:
+                return self._aborted[optimizer].state_dict()
             return getattr(unrouted_class(optimizer), name)(optimizer, *args, **kwargs)
         if name == "step":
             return self._step(block, *args, **kwargs)
@@ -185,6 +210,7 @@ class Session:
         at_exit.register(self._finish_at_exit)
         resume.require_agreement(self._reporter.say_once)
         self._collectives.start()
+        watch_end_of_training(self._end_training, self._patches)
         self._reporter.opened(block.modules, block.distributed.world_size)
         inner, first = self._blocks[0].inner, self._blocks[0].distributed
         if first.local_rank == 0 and (job := first.rendezvous) is not None:
@@ -207,27 +233,57 @@ class Session:
             raise RunError("the script calls offbeat.distribute() itself; run it with torchrun")
 
     def _close(self, blocks: list[Block]) -> None:
+        self._load_consensus(blocks)
+        self._reporter.closed(blocks)
+
+    def _end_training(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Load the consensus, and save it after the framework may have loaded its best model."""
+        self._load_consensus(blocks := list(self._blocks))
+        result = original(*args, **kwargs)
+        self._reporter.closed(blocks)
+        return result
+
+    def _load_consensus(self, blocks: list[Block]) -> None:
         for block in reversed(blocks):
             block.close()
+            if not block.distributed.has_final_consensus:
+                raise _Stopped
             self._blocks.remove(block)
             for known in self._script.wrappers.values():
                 known.checksum = None  # Loading the consensus has changed the parameters.
-        self._reporter.closed(blocks)
 
     def finish(self, *, succeeded: bool) -> None:
         """End all blocks. If the script has succeeded, this is a collective."""
         at_exit.unregister(self._finish_at_exit)
         try:
-            if succeeded:
-                self._complete()
+            with contextlib.suppress(_Stopped):
+                if succeeded:
+                    self._complete()
+                else:
+                    self._save_survivors()
         finally:
             self._reporter.stop_monitor(succeeded=False)
             if self._blocks:
                 self._reporter.aborted()
             while self._blocks:
+                if (owner := self._blocks[-1].owner()) is not None:
+                    self._aborted[owner] = self._blocks[-1]
                 self._blocks.pop().abort()
             self._script.wrappers.clear()
             self._collectives.stop()
+            self._patches.close()
+
+    def _save_survivors(self) -> None:
+        """Save the consensus of the remaining ranks if a collective has failed for a lost one."""
+        error, settings = sys.exception(), self._settings
+        is_wanted = settings.consensus_file and settings.method.survives_loss and not will_restart()
+        if not (is_wanted and self._blocks and isinstance(error, RuntimeError)):
+            return
+        if describe_loss(error) or self._blocks[0].lost_workers():
+            leave_process_group()
+            with contextlib.suppress(RunError):
+                self._close(list(self._blocks))
+                self._reporter.say_once("that is the model of the ranks that remained")
 
     def _complete(self) -> None:
         if self._lacks_shared_loop and self._blocks:

@@ -1,0 +1,169 @@
+"""Preemptions, restarts and lost ranks under `offbeat launch`."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from offbeat import RunError
+from offbeat.integrations.ddp import hooks
+from offbeat.methods import ADPSGD, AsyncSGD, DiLoCo, LocalSGD
+from offbeat.runtime.loop.model.trained_parameters import EMBEDDED
+from tests.integrations import ddp_scripts as scripts
+from tests.support.hosts import wait_until
+from tests.support.launching import connect, job, start
+from tests.support.loop_ranks import assert_fine, run_ranks
+
+
+def fresh():
+    model = scripts.DDP(scripts.mlp())
+    return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+
+
+def lose_rank_1(optimizer, model):
+    """End rank 1's training as an error would. Its process stays, for the next case."""
+    scripts.train(model, optimizer)
+    dist.barrier()
+    if dist.get_rank() == 1:
+        hooks.finish(succeeded=False)
+    else:
+        wait_until(hooks._session()._blocks[0].lost_workers)
+    return dist.get_rank() == 0
+
+
+def interruptions(out):
+    connect()
+    start()
+    rank = dist.get_rank()
+
+    # torchrun's SIGTERM may arrive after the script has failed. It keeps the outer momentum.
+    with job(DiLoCo(local_steps=2), consensus_file=out / "unfinished.pt"):
+        model, optimizer = fresh()
+        if lose_rank_1(optimizer, model):
+            with pytest.raises(RunError, match="rank 1 is gone, and DiLoCo needs every rank"):
+                scripts.train(model, optimizer)
+    outer = optimizer.state_dict()["param_groups"][0][EMBEDDED]["outer"]
+    assert outer["theta/momentum_buffer"].any()
+    assert not (out / "unfinished.pt").exists(), "the script caught the error"
+
+    # A handler that exits with 0 waits for no other rank.
+    signal.signal(signal.SIGTERM, handler := lambda *_: sys.exit(0))
+    with job(LocalSGD(), consensus_file=out / "unfinished.pt"):
+        scripts.train(*fresh())
+        dist.barrier()
+        if rank == 0:
+            with pytest.raises(SystemExit):
+                signal.raise_signal(signal.SIGTERM)
+        else:
+            wait_until(hooks._session()._blocks[0].lost_workers)
+            hooks.finish(succeeded=False)
+    assert signal.getsignal(signal.SIGTERM) is handler
+
+    # If torchrun will restart the job, a fault-tolerant method stops too.
+    os.environ.update(TORCHELASTIC_MAX_RESTARTS="2", TORCHELASTIC_RESTART_COUNT="1")
+    with job(AsyncSGD()):
+        model, optimizer = fresh()
+        if lose_rank_1(optimizer, model):
+            with pytest.raises(RunError, match="worker 1 is gone"):
+                scripts.train(model, optimizer)
+            hooks.finish(succeeded=False)
+
+
+def test_a_script_can_save_and_exit_whatever_has_happened(tmp_path):
+    assert_fine(run_ranks(interruptions, 2, tmp_path))
+
+
+def survive(out):
+    connect()
+    start()
+    with contextlib.suppress(RuntimeError), job(ADPSGD(), consensus_file=out / "model.pt"):
+        model, optimizer = fresh()
+        scripts.train(model, optimizer)
+        dist.barrier()
+        if dist.get_rank() == 3:
+            os._exit(0)
+        wait_until(hooks._session()._blocks[0].lost_workers)
+        scripts.train(model, optimizer)
+        print("end of training", flush=True)
+        dist.all_reduce(torch.ones(100))  # Rank 1 waits for ranks that have failed in it.
+    wait_until((out / "model.pt").exists)
+    torch.testing.assert_close(torch.load(out / "model.pt"), model.module.state_dict())
+
+
+def test_survivors_say_so_and_save_their_consensus_although_a_collective_fails(tmp_path):
+    ended = run_ranks(survive, 4, tmp_path)
+    assert_fine(ended)
+    told = "rank 3 is gone; ADPSGD continues without it, and its part of the data is no longer used"
+    assert told in ended[0].output.partition("end of training")[0]
+    assert sum(each.output.count("is gone") for each in ended) == 1
+
+
+def restart(out):
+    """Create the process group twice on one store, which torchrun keeps between attempts."""
+    rank, port = int(os.environ["RANK"]), int(os.environ["MASTER_PORT"])
+    store = dist.TCPStore("127.0.0.1", port, is_master=rank == 0, wait_for_workers=False)
+    os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True", GLOO_SOCKET_IFNAME="lo")
+    start()
+    for _ in range(2):
+        dist.init_process_group("gloo", timeout=timedelta(seconds=60))
+        own = dist.distributed_c10d._get_default_store()
+        assert not own.check([f"address of {1 - rank}"])
+        dist.barrier()
+        own.set(f"address of {rank}", "old")
+        dist.barrier()
+        dist.destroy_process_group()
+    store.add("done", 1)
+    wait_until(lambda: rank == 1 or store.add("done", 0) == 2)
+
+
+def test_a_restarted_rank_sees_no_key_of_the_previous_attempt(tmp_path):
+    assert_fine(run_ranks(restart, 2, tmp_path))
+
+
+SCRIPT = """
+import os, signal, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(10**9):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    if step == 5 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" and dist.get_rank() == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if step == 20 and dist.get_rank() == 0:
+        print("Ctrl-C", flush=True)
+        os.kill(os.getppid(), signal.SIGINT)
+"""
+
+
+def test_the_command_restarts_a_job_and_prints_one_line_for_an_interrupt(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    command = [sys.executable, "-m", "offbeat", "launch", "--method=LocalSGD", "--max-restarts=1"]
+    command += [
+        "--nproc-per-node=2",
+        "--master-addr=127.0.0.1",
+        f"--master-port={port}",
+        "train.py",
+    ]
+    done = subprocess.run(
+        command,
+        cwd=tmp_path,
+        env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=300,
+    )
+    assert done.returncode == 130, done.stdout
+    (line,) = done.stdout.partition("Ctrl-C\n")[2].splitlines()
+    assert line.startswith("offbeat: interrupted; run the same command again to resume")
