@@ -3,7 +3,7 @@
     python benchmarks/chaos.py
     python benchmarks/chaos.py --parts workers --only ADPSGD --runs 20 --seed 0
 
-Each part trains on Digits with four workers:
+Each part trains on Digits, with four workers except for `launch`:
 
     workers     kill a worker of a fault-tolerant method at a random await; the run must finish
                 and replay bitwise identically
@@ -21,6 +21,8 @@ Each part trains on Digits with four workers:
     launchers   kill the launcher, then resume
     torchruns   kill a rank under torchrun, which restarts all ranks
     disk        run on a small tmpfs, if one can be mounted
+    launch      kill, pause and preempt a DDP script under `offbeat launch`, on two machines in
+                network namespaces; it must finish within 5% of the loss without faults
 
 No run may leak a process, shared memory, a socket or an open file. To reproduce a kill, pass its
 printed location: `OFFBEAT_CHAOS=2:recv:40 offbeat run --method ...`.
@@ -43,6 +45,7 @@ from faults.commands import interrupts, launchers, torchruns
 from faults.disks import disk
 from faults.elastic import churn, elastic
 from faults.kills import endings, joins, recoveries, servers, storms, without, workers
+from faults.launches import launch, summary
 from faults.outcomes import Outcome, Settings, experiment, table
 from faults.pauses import pauses
 
@@ -65,6 +68,7 @@ PARTS: dict[str, Callable[[Settings], Iterator[Outcome]]] = {
     "launchers": launchers,
     "torchruns": torchruns,
     "disk": disk,
+    "launch": launch,
 }
 
 
@@ -80,12 +84,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--out", type=options.out_file, help="JSON file for the results of all runs"
     )
+    parser.add_argument(
+        "--resume", action="store_true", help="keep the finished jobs of `launch` in --out"
+    )
     args = parser.parse_args(arguments)
+    if args.resume and args.out is None:
+        parser.error("--resume needs --out")
+    rows = json.loads(args.out.read_text()) if args.resume and args.out.exists() else []
     settings = Settings(
         only=None if args.only is None else tuple(args.only),
         runs=args.runs,
         seed=args.seed,
         deadline=args.deadline,
+        earlier=tuple(Outcome(**row) for row in rows),
     )
     # A background job of a shell ignores Ctrl-C, and its children would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -103,12 +114,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
                 f"{outcome.seconds:.1f} s {'; '.join(outcome.wrong)}",
                 flush=True,
             )
-        if args.out is not None:
-            rows = [asdict(outcome) for outcome in outcomes]
-            args.out.write_text(json.dumps(rows, indent=1) + "\n")
-    print(table(outcomes))
+            if args.out is not None:
+                kept = [*outcomes, *(each for each in settings.earlier if each not in outcomes)]
+                args.out.write_text(json.dumps([*map(asdict, kept)], indent=1) + "\n")
+    print(table(outcomes), *summary(outcomes), sep="\n")
     return int(any(outcome.wrong for outcome in outcomes))
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up, as after Ctrl-C.
     sys.exit(main())

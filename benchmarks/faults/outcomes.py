@@ -5,8 +5,9 @@ from __future__ import annotations
 import tempfile
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget, Experiment
@@ -32,12 +33,14 @@ class Settings:
         only: names of methods; all if not given.
         runs: kills per method. Slow scenarios use `few` instead.
         deadline: seconds after which a run counts as hung.
+        earlier: outcomes that `launch` need not produce again.
     """
 
     only: tuple[str, ...] | None
     runs: int
     seed: int
     deadline: float
+    earlier: tuple[Outcome, ...] = ()
 
     @property
     def few(self) -> int:
@@ -56,6 +59,7 @@ class Outcome:
         what: the injected fault.
         done: whether the fault occurred before the run ended.
         wrong: one message per failed check.
+        details: measurements of the scenario.
     """
 
     part: str
@@ -64,6 +68,7 @@ class Outcome:
     done: bool
     seconds: float
     wrong: list[str]
+    details: dict[str, Any] = field(default_factory=dict[str, Any])
 
 
 def observed(part: str, method: str, what: str, carry: Callable[[Path], ObservedRun]) -> Outcome:
