@@ -120,6 +120,7 @@ def _arrange(
             ],
             log=bool({"y", measure} & set(figure.log)),
             group=origin,
+            ceiling=100 if _scale(study, study.part_of(figure.of), measure) == 100 else None,
         )
         for (measure, title), series in panels.items()
     ]
