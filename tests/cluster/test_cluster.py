@@ -17,6 +17,7 @@ from offbeat.cluster import (
     Pareto,
     Recorded,
     Site,
+    Stalling,
 )
 from offbeat.experiments.config import load_experiment
 from offbeat.experiments.serialization import to_config
@@ -54,6 +55,8 @@ def take(cluster, rank, count, seed=0):
         (Normal(seconds=0.02, deviation=0.005), 0.005),
         (Pareto(seconds=0.02, shape=6.0), 0.02 / np.sqrt(6 * 4)),
         (Recorded(seconds=(0.01, 0.02, 0.03)), np.sqrt(2 / 3) * 0.01),
+        # 0.01 s, and 0.05 s a quarter of the time.
+        (Stalling(seconds=0.02, sigma=0, probability=0.25, factor=5), 0.04 * np.sqrt(3 / 16)),
     ],
 )
 def test_compute_times_have_the_mean_that_they_name(compute, deviation):
@@ -216,6 +219,8 @@ def test_a_cluster_that_cannot_be_is_refused(wrong, text):
         (lambda: Normal(seconds=0), "compute.seconds is 0"),
         (lambda: Pareto(shape=1), "compute.shape is 1; it must be greater than 1"),
         (lambda: Pareto(seconds=-1), "compute.seconds is -1"),
+        (lambda: Stalling(probability=5), "compute.probability is 5; it must be from 0 to 1"),
+        (lambda: Stalling(factor=0), "compute.factor is 0"),
         (lambda: Recorded(seconds=()), "compute.seconds is empty; provide at least one"),
         (lambda: Access(up=0), "access.up is 0 bytes/s; it must be at least 1"),
         (lambda: Access(down=-1), "access.down is -1 bytes/s"),

@@ -3,7 +3,16 @@
 from __future__ import annotations
 
 from .catalogue import preset
-from .compute import ComputeTime, Constant, Exponential, Lognormal, Normal, Pareto, Recorded
+from .compute import (
+    ComputeTime,
+    Constant,
+    Exponential,
+    Lognormal,
+    Normal,
+    Pareto,
+    Recorded,
+    Stalling,
+)
 from .description import ALL_REDUCES, AllReduce, Cluster
 from .faults import Fault
 from .links import Access, Backbone, Outage, Site
@@ -24,5 +33,6 @@ __all__ = [
     "Pareto",
     "Recorded",
     "Site",
+    "Stalling",
     "preset",
 ]

@@ -85,6 +85,27 @@ class Lognormal(ComputeTime):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Stalling(Lognormal):
+    """Lognormal times, each of which is `factor` times longer with the given `probability`.
+
+    `seconds` is the mean, including the stalls.
+    """
+
+    probability: float = 0.05
+    factor: float = 10.0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        require_positive("compute.factor", self.factor)
+        if not 0 <= self.probability <= 1:
+            raise ValueError(f"compute.probability is {self.probability:g}; it must be from 0 to 1")
+
+    def sample(self, rng: np.random.Generator, count: int) -> NDArray[np.float64]:
+        usual = super().sample(rng, count) / (1 + self.probability * (self.factor - 1))
+        return np.where(rng.random(count) < self.probability, self.factor * usual, usual)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Exponential(ComputeTime):
     """Exponential with mean `seconds`."""
 
