@@ -15,8 +15,8 @@ from ..runtime.rendezvous.rendezvous import Rendezvous
 from ..util.arguments import require_made
 from ..util.notices import say
 from ..util.patches import Patch, replace
-from ..util.private_names import Library
 from ._common import overridden, require
+from ._trainer_private import LIBRARY, average_unlogged_loss
 from .accelerate import RankFiles, distribute, require_data_parallel
 
 require("transformers", "hf")
@@ -28,10 +28,9 @@ from ._shared_epoch import SharedEpoch  # noqa: E402
 
 __all__ = ["OffbeatTrainer"]
 
-LIBRARY = Library("transformers", "5.27")
 LIBRARY.declare(
     "transformers:Trainer",
-    *("_inner_training_loop", "_prepare_for_training", "_run_epoch", "_finalize_training"),
+    *("_inner_training_loop", "_prepare_for_training", "_run_epoch"),
     *("_maybe_log_save_evaluate", "_evaluate", "_save_checkpoint"),
     *("_save_optimizer_and_scheduler", "_load_optimizer_and_scheduler"),
 )
@@ -124,9 +123,7 @@ class OffbeatTrainer(Trainer):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         if self.share_batches and self.args.world_size > 1:
-            # The losses since the last log are divided by DDP's number of steps, not this rank's.
-            losses: Any = self.accelerator.gather(self._tr_loss.reshape(1))
-            self._tr_loss.copy_(losses.mean())
+            average_unlogged_loss(self)  # It is divided by DDP's number of steps.
         self._block.close()  # Before the best model is loaded and callbacks see the result.
         return super()._finalize_training(*args, **kwargs)
 

@@ -12,11 +12,10 @@ import torch.distributed as dist
 from torch.optim import Optimizer
 
 from ...methods import AllReduceSGD
-from ...runtime.loop.collective_calls import CollectiveCall, observe_collectives
+from ...runtime.loop.collective_calls import CollectiveCall, observe_collectives, world_collectives
 from ...util.callers import marked
 from ...util.errors import RunError
 from ...util.patches import definers, wrap
-from ...util.torch_private import SEQUENCE_NUMBER
 from .block import Block
 from .environment import Settings
 from .reporting import Reporter
@@ -140,13 +139,6 @@ class Lockstep:
             f"{what} synchronizes all ranks at every step, which limits the benefit of "
             f"{self._method}; {advice}"
         )
-
-
-def world_collectives() -> int:
-    """Count the collectives of the default group, including those that bypass Python."""
-    with contextlib.suppress(RuntimeError):  # Only some backends count them.
-        return SEQUENCE_NUMBER.of(dist.group.WORLD)()
-    return 0
 
 
 def communicates(optimizer: Optimizer, how: str) -> RunError:

@@ -172,7 +172,7 @@ class BatchLoop(SharedLoop[Any]):
     def _has_own_batch(self) -> bool:
         if not self.has_joined:
             return self._drawn < len(self)
-        if self._drawn >= self._claimed and not self._is_surplus:
+        if self._claimed <= self._drawn < len(self) and not self._is_surplus:
             self._claimed += len(self._reserve.take(self._window))
             if self._claimed == len(self) and len(self) - self._drawn < self._window:
                 self._tail = self._drawn
@@ -188,7 +188,8 @@ class BatchLoop(SharedLoop[Any]):
         # If another worker took some of this rank's batches, "end" is already set: a worker
         # publishes or reads it before it takes over any.
         if self._drawn >= self._tail:
-            store.compare_set(key, "", end := self._end(len(steps)))
+            end = self._end(len(steps))
+            store.submit(functools.partial(store.compare_set, key, "", end))
         else:
             end = store.get(key)
         self.job.could_share |= len(steps) > 1 or self._drawn < self._tail

@@ -84,7 +84,10 @@ class JobSchedule:
             else:
                 self._value = self._store.compare_set(self._key, self._value, json.dumps(after))
             self._latest, self._read_at = Latest(*json.loads(self._value or "[]")), start
-            if change(self._latest) == self._latest:
+            after = change(self._latest)
+            # Far from the store, a race within one loop is not worth another round trip.
+            is_minor = (after.loop, after.last_loop) == (self._latest.loop, self._latest.last_loop)
+            if after == self._latest or (is_minor and self._store.ahead):
                 return
 
     def overriding(self, loop: int, position: float, loops: int) -> str | None:
@@ -184,7 +187,8 @@ class LoopSchedule:
         store, steps, key = self._store, self._steps, f"{self._loop}/{self._name}"
         if steps == self._counted[0]:
             return
-        while self._published < len(self._own):
+        known = len(self._own)  # The training thread may add more meanwhile.
+        while self._published < known:
             self._publish(key, self._published // STEPS_PER_KEY)
         position = (store.add(key, steps - self._counted[0]) - 1) // store.workers
         number, line = divmod(position, STEPS_PER_KEY)

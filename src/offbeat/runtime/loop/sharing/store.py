@@ -20,7 +20,7 @@ from ...rendezvous.rendezvous import Rendezvous
 T = TypeVar("T")
 NEAR, NEGLIGIBLE = 0.001, 0.01
 """Requests block if a round trip is below this many seconds, or this fraction of a step."""
-LEAD = 6
+LEAD = 8
 """The number of round trips that a request may take, including its time in the queue."""
 _MISSING = "?"
 
@@ -51,7 +51,7 @@ class JobStore:
         try:
             store.append(key, "0")
             store.add(key, 1)
-            for _ in range(5):
+            for _ in range(3):
                 start = time.monotonic()
                 store.compare_set(key, _MISSING, _MISSING)
                 times.append(time.monotonic() - start)
