@@ -9,8 +9,15 @@ Pass a logger as `progress=`, and use it as a context manager to close it afterw
 from __future__ import annotations
 
 import importlib
+import json
 import math
+import os
+import socket
+import subprocess
+import sys
+import tempfile
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, Self
@@ -21,6 +28,12 @@ from .experiments.serialization import to_config
 
 LOGGED = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
 """The metrics that are logged against samples and seconds, along with the problem's own."""
+_SCRIPTS_OWN = (
+    *("WANDB_RUN_ID", "WANDB_NAME", "WANDB_RESUME", "WANDB_FORK", "WANDB_SWEEP", "WANDB_LAUNCH"),
+    *("WANDB_CONFIG_PATHS", "WANDB_SERVICE", "OFFBEAT_LAUNCH"),
+)
+"""Prefixes of the environment variables that describe a script's own run."""
+_TIMEOUT = 60.0
 
 
 class Logger(ABC):
@@ -137,6 +150,47 @@ class WeightsAndBiases(Logger):
         self._run.finish()
 
 
+class Isolated(Logger):
+    """Runs `open_logger` in another process, because wandb shares its runs within one.
+
+    Raises:
+        OSError: From any method, if that process has failed or does not respond.
+    """
+
+    def __init__(self, log: str, directory: Path) -> None:
+        self._errors = tempfile.TemporaryFile("w+")  # noqa: SIM115
+        self._socket, theirs = socket.socketpair()
+        self._socket.settimeout(_TIMEOUT)
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", __name__, log, str(directory)],
+                stdin=theirs.fileno(),
+                stdout=subprocess.DEVNULL,
+                stderr=self._errors,
+                env={k: v for k, v in os.environ.items() if not k.startswith(_SCRIPTS_OWN)},
+                start_new_session=True,  # After Ctrl-C, it still writes the last rows.
+            )
+
+    def __call__(self, row: Metrics) -> None:
+        try:
+            self._socket.sendall(f"{json.dumps(row.as_dict())}\n".encode())
+        except ConnectionError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        if self._errors.closed:
+            return
+        with self._socket, self._errors, self._process:
+            with suppress(OSError, subprocess.TimeoutExpired):
+                self._socket.shutdown(socket.SHUT_WR)  # Forked processes may hold the socket too.
+                self._process.wait(_TIMEOUT)
+            self._process.kill()
+            if self._process.wait():
+                self._errors.seek(0)
+                raise OSError(["it did not finish", *self._errors.read().splitlines()][-1])
+
+
 def require_installed(log: str) -> None:
     """Raise ValueError if the package for a value of `--log` is missing."""
     package = log.removesuffix("-online")
@@ -176,3 +230,9 @@ def _require(package: str, extra: str) -> Any:
         return importlib.import_module(package)
     except ImportError:
         raise ValueError(f"{package} is not installed: pip install 'offbeat[{extra}]'") from None
+
+
+if __name__ == "__main__":
+    with open_logger(sys.argv[1], Path(sys.argv[2])) as logger:
+        for line in sys.stdin:
+            logger(Metrics.from_dict(json.loads(line)))

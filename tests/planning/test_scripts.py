@@ -14,6 +14,7 @@ import offbeat
 from offbeat import methods
 from offbeat.cli import main
 from offbeat.cli.spec import spec_of
+from offbeat.compare.kept import kept_target
 from offbeat.experiments.runs import run_directories
 from offbeat.experiments.scripts import script_run
 from offbeat.planning.scripts.jobs import Jobs, ScriptFailed
@@ -60,6 +61,9 @@ def launches(tmp_path, monkeypatch):
         history.update(math.inf, ())
         run.stop = "finished"
         history.save()
+        said = ["training with it on 2 ranks", f"{name}: rank 0 took 100 steps", "step 5, 1 s"]
+        said += [f"it shares nothing, as seed {seed} shows"] * (name == "ADPSGD")
+        (folder / "output.txt").write_text("".join(f"offbeat: {line}\n" for line in said))
 
     monkeypatch.setattr(Jobs, "_launch", launch)
     monkeypatch.setattr("offbeat.report.html.write_report", lambda *args, **kwargs: None)
@@ -79,6 +83,7 @@ def test_placeholders_tune_and_repeat_and_a_second_command_resumes(launches, cap
     assert table["learning_rate"].tolist() == [0.01, 0.01]
     assert table["training_loss"].tolist() == pytest.approx([1.005, 1.205])
     assert set(table["times"]) == {"this machine"}
+    assert set(table["loss_is"]) == {"measured"}
     assert "untuned" not in capsys.readouterr().out
     launches.clear()
     assert compare(f"{options} --rates 0.001,0.01") == 0
@@ -119,6 +124,8 @@ def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeyp
     table = pd.read_csv("out/summary.csv")
     assert table["training_loss"].tolist() == pytest.approx([1, 1.25])
     assert table["loss_gap"].tolist() == pytest.approx([0, 0.25])
+    kept = kept_target(run_directories(Path("out")))
+    assert (kept.metric, kept.value) == ("loss", pytest.approx(1.25))
     assert "The target is loss 1.25." in capsys.readouterr().out
     page = Path("out/report.html").read_text()
     ranking = page.partition('<table class="ranking')[2].partition("</table>")[0]
@@ -140,6 +147,8 @@ def test_only_asynchronous_methods_share_batches_and_such_jobs_are_kept_apart(la
     assert compare(f"AllReduceSGD ADPSGD {options} --share-batches") == 0
     assert [call[0] for call in launches] == ["AllReduceSGD", "ADPSGD", "ADPSGD"]
     assert Path("out/jobs/ADPSGD,seed=0,shared").is_dir()
+    notes = re.findall(r"(?m)^(?:AllReduceSGD|ADPSGD): .*", capsys.readouterr().out)
+    assert notes == ["ADPSGD: it shares nothing, as seed 0 shows."] * 2
     assert compare(f"AllReduceSGD DiLoCo {options} --share-batches") == 2
     assert "needs an asynchronous method" in capsys.readouterr().err
 

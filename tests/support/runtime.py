@@ -24,7 +24,7 @@ _NAMES = {
     "loop.monitoring.losses": ["LossReader"],
     "loop.monitoring.reports": ["Report", "Step", "Totals"],
     "loop.monitoring.status": ["Status"],
-    "loop.output": ["Output", "read_output"],
+    "loop.output": ["Output", "Recorder", "read_output"],
     "loop.protocol": ["saves", "transfer", "wait"],
     "loop.protocol.channel": ["RankGone"],
     "loop.protocol.control_messages": ["Copy", "Counts", "Left", "Paused"],

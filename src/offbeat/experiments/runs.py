@@ -66,6 +66,7 @@ class Run:
         error: the error message if the run failed.
         notes: warnings and remarks, one line each.
         fused_conv: whether the model ran with fused convolutions, which round differently.
+        summary: for a script's job, who was slow and how long the others waited.
     """
 
     experiment: LazyExperiment = LazyExperiment()
@@ -81,6 +82,7 @@ class Run:
     buffers: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     resolved: dict[str, Any] = field(default_factory=dict[str, Any])
     fused_conv: bool = False
+    summary: str = ""
 
     def __post_init__(self) -> None:
         blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
@@ -216,7 +218,7 @@ class Run:
         """Write experiment.yaml, metrics.csv, trace.npz, model.safetensors and run.json.
 
         Each file is written atomically. run.json is written last and marks a complete directory.
-        A script's job saves repeatedly, so its directory stays readable throughout.
+        A script's job has no model. It saves repeatedly, and its directory stays readable.
         """
         directory, is_script = Path(directory), self.description.is_script
         directory.mkdir(parents=True, exist_ok=True)
@@ -228,10 +230,11 @@ class Run:
         _write_metrics(directory / "metrics.csv", self.metrics)
         with whole(directory / "trace.npz") as path:
             self.trace.save(path)
-        with whole(directory / "model.safetensors") as path:
-            _save_tensors({"none": self.vector} if is_script else self.state_dict, path)
-            # It lets the user alone read it, whatever the other files are like.
-            shutil.copymode(directory / "experiment.yaml", path)
+        if not is_script:
+            with whole(directory / "model.safetensors") as path:
+                _save_tensors(self.state_dict, path)
+                # It lets the user alone read it, whatever the other files are like.
+                shutil.copymode(directory / "experiment.yaml", path)
         summary = {
             **stamp("run"),
             "mode": self.mode,
@@ -244,10 +247,12 @@ class Run:
             "fused_conv": self.fused_conv,
             "layout": {"names": self.layout.names, "shapes": self.layout.shapes},
             "evaluations": len(self.metrics),
-            "bytes": {name: (directory / name).stat().st_size for name in FILES},
         }
         if is_script:
             summary |= {"evaluations": 0, "bytes": None}  # A reader may see the next save's files.
+            summary |= {"dtype": str(self.vector.dtype), "summary": self.summary}
+        else:
+            summary["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
         with whole(directory / "run.json") as path:
             path.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
 
@@ -311,12 +316,18 @@ def load_run(directory: Path | str) -> Run:
         raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
     with _readable(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
-    with _readable(folder / "model.safetensors", sizes) as path:
-        state = load_file(path)
-        if description.is_script:
-            vector = state.pop("none")
-        else:
-            vector = layout.flatten([state.pop(name) for name in layout.names])
+    state: dict[str, Tensor] = {}
+    if description.is_script and ("dtype" in summary or not (folder / FILES[-1]).exists()):
+        with _readable(folder / "run.json"):
+            dtype = vars(torch)[str(summary.get("dtype", "float32")).removeprefix("torch.")]
+            vector = torch.empty(0, dtype=dtype)
+    else:
+        with _readable(folder / "model.safetensors", sizes) as path:
+            state = load_file(path)
+            if description.is_script:  # Earlier versions stored the dtype as an empty tensor.
+                vector = state.pop("none")
+            else:
+                vector = layout.flatten([state.pop(name) for name in layout.names])
     return Run(
         experiment=experiment,
         metrics=metrics,
@@ -325,6 +336,7 @@ def load_run(directory: Path | str) -> Run:
         layout=layout,
         buffers=state,
         fused_conv=summary.get("fused_conv") is True,
+        summary=str(summary.get("summary") or ""),
         **ended,
     )
 

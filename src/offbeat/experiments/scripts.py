@@ -6,7 +6,7 @@ import itertools
 import math
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import torch
@@ -18,12 +18,17 @@ from ..tensors.parameters import Layout
 from ..util.labels import label
 from .description import SCRIPT_SPLIT, Description
 from .locks import claimed
-from .runs import FILES, UNFINISHED, Run, load_run
+from .runs import FILES, UNFINISHED, Metrics, Run, load_run
 from .saved import SavedExperiment
 from .serialization import to_config
 
 RUNNING = "the job is still running or was killed"
 RESUMED = "the script resumed from a checkpoint, and steps count from there"
+CONTINUED = (
+    "the job resumed from a checkpoint at {:,.1f} s. The curves include the earlier attempts, with "
+    "the steps that were lost and repeated; the timeline and the waiting times cover the last one"
+)
+ESTIMATED = "the training loss is an estimate for the consensus; worker_loss is the measured one"
 _RECORDED = ("run.json", *FILES, "workers.csv", "tensorboard", "wandb")
 
 
@@ -78,14 +83,28 @@ def require_recordable(folder: Path) -> None:
 
 
 @contextmanager
-def script_directory(folder: Path) -> Generator[None]:
-    """Lock a directory. The record of an earlier job, as before a restart, moves to earlier/N."""
+def script_directory(folder: Path) -> Generator[Path | None]:
+    """Lock a directory. Yields earlier/N if the record of an earlier job has moved there."""
     require_recordable(folder)
     with claimed(folder):
+        earlier = None
         if found := [name for name in _RECORDED if (folder / name).exists()]:
             places = (folder / "earlier" / str(number) for number in itertools.count(1))
             earlier = next(place for place in places if not place.exists())
             earlier.mkdir(parents=True)
             for name in found:
                 (folder / name).rename(earlier / name)
-        yield
+        yield earlier
+
+
+def earlier_metrics(folder: Path | None, run: Run) -> list[Metrics]:
+    """Return the rows of the record in `folder` if it is of the same script and method."""
+    with suppress(ValueError):  # It may have been killed before its first save.
+        if folder is not None:
+            about, earlier = run.description, load_run(folder)
+            if (earlier.description.problem, earlier.description.label) == (
+                about.problem,
+                about.label,
+            ):
+                return earlier.metrics
+    return []

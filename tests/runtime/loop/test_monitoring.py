@@ -1,6 +1,7 @@
 """`distribute(out=...)`: what a job records, prints and leaves unchanged."""
 
 import io
+import json
 import math
 import os
 import re
@@ -14,6 +15,9 @@ import pandas as pd
 import pytest
 import torch
 import torch.distributed as dist
+from rich.console import Console
+from rich.progress import track
+from safetensors.torch import save_file
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -28,6 +32,7 @@ from tests.support.runtime import (
     Alignment,
     Coordinates,
     LossReader,
+    Recorder,
     Report,
     Sample,
     Status,
@@ -119,6 +124,12 @@ def test_the_summary_and_calibrate_find_the_rank_that_sleeps(recorded, name, lab
     waits = run.trace.waits[run.trace.waits["node"] == 0]
     # Only lower bounds hold on a busy machine.
     assert (waits["end_ns"] - waits["start_ns"]).sum() / 1e9 > STEPS * SLEEP / 2
+    said = re.search(rf"{label}\S*: rank 0 took .* waited ([\d.]+) s", output)[1]
+    rows = pd.read_csv(out / name / "workers.csv").query("worker == 0")
+    in_file = (np.diff([0, *rows["steps"]]) * rows["wait_seconds"]).sum()
+    assert in_file == pytest.approx(float(said), abs=0.051)
+    assert f": {run.summary}\n" in output
+    assert any("is an estimate" in note for note in run.notes) == (name == "diloco")
     settings = fit_run(run).settings
     assert settings["compute"].seconds * settings["slow"][1] >= SLEEP
     assert (settings["workers"], settings["shapes"]) == (2, ((2, 3),))
@@ -161,6 +172,9 @@ def test_commands_read_the_record_or_say_why_they_cannot(recorded, tmp_path, cap
     page = (tmp_path / "report.html").read_text()
     assert "training loss" in page.lower()
     assert "test loss" not in page.lower()
+    assert main(["report", folders[1], "--out", str(tmp_path / "report.html")]) == 0
+    opening = r'class="answer">Rank 1 was [\d.]+ times slower; the others waited \d+%'
+    assert re.search(opening, (tmp_path / "report.html").read_text())
     assert main(["compare", *folders]) == 0
     assert "training loss" in " ".join(capsys.readouterr().out.split())
     assert main(["export", folders[1], "--format", "png", "--out", str(tmp_path / "figures")]) == 0
@@ -193,7 +207,7 @@ def test_a_running_or_killed_job_can_be_read(tmp_path):
 
 def test_the_loss_is_summed_unscaled_and_left_out_where_it_is_unknown():
     weight, scaler, scales = torch.ones(2, requires_grad=True), torch.GradScaler("cpu"), []
-    backward, reader = torch.autograd.backward, LossReader(lambda scale: scales.append(scale))
+    backward, reader = torch.autograd.backward, LossReader(Recorder("it"), scales.append)
     try:
         for part in (1.0, 2.0):
             inner = checkpoint(torch.square, weight, use_reentrant=True)
@@ -253,13 +267,18 @@ def test_the_status_names_a_slow_a_stalled_and_a_silent_rank():
 
 def test_metrics_are_read_from_whole_lines_of_the_output(monkeypatch):
     for name in ("stdout", "stderr"):
-        monkeypatch.setattr(sys, name, io.StringIO())
+        monkeypatch.setattr(sys, name, stream := io.StringIO())
+        monkeypatch.setattr(sys, f"__{name}__", stream)
     found = []
-    read_output({"score": r"score (\S+)"}, lambda name, value: found.append(value))
+    for step in track(range(2), console=Console(force_terminal=True)):  # It replaces both streams.
+        if step == 0:
+            read_output({"score": r"score (\S+)"}, lambda name, value: found.append(value))
+        print("score", 7)
+    Console(force_terminal=True).print("score 8")  # In color.
     print("score", 0.25, end="")
     print(".\nscore 1.5e-03,\nscore unknown")
     print("offbeat: score 1\nscore -2", file=sys.stderr)
-    assert found == [0.25, 0.0015, None, -2]
+    assert found == [7, 7, 8, 0.25, 0.0015, None, -2]
 
 
 def test_a_long_job_keeps_a_bounded_record(tmp_path: Path, monkeypatch):
@@ -276,3 +295,18 @@ def test_a_long_job_keeps_a_bounded_record(tmp_path: Path, monkeypatch):
     assert [row.steps for row in saved.metrics] == [*range(160, 1000, 160), 1000]
     assert [row.loss for row in saved.metrics[:2]] == [79.5, 239.5]
     assert (saved.metrics[-1].bytes, len(saved.trace.gradients), saved.traced) == (4000, 100, 100)
+    workers = pd.read_csv(tmp_path / "workers.csv")
+    assert workers["steps"].tolist() == [*range(127, 1000, 128), 1000]
+    assert not (tmp_path / "model.safetensors").exists()
+
+
+def test_a_record_of_an_earlier_version_loads_with_or_without_its_empty_model(tmp_path):
+    sgd = torch.optim.SGD(nn.Linear(1, 1).half().parameters(), 0.1)
+    script_run(methods.LocalSGD(), sgd, 1, has_resumed=False).save(tmp_path)
+    assert load_run(tmp_path).vector.dtype == torch.half
+    saved = json.loads((tmp_path / "run.json").read_text())
+    del saved["dtype"], saved["summary"]
+    (tmp_path / "run.json").write_text(json.dumps(saved))
+    assert load_run(tmp_path).vector.dtype == torch.float32
+    save_file({"none": torch.empty(0).half()}, tmp_path / "model.safetensors")
+    assert load_run(tmp_path).vector.dtype == torch.half

@@ -18,6 +18,7 @@ from ...compare.target import Target
 from ...compare.tasks import run_label
 from ...core.method import Method
 from ...experiments.runs import Run, run_directories
+from ...experiments.scripts import ESTIMATED
 from ...planning.scripts import comparison
 from ...planning.scripts.comparison import Result
 from ...planning.scripts.jobs import MANIFEST, Jobs, final_value
@@ -127,8 +128,9 @@ def compare_script(
         if given.intersection(_CLUSTER):
             results = comparison.retimed(measured, cluster, parsed.step_seconds)
         goal = comparison.resolved(goal, results)
-        rows = _rows(results, goal, [each.partition("=")[0] for each in parsed.metric])
-        write_rows(directory / "summary.csv", rows[0], (row.values() for row in rows))
+        metrics = [each.partition("=")[0] for each in parsed.metric]
+        rows = _rows(results, goal, metrics)
+        _write_summary(rows, goal, directory)
         _print(rows, _notes(results, parsed.script, goal))
         print(f"saved in {directory}")
         for earlier in (*run_directories(directory), directory / MEASURED):
@@ -138,6 +140,7 @@ def compare_script(
         _write_report(predicted or measured, seeds, goal, directory)
         if 0 < len(predicted) < sum(bool(result.runs) for result in results):
             _write_report(measured, seeds, goal, directory / MEASURED)
+            _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED)
     return int(any(result.error for result in results))
 
 
@@ -165,6 +168,9 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
             "method": result.label,
             "learning_rate": result.mean(lambda run: run.description.learning_rate),
             "training_loss": result.mean(final_value),
+            "loss_is": "estimated"
+            if any(ESTIMATED in r.notes for r in result.runs)
+            else "measured",
             "loss_gap": result.mean(lambda run: run.metrics[-1].get("loss_gap")),
             **{name: result.mean(lambda r, name=name: final_value(r, name)) for name in metrics},
             "step_seconds": result.mean(step_seconds),
@@ -173,6 +179,13 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
         }
         for result in results
     ]
+
+
+def _write_summary(rows: Sequence[dict[str, Any]], goal: Target, directory: Path) -> None:
+    """`report` and `export` read the target from this file."""
+    target = "" if math.isnan(goal.value) else str(goal)
+    cells = ([*row.values(), target] for row in rows)
+    write_rows(directory / "summary.csv", [*rows[0], "target"], cells)
 
 
 def _notes(results: Sequence[Result], command: str, goal: Target) -> list[str]:
@@ -192,6 +205,7 @@ def _notes(results: Sequence[Result], command: str, goal: Target) -> list[str]:
     for result in results:
         if result.at_edge:
             notes.append(f"{result.label}: the best learning rate is at the edge of the grid.")
+        notes += [f"{result.label}: {text}." for text in result.warnings]
         notes += [result.error] if result.error else []
     return notes
 

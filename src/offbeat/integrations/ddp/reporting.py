@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from ...runtime.loop.model.dtensors import is_dtensor
 from ...runtime.loop.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
-from ...util.errors import RunError
 from ...util.files import whole
 from ...util.labels import label
 from ...util.notices import say
@@ -71,10 +70,7 @@ class Reporter:
             self.monitor.follow(optimizer)
             return self.monitor
         arguments = job, self._method, optimizer, self._output, worker, workers
-        try:
-            self.monitor = Monitor(*arguments, has_resumed=has_resumed)
-        except ValueError as error:
-            raise RunError(str(error)) from error
+        self.monitor = Monitor(*arguments, has_resumed=has_resumed)
         return self.monitor
 
     def stop_monitor(self, *, succeeded: bool) -> None:
@@ -120,5 +116,5 @@ class Reporter:
             self.say_once(f"the script trained no DDP model, so {self.name} was not used{unsaved}")
 
     def aborted(self) -> None:
-        if self._path is not None:
-            self.say_once("training ended with an error, so the consensus was not saved")
+        if self._path is not None and not isinstance(sys.exception(), KeyboardInterrupt):
+            self.say_once("training did not finish, so the consensus was not saved")

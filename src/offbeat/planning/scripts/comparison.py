@@ -45,6 +45,7 @@ class Result:
     runs: list[Run] = field(default_factory=list[Run])
     is_predicted: bool = False
     error: str | None = None
+    warnings: list[str] = field(default_factory=list[str])
 
     def mean(self, value: Callable[[Run], float]) -> float:
         return statistics.fmean(map(value, self.runs)) if self.runs else math.nan
@@ -100,6 +101,7 @@ def train(
     run_searches([search], score)
     result.rate, result.at_edge = search.selected.get("rate"), bool(search.edges)
     found = [run(result.rate, seed) for seed in seeds]
+    result.warnings = [*jobs.warnings.get(result.label, {}).values()]
     if None in found:
         result.error = errors[-1]
     else:
@@ -115,7 +117,8 @@ def _described(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
     config = about.config | {"problem": {"script": jobs.command}, "seed": seed}
     config |= {"optimizer": about.config["optimizer"] | {"lr": rate}}
     about = replace(about, config=config, label=result.label, seed=seed, learning_rate=rate)
-    return _copy(run, experiment=SavedExperiment(jobs.directory / "experiment.yaml", about))
+    experiment = SavedExperiment(jobs.directory / "experiment.yaml", about)
+    return _copy(run, experiment=experiment, notes=[*dict.fromkeys(run.notes + result.warnings)])
 
 
 def _copy(run: Run, **changes: object) -> Run:
@@ -217,4 +220,4 @@ def _retimed(run: Run, step_seconds: float) -> Run:
     ]
     note = "times are those that `offbeat plan` predicts for the cluster"
     changes = {"metrics": rows, "seconds": rows[-1].seconds, "notes": [*run.notes, note]}
-    return _copy(run, mode="predicted", trace=Trace(), **changes)
+    return _copy(run, mode="predicted", trace=Trace(), summary="", **changes)

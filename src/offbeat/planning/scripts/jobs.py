@@ -28,6 +28,12 @@ from ..results import BALANCED
 from .workspace import anchored, working_copy
 
 MANIFEST = "script.json"
+_ROUTINE = re.compile(
+    r"training with |the model that the script evaluates |balancing batches |recorded the job"
+    r"|step [\d,]+\b|\w+: (rank|worker|no|batch sizes) "
+    r"|rank \d+ (has (waited|joined|finished)|took) "
+)
+"""The beginnings of a job's messages that are not warnings."""
 
 
 class ScriptFailed(ValueError):
@@ -51,6 +57,16 @@ def final_value(run: Run, metric: str = "loss") -> float:
     return next((value for value in values if metric == "loss" or not math.isnan(value)), math.nan)
 
 
+def _warnings(log: Path) -> dict[str, str]:
+    output = log.read_text(errors="replace") if log.exists() else ""
+    texts = (text for text in re.findall("offbeat: (.*)", output) if not _ROUTINE.match(text))
+    return {re.sub(r"[\d.,]+", "", text): text for text in texts}
+
+
+def _first_loss(run: Run) -> float:
+    return next((x for x in run.trace.gradients["loss"] if not math.isnan(x)), math.nan)
+
+
 @dataclass(kw_only=True)
 class Jobs:
     """The jobs of a comparison. Finished ones are kept in `directory/jobs` and not repeated.
@@ -67,6 +83,8 @@ class Jobs:
     directory: Path
     sharing: Sequence[str] = ()
     finished: list[Run] = field(default_factory=list[Run])
+    warnings: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
+    """What each method's jobs have warned of, by its wording without numbers."""
 
     def __post_init__(self) -> None:
         self.directory = self.directory.absolute()
@@ -123,13 +141,14 @@ class Jobs:
             )
         (folder / "finished").touch()
         run.metrics = smoothed(run.metrics)
+        self.warnings.setdefault(method, {}).update(_warnings(folder / "output.txt"))
         self.finished.append(run)
         return run
 
     def _has_resumed(self, run: Run) -> bool:
         """A script that loads only weights starts near the loss at which another run ended."""
-        first = run.trace.gradients["loss"][0]
-        spans = ((other.trace.gradients["loss"][0], final_value(other)) for other in self.finished)
+        first = _first_loss(run)
+        spans = ((_first_loss(other), final_value(other)) for other in self.finished)
         is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
         return RESUMED in run.notes or is_warm
 

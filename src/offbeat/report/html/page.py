@@ -102,9 +102,10 @@ def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
 def _group_view(ranking: Ranking) -> dict[str, Any]:
     """What the template writes."""
     about = ranking.table.runs[0].description
+    summary = ranking.table.runs[0].summary if len(ranking.named) == 1 else ""
     return {
         "title": f"{problem_name(about)}, {about.evaluate_on} set",
-        "answer": ranking.answer,
+        "answer": f"{summary[:1].upper()}{summary[1:]}. " * bool(summary) + ranking.answer,
         "setup": ranking.table.setup,
         "ranking": ranking_view(ranking),
         "table": runs_view(ranking),

@@ -8,8 +8,9 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import weakref
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -19,12 +20,13 @@ from torch.optim import Optimizer
 from ....core.method import Method
 from ....util.notices import say
 from ...rendezvous.torchrun import Rank
-from ..output import Output
+from ..output import Output, Recorder
 from ..sharing.loop import LOOPS
+from ..sharing.speeds import is_sharing_requested
 from .clock import BusyClock
 from .coordinates import MAX_PENDING, Coordinates, Sample, is_sampled, tick
 from .counters import BALANCED, STEP_OBSERVERS, WAITING
-from .losses import LossReader, Scalar
+from .losses import SKIPPED, LossReader, Scalar
 from .reports import Mailbox, Report, Step, Totals
 from .status import Status
 
@@ -83,30 +85,35 @@ class Monitor:
         self._passes = self._passes_per_step = 0
         self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
         self._latest: Step | None = None
-        self._has_remedy = False
+        self._has_remedy, self._recorder = is_sharing_requested(), Recorder("the job's record")
         self._collector: Collector | None = None
         self._directory = None
         if worker == 0 and output is not None:
             from .history import RunDirectory  # It imports the code of experiments.
 
-            self._directory = RunDirectory(
-                output,
-                method,
-                optimizer,
-                workers,
-                has_resumed=has_resumed,
-                progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
-            )
+            with self._recorder:
+                self._directory = RunDirectory(
+                    output,
+                    method,
+                    optimizer,
+                    workers,
+                    recorder=self._recorder,
+                    progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
+                )
         if worker == 0:
             unit = "rank" if job.size == workers else "worker"
             status = Status(workers, unit, method.synchronous, has_resumed, _advice(method))
             mailboxes = [Mailbox(job.store, each) for each in range(workers)]
             self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
         self.follow(optimizer)
-        self._losses = None if output is None else LossReader(self._after_backward)
+        hooks = self._after_backward, self._after_skip, self._parameters
+        self._losses = None if output is None else LossReader(self._recorder, *hooks)
         device = next(p for group in optimizer.param_groups for p in group["params"]).device
         self._clock = BusyClock[_Unread](device)
         self._totals, self._stop = Totals(seconds=self._now), threading.Event()
+        self._has_resumed = False
+        if has_resumed:
+            self.note_resume()
         self._thread = threading.Thread(target=self._run, name="offbeat-monitor", daemon=True)
         self._thread.start()
         STEP_OBSERVERS.append(self.on_step)
@@ -118,11 +125,27 @@ class Monitor:
     def follow(self, optimizer: Optimizer) -> None:
         """Record the steps of this optimizer from now on."""
         is_new, self._follows = self._follows != id(optimizer), id(optimizer)
+        self._optimizer = weakref.ref(optimizer)
         if is_new and self._is_sampling:
-            parameters = [p for group in optimizer.param_groups for p in group["params"]]
-            self._coordinates = Coordinates([p for p in parameters if p.requires_grad])
+            with self._recorder:
+                self._coordinates = Coordinates([p for p in self._parameters() if p.requires_grad])
+
+    def note_resume(self) -> None:
+        """Call this when the script loads a checkpoint. It matters only before the first step."""
+        if self._directory is not None and not (self._has_resumed or self._totals.steps):
+            self._has_resumed = True
+            self._directory.resume()
+
+    def _parameters(self) -> Iterator[Tensor]:
+        groups = [] if (optimizer := self._optimizer()) is None else optimizer.param_groups
+        return (parameter for group in groups for parameter in group["params"])
 
     # In the training thread
+
+    def _after_skip(self, optimizers: list[int]) -> None:
+        """Count a step that a scaler has skipped without calling the optimizer, as methods do."""
+        if self._follows in optimizers and (optimizer := self._optimizer()) is not None:
+            self.on_step(optimizer, 0)
 
     def _after_backward(self, scale: Scalar) -> None:
         self._passes += 1
@@ -151,16 +174,19 @@ class Monitor:
             return
         now, before, sent, self._sent = self._now, self._totals, self._sent, 0
         self._totals = Totals(before.steps + 1, now, before.computing, before.bytes + sent)
-        rate = optimizer.param_groups[0].get("lr", 0.0) if self._losses is not None else 0.0
-        rate = rate.clone() if isinstance(rate, Tensor) else rate or 0.0
-        loss = None if self._losses is None else self._losses.take()
+        rate, loss = 0.0, None
+        if self._losses is not None:
+            with self._recorder:
+                loss, rate = self._losses.take(), optimizer.param_groups[0].get("lr", 0.0)
+                rate = rate.clone() if isinstance(rate, Tensor) else float(rate or 0.0)
         # Until its work is known, the whole step counts as waiting.
         step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
         self._clock.lap(_Unread(step, loss, rate, self._sample, self._key))
         self._sample, self._passes, self._passes_per_step = None, 0, self._passes
         self._count_work()
         if not isinstance(loss, Tensor) or len(self._unread) >= READ_EVERY:
-            self._read()
+            with self._recorder:
+                self._read()
 
     def _count_work(self, *, wait: bool = False) -> None:
         for unread, busy in self._clock.finished(wait=wait):
@@ -174,6 +200,8 @@ class Monitor:
         unread, self._unread = self._unread, []
         for step, loss, rate, sample, key in unread:
             value = None if loss is None else float(loss)
+            if value == SKIPPED:  # The sample has the gradients that overflowed.
+                step, value, sample = step._replace(is_skipped=True), None, None
             self._latest = step._replace(loss=value, learning_rate=float(rate))
             self._steps.append(self._latest)
             if sample is not None:
@@ -192,10 +220,10 @@ class Monitor:
         """Call this after the last step. Rank 0 keeps collecting until `close`."""
         if self._is_done:
             return
-        with contextlib.suppress(RuntimeError):  # The device or the store may have failed.
+        with self._recorder, contextlib.suppress(RuntimeError):  # The device may have failed.
             self._count_work(wait=True)
             self._read()
-        with self._sending, contextlib.suppress(RuntimeError):
+        with self._sending, self._recorder, contextlib.suppress(RuntimeError):  # Or the store.
             self._is_done = True
             self._send()
 
@@ -214,12 +242,12 @@ class Monitor:
         if self._losses is not None:
             self._losses.close()
         if self._collector is not None:
-            self._collector.close(self._now, error)
+            self._collector.close(self._now, error, self._recorder)
 
     # In the background thread
 
     def _run(self) -> None:
-        with contextlib.suppress(RuntimeError):  # Training may outlast the store.
+        with self._recorder, contextlib.suppress(RuntimeError):  # Training may outlast the store.
             while not self._stop.wait(REPORT_EVERY):
                 with self._sending:
                     if not (self._is_done or self._mailbox.is_full()):
@@ -237,6 +265,7 @@ class Monitor:
             is_waiting=WAITING.depth > 0,
             is_last=self._is_done,
             has_remedy=self._has_remedy,
+            is_incomplete=self._recorder.has_failed,
         )
         self._mailbox.put(report)
 
@@ -269,7 +298,8 @@ class Collector:
         with self._lock:
             self._read(now)
             if self._directory is not None:
-                self._directory.update(now, self._status.finished | self._status.silent(now))
+                absent = self._status.finished | self._status.silent(now)
+                self._directory.update(now, absent, self._status.verdict())
             line = self._status.line(now)
         if line is not None:
             say(line)
@@ -281,11 +311,10 @@ class Collector:
                 if self._directory is not None:
                     self._directory.add(worker, report)
 
-    def close(self, now: float, error: str | None) -> None:
-        resources = self._directory.resources if self._directory else contextlib.nullcontext()
-        with self._lock, resources:
+    def close(self, now: float, error: str | None, recorder: Recorder) -> None:
+        with self._lock:
             deadline = time.monotonic() + LAST_REPORTS * (error is None)
-            with contextlib.suppress(RuntimeError):  # The store may have stopped with its rank.
+            with recorder, contextlib.suppress(RuntimeError):  # The store may have stopped.
                 self._read(now)
                 while self._status.incomplete() and time.monotonic() < deadline:
                     time.sleep(0.01)
@@ -294,4 +323,4 @@ class Collector:
                 for line in self._status.summary():
                     say(f"{self._name}: {line}")
             if self._directory is not None:
-                self._directory.finish(error, has_steps=self._status.totals[0].steps > 0)
+                self._directory.finish(error, self._status.totals, self._status.verdict())

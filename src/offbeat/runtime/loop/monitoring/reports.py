@@ -25,6 +25,8 @@ class Step(NamedTuple):
     staleness: int
     recorded: dict[str, float] | None = None
     """The method's own quantities."""
+    is_skipped: bool = False
+    """Whether the gradients overflowed, so that the step has no loss."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +48,8 @@ class Report:
     is_last: bool
     has_remedy: bool = False
     """Whether the worker balances or shares its batches."""
+    is_incomplete: bool = False
+    """Whether the worker has failed to measure something."""
 
 
 class Mailbox:

@@ -95,8 +95,13 @@ class Status:
             * (worker in self.incomplete())
             for worker, totals in enumerate(self.totals[:MAX_LISTED])
         ]
+        return [*lines, *filter(None, [self.verdict()])]
+
+    def verdict(self) -> str:
+        """Say who has been slow and how long the others have waited, if there are several."""
+        end = max(totals.seconds for totals in self.totals)
         whole = [Totals(totals.steps, end, totals.computing) for totals in self.totals]
-        return [*lines, self._balance(whole)] if len(whole) > 1 else lines
+        return self._balance(whole) if len(whole) > 1 and any(t.steps for t in whole) else ""
 
     def _balance(self, spans: Sequence[Totals]) -> str:
         times = {w: each.computing / each.steps for w, each in enumerate(spans) if each.steps}

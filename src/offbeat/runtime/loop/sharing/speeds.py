@@ -17,6 +17,11 @@ MIN_GAIN, MIN_SECONDS = 0.2, 1.0
 """The minimum savings that justify a notice: as a fraction of the time, and in seconds so far."""
 
 
+def is_sharing_requested() -> bool:
+    """Return whether the job has `--share-batches`, which says itself why it shares nothing."""
+    return bool(os.environ.get("OFFBEAT_LAUNCH_SHARES_BATCHES"))
+
+
 @message
 class Speed:
     steps: int
@@ -30,8 +35,7 @@ class Speeds:
         self._channel, self._steps, self._previous = channel, 0, time.monotonic()
         self._recent = deque[float](maxlen=32)
         self._speeds: dict[int, Speed] = {}
-        # `offbeat launch --share-batches` sets this, and says itself why it shares nothing.
-        self._was_reported = bool(os.environ.get("OFFBEAT_LAUNCH_SHARES_BATCHES"))
+        self._was_reported = is_sharing_requested()
         channel.subscribe(Speed, self._record)
 
     def count_step(self) -> None:
