@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import itertools
-import os
 import weakref
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
@@ -34,7 +33,7 @@ _JOBS = itertools.count()
 
 def _job() -> Rank:
     """Return the default process group's ranks and store, without a collective."""
-    prefix = f"offbeat/monitor/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_JOBS)}"
+    prefix = f"offbeat/monitor/{next(_JOBS)}"
     store = PrefixStore(prefix, default_store())
     return Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
 
