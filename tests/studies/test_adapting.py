@@ -1,7 +1,6 @@
 """Running a study with other variables, fewer parts and the user's own problem."""
 
 import re
-from pathlib import Path
 
 import pandas as pd
 import pytest
@@ -20,8 +19,7 @@ from offbeat.studies import (
 )
 from offbeat.studies.cells import Planner
 from offbeat.studies.loading import with_fallback
-from offbeat.studies.measures import Measurements, Observation
-from offbeat.studies.runners.base import Record, Speed
+from offbeat.studies.runners.base import Speed
 from offbeat.studies.validation import example_cells
 
 STUDY = """
@@ -107,13 +105,6 @@ def test_an_added_limit_names_the_one_that_remains(path):
     (change,) = load_study(path, overrides={"budget.samples": 5000}).changes
     assert "--budget.epochs null" in change
     assert not load_study(path, overrides={"budget.samples": 5000, "budget.epochs": None}).changes
-
-
-def test_time_per_epoch_survives_a_budget_that_rounds_down():
-    study = load_study("stragglers", variables={"epochs": 4})
-    cell = example_cells(Planner(study), "main")[0]
-    record = Record(history=[{"epoch": 0, "seconds": 0}, {"epoch": 3.5, "seconds": 7}])
-    assert Measurements(study).value(Observation(cell, record, Path()), "epoch_time") == 2
 
 
 @pytest.mark.parametrize(

@@ -1,10 +1,12 @@
-question: What does one slow worker cost synchronous and asynchronous training?
+question: What do slow workers cost, and when does asynchrony beat balanced batches?
 description: >-
-  One of {{ setting('workers') }} simulated workers is 1 to 100 times slower than the rest. Every method computes the
-  same number of gradients, which synchronous methods round down to whole rounds. D-PSGD and AD-PSGD use a ring.
-  Learning rates are tuned without a straggler.
+  One of {{ setting('workers') }} simulated workers is always 1 to 100 times slower than the rest, or equal workers stall
+  at random. Balanced all-reduce divides each step's samples in proportion to the workers' mean speeds. Every method
+  computes the same number of gradients, which synchronous methods round down to whole rounds. D-PSGD and AD-PSGD use a
+  ring. Learning rates are tuned without slow workers.
 notes:
-  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links.
+  - Times are simulated, with lognormal compute times averaging 10 ms and 10 Gbit/s links. They cover whole runs, including the wait for the last gradient.
+  - Balanced batches are modelled with known speeds, and with compute times that are proportional to the batch size.
   - Shards are IID, so little is lost when the slow worker's data is rarely used.
   - laptop: >-
       {% if built_in %}Scaled down to a one-hidden-layer network on the 8×8 digits (360 test images), for {{ epochs }}
@@ -23,67 +25,135 @@ settings:
   schedule: Cosine
   evaluate_train: 0
   cluster.bandwidth: 1.25e9
-  cluster.slow: {0: "{{ slowdown }}"}
+entry: {by: time}
 labels: {accuracy: test accuracy}
 measures:
-  # The end of a run is left out: it waits for the straggler's last gradient.
-  timed_epochs: min(0.9 * epochs, epoch)
-  epoch_time: {value: "at('seconds', 'epoch', timed_epochs) / timed_epochs", label: time per epoch, unit: s}
+  run_time: {value: seconds, label: time of the whole run, unit: s}
   time:
-    value: time_to('accuracy', ref('accuracy', arm='All-reduce', slowdown='min') - 0.03)
+    value: time_to('accuracy', ref('accuracy', part='main', arm='All-reduce', slowdown='min') - 0.03)
     label: time to the target accuracy
     unit: s
-  speedup: {value: "ref('epoch_time', arm='All-reduce') / epoch_time", unit: ×}
+  speedup: {value: "ref('run_time', arm='All-reduce') / run_time", unit: ×}
 parts:
   main:
-    title: Methods by slowdown
+    title: One worker is always slow
+    settings:
+      cluster.slow: {0: "{{ slowdown }}"}
     arms:
-      All-reduce: {method: AllReduceSGD}
-      Synchronous server: {method: SyncSGD}
-      D-PSGD: {method: DPSGD}
+      All-reduce: &plain {method: AllReduceSGD}
+      Balanced all-reduce: &balanced {method: AllReduceSGD, cluster.balance_batches: true}
       Asynchronous server: {method: AsyncSGD, tune: {optimizer.lr: [0.05, 0.1, 0.2]}}
       AD-PSGD: {method: ADPSGD}
+      D-PSGD: {method: DPSGD}
+      Synchronous server: {method: SyncSGD}
     over:
-      slowdown: {smoke: [10], default: [1, 2, 10, 100]}
+      slowdown: &slowdowns {smoke: [10], default: [1, 2, 4, 10, 100]}
     tune:
       over: {optimizer.lr: {smoke: [0.5], default: [0.5, 1.0, 2.0]}}
       at: {slowdown: min}
       seeds: {smoke: 1, quick: 1, default: 3}
       extend: {smoke: 0, default: 3}
+  stalls:
+    title: Equal workers stall at random, in one of 16 gradients
+    settings:
+      reuse: {part: main}
+      cluster.compute: Stalling
+      cluster.compute.probability: 0.0625
+      cluster.compute.factor: "{{ slowdown }}"
+      # The mean, so that a gradient without a stall takes 10 ms.
+      cluster.compute.seconds: "{{ 0.01 * (1 + (slowdown - 1) / 16) }}"
+    arms: &compared
+      All-reduce: *plain
+      Balanced all-reduce: *balanced
+      Asynchronous server: {method: AsyncSGD}
+      AD-PSGD: {method: ADPSGD}
+    over:
+      slowdown: *slowdowns
+  steady:
+    title: One worker is always slow, and compute times have no jitter
+    settings:
+      reuse: {part: main}
+      cluster.compute: Constant
+      cluster.slow: {0: "{{ slowdown }}"}
+    arms: *compared
+    over:
+      slowdown: {smoke: [10], default: [4]}
 claims:
-  - claim: With one worker 10 or 100 times slower, asynchronous methods reach the target accuracy in less than half the time of all-reduce
+  - claim: With one worker always 2 to 10 times slower, balanced all-reduce takes less than 20% longer than without a slow worker
+    otherwise: A worker that is always 2 to 10 times slower can make balanced all-reduce take at least 20% longer
+    measure: run_time
+    of: {arm: Balanced all-reduce, slowdown: [2, 4, 10]}
+    is: lower
+    than: {slowdown: 1}
+    factor: 1.2
+  - claim: When random stalls make gradients 10 or 100 times slower, asynchronous methods reach the target accuracy in less than half the time of balanced all-reduce
+    headline: true
     measure: time
-    of: {arm: [Asynchronous server, AD-PSGD], slowdown: [10, 100]}
+    of: {part: stalls, arm: &asynchronous [Asynchronous server, AD-PSGD], slowdown: [10, 100]}
+    is: lower
+    than: {arm: Balanced all-reduce}
+    factor: 0.5
+  - claim: With one worker always 2 to 10 times slower, asynchronous methods reach the target accuracy sooner than balanced all-reduce
+    headline: true
+    measure: time
+    of: {arm: *asynchronous, slowdown: [2, 4, 10]}
+    is: lower
+    than: {arm: Balanced all-reduce}
+  - claim: With one worker always 4 times slower and no jitter, balanced all-reduce reaches the target accuracy sooner than asynchronous methods
+    measure: time
+    of: {part: steady, arm: *asynchronous}
+    is: higher
+    than: {arm: Balanced all-reduce}
+  - claim: With one worker always 100 times slower, asynchronous methods reach the target accuracy in less than half the time of balanced all-reduce
+    measure: time
+    of: {arm: *asynchronous, slowdown: 100}
+    is: lower
+    than: {arm: Balanced all-reduce}
+    factor: 0.5
+  - claim: With one worker always 10 or 100 times slower, asynchronous methods reach the target accuracy in less than half the time of plain all-reduce
+    measure: time
+    of: {arm: *asynchronous, slowdown: [10, 100]}
     is: lower
     than: {arm: All-reduce}
     factor: 0.5
-  - claim: A worker 100 times slower makes synchronous epochs more than 50 times longer, with or without a global barrier
-    headline: true
-    measure: epoch_time
+  - claim: One worker that is always 100 times slower makes synchronous runs with equal batches more than 50 times longer, with or without a global barrier
+    measure: run_time
     of: {arm: [All-reduce, Synchronous server, D-PSGD], slowdown: 100}
     is: higher
     than: {slowdown: 1}
     factor: 50
-  - claim: The same worker makes asynchronous epochs less than 20% longer
-    headline: true
-    measure: epoch_time
-    of: {arm: [Asynchronous server, AD-PSGD], slowdown: 100}
+  - claim: One worker that is always 100 times slower makes whole asynchronous runs less than 20% longer
+    measure: run_time
+    of: {arm: *asynchronous, slowdown: 100}
     is: lower
     than: {slowdown: 1}
     factor: 1.2
-  - claim: AD-PSGD ends less than one point of accuracy below all-reduce at every slowdown
+  - claim: With one worker always up to 100 times slower, AD-PSGD ends less than one point of accuracy below all-reduce
     measure: accuracy
     of: {arm: AD-PSGD}
     is: higher
     than: {arm: All-reduce}
     margin: -0.01
+  - claim: When workers stall at random, asynchronous methods end less than one point of accuracy below all-reduce
+    measure: accuracy
+    of: {part: stalls, arm: *asynchronous}
+    is: higher
+    than: {arm: All-reduce}
+    margin: -0.01
 figures:
   stragglers:
-    title: Time and accuracy as one worker slows down
-    caption: In time per epoch, the three synchronous methods nearly coincide, as do the two asynchronous ones.
+    title: One worker is always slow
+    of: {arm: [All-reduce, Balanced all-reduce, Asynchronous server, AD-PSGD]}
     x: slowdown
-    y: [epoch_time, time, accuracy]
-    log: [x, epoch_time, time]
+    y: [run_time, time, accuracy]
+    log: [x, run_time, time]
+  stalls:
+    title: Equal workers stall at random
+    caption: Balanced and plain all-reduce coincide, because the workers' mean speeds are equal.
+    of: {part: stalls}
+    x: slowdown
+    y: [run_time, time, accuracy]
+    log: [x, run_time, time]
 published:
   - source: Lian et al. 2018, abstract
     note: Measured on up to 128 GPUs in a shared environment, not with one controlled straggler.
