@@ -19,14 +19,20 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from offbeat import RunError
 from offbeat.methods import ADPSGD, AllReduceSGD, DiLoCo, LocalSGD
-from offbeat.runtime.loop.balancing import agreement
-from offbeat.runtime.loop.balancing.settings import Balance
 from tests.support.balancing import Data, Seen, assert_same_steps, balanced, sizes_of
 from tests.support.launching import connect, start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.patches import assert_active_patches_are_documented
-from tests.support.runtime import distribute
+from tests.support.runtime import (
+    Balance,
+    CannotBalance,
+    Plan,
+    Timing,
+    agreement,
+    distribute,
+    revised,
+)
 
 
 def network():
@@ -251,6 +257,14 @@ def test_sizes_follow_lasting_speeds_and_ignore_stalls(tmp_path):
     assert problem == "rank 1 is as slow with 4 samples as with 8"
 
 
+def test_noisy_times_do_not_show_that_smaller_batches_are_useless():
+    plan, fast = Plan(speeds=(3.0, 1.0), equal_seconds=0.3), Timing.of([0.1] * 8)
+    noisy, steady = Timing.of([0.1, 0.2, 0.3, 0.5]), Timing.of([0.29, 0.3, 0.3, 0.31])
+    assert revised(plan, [fast, noisy], 8, 1, None) == plan
+    with pytest.raises(CannotBalance, match="as slow with 4 samples"):
+        revised(plan, [fast, steady], 8, 1, None)
+
+
 # Scripts that are left to DDP
 
 
@@ -323,10 +337,10 @@ def with_methods(out):
     connect()
     weights, seen = train(loader_of())
 
-    def in_own_loop(method, pause=False):
+    def in_own_loop(method, pause=False, **options):
         model, loader, found = network(), loader_of(), Seen()
         sgd = torch.optim.SGD(model.parameters(), 0.02, momentum=0.5)
-        with distribute(model, sgd, method=method, timeout=120) as optimizer:
+        with distribute(model, sgd, method=method, timeout=120, **options) as optimizer:
             for batch in optimizer.balance(loader, speeds=(3, 1)):
                 found.add(batch["index"])
                 optimizer.zero_grad()
@@ -343,6 +357,7 @@ def with_methods(out):
         return flat(model)
 
     torch.testing.assert_close(in_own_loop(AllReduceSGD()), weights)
+    torch.testing.assert_close(in_own_loop(AllReduceSGD(), ranks_per_worker=2), weights)
     in_own_loop(DiLoCo(local_steps=5))
     timeout, agreement.TIMEOUT = agreement.TIMEOUT, 1.0
     in_own_loop(LocalSGD(local_steps=40), pause=True)

@@ -12,13 +12,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, RandomSampler, Sampler
 
-from offbeat.runtime.loop.balancing import agreement, epoch
-from offbeat.runtime.loop.balancing.settings import Balance
 from tests.support.balancing import Data, Seen, assert_same_steps, balanced, sizes_of
 from tests.support.launching import start
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.paces import gathered
+from tests.support.runtime import Balance, agreement, epoch
 
 EPOCHS, SIZE = 2, 6
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import sys
 from typing import Any
 
@@ -28,8 +27,7 @@ class ScriptBalancer(Balancer):
 
     def __init__(self, settings: Settings) -> None:
         assert settings.balance is not None
-        prefix = f"offbeat/balance/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{next(_JOBS)}"
-        store = PrefixStore(prefix, default_store())
+        store = PrefixStore(f"offbeat/balance/{next(_JOBS)}", default_store())
         job = Rank(rank=dist.get_rank(), size=dist.get_world_size(), store=store)
         self._worker_size: int = settings.options.get("ranks_per_worker", 1)
         try:

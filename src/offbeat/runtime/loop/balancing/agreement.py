@@ -20,7 +20,7 @@ from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revised
 
 TIMEOUT = 60.0
 """Seconds after which a rank takes its own batches instead of waiting for another's post."""
-WATCHED_EXCHANGES = 2
+WATCHED_EXCHANGES = 4
 """The exchanges before fixed speeds apply. Their steps show whether the script can be balanced."""
 
 

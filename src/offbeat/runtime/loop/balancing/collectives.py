@@ -52,9 +52,9 @@ class CollectiveWatch:
             return problem
         if "gather" in call.method and own.dim():
             return problem if self._follows_batch(call, own.shape) else None
-        # A loss that is divided by a count over all ranks is a sum in effect.
         is_count = call.method == "allreduce" and own.numel() == 1 and not own.is_floating_point()
-        if is_count and self.phase is not Phase.OTHER and not is_summed:
+        # A loss that is divided by a count over all ranks is a sum, and is so from the first step.
+        if is_count and self.phase is not Phase.OTHER and not (is_summed or self._job.has_divided):
             return f"{problem} (if the loss is divided by it, {self._job.settings.declare_sum})"
         return None
 

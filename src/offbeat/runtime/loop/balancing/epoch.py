@@ -21,7 +21,7 @@ from .exchange import Exchange
 from .loaders import batch_size_of, has_state, problem_of
 from .sizes import Timing
 
-FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 10, 2, 16
+FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 16, 1, 16
 """The job's first blocks are short, so that sizes settle early."""
 _REMEMBERED = 4096
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import math
+import statistics
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
@@ -41,8 +42,8 @@ class Plan:
 
     Args:
         speeds: The proportions in which batches are divided, or None to keep them equal.
-        equal_seconds: The slowest rank's time with equal batches, until the first change has been
-            checked against it.
+        equal_seconds: The slowest rank's time with equal batches, until other sizes have surely
+            changed it.
         reads_ahead: False if the sampler of any rank must not be read before a batch is due.
         exchanges: The number of complete exchanges so far.
     """
@@ -76,16 +77,18 @@ def revised(
     sizes = divide(batch_size, plan.speeds or (1.0,) * len(timings), least, most)
     slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
     if plan.equal_seconds is not None:
-        is_same = 1 / SAME < timings[slowest].median / plan.equal_seconds < SAME
-        if is_same and sizes[slowest] <= 0.75 * batch_size:
+        low, high = (s / plan.equal_seconds for s in (timings[slowest].low, timings[slowest].high))
+        if low > 1 / SAME and high < SAME and sizes[slowest] <= 0.75 * batch_size:
             raise CannotBalance(
                 f"rank {slowest} is as slow with {sizes[slowest]} samples as with {batch_size}; "
                 "an asynchronous method with shared batches would not wait for it"
             )
-        plan = replace(plan, equal_seconds=None)
-    speeds = tuple(size / timing.median for size, timing in zip(sizes, timings, strict=True))
-    are_equal = max(speeds) < SAME * min(speeds)
-    wanted = divide(batch_size, (1.0,) * len(speeds) if are_equal else speeds, least, most)
+        if high <= 1 / SAME or low >= SAME:
+            plan = replace(plan, equal_seconds=None)
+    measured = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
+    usual = statistics.median_high(measured)  # Small differences from it are noise.
+    speeds = tuple(usual if 1 / SAME < speed / usual < SAME else speed for speed in measured)
+    wanted = divide(batch_size, speeds, least, most)
     now = max(timing.low for timing in timings)
     then = max(t.high * new / old for t, new, old in zip(timings, wanted, sizes, strict=True))
     # Each new size may cause a compilation, so a small gain needs many steps as evidence.
@@ -94,6 +97,6 @@ def revised(
     if now - then < max(gain * now, MIN_SECONDS):
         return plan
     if len(set(wanted)) == 1:
-        return replace(plan, speeds=None)
-    before = timings[slowest].median if plan.speeds is None else None
+        return replace(plan, speeds=None, equal_seconds=None)
+    before = timings[slowest].median if plan.speeds is None else plan.equal_seconds
     return replace(plan, speeds=speeds, equal_seconds=before)

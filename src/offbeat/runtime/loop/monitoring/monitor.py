@@ -11,7 +11,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
@@ -190,7 +189,8 @@ class Monitor:
 
     def _count_work(self, *, wait: bool = False) -> None:
         for unread, busy in self._clock.finished(wait=wait):
-            self._totals = replace(self._totals, computing=self._totals.computing + busy)
+            own = self._totals
+            self._totals = Totals(own.steps, own.seconds, own.computing + busy, own.bytes)
             if self._losses is not None:
                 waiting = max(unread.step.waiting - busy, 0.0)
                 step = unread.step._replace(computing=busy, waiting=waiting)

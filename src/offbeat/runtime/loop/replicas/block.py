@@ -32,6 +32,7 @@ from ..checkpointing.portable import standard_state_dict
 from ..method_block import MethodBlock
 from ..model.buffers import SharedStatistics, restoring_buffers
 from ..model.trained_parameters import EMBEDDED, TrainedParameters, settings_of
+from ..monitoring.counters import WAITING
 from ..options import Options
 from ..startup import JobSettings
 from ..state_dict import Stateful, encodable, is_loader
@@ -179,7 +180,8 @@ class ReplicaBlock(Block):
     def _together(self) -> Generator[None]:
         """Take the whole worker out of the job if its ranks fail to communicate."""
         try:
-            yield
+            with WAITING:
+                yield
         except BaseException:
             self._abort()
             raise
