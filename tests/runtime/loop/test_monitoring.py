@@ -310,3 +310,18 @@ def test_a_record_of_an_earlier_version_loads_with_or_without_its_empty_model(tm
     assert load_run(tmp_path).vector.dtype == torch.float32
     save_file({"none": torch.empty(0).half()}, tmp_path / "model.safetensors")
     assert load_run(tmp_path).vector.dtype == torch.half
+
+
+def test_a_resumed_loop_continues_its_record(tmp_path):
+    model, saved = torch.nn.Linear(2, 1), None
+    for _ in range(2):
+        sgd = torch.optim.SGD(model.parameters(), 0.1)
+        with distribute(model, sgd, method=methods.SGD(), out=tmp_path) as optimizer:
+            if saved is not None:
+                optimizer.load_state_dict(saved)
+            for _ in range(20):
+                optimizer.zero_grad()
+                model(torch.ones(2)).square().sum().backward()
+                optimizer.step()
+            saved = optimizer.state_dict()
+    assert [row.steps for row in load_run(tmp_path).metrics] == [10, 20, 30, 40]

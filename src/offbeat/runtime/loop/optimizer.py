@@ -89,9 +89,8 @@ class DistributedOptimizer(Optimizer):
             from .monitoring.monitor import Monitor
 
             try:
-                self._monitor = Monitor(
-                    ranks, method, optimizer, checked.output, self.rank, self.world_size
-                )
+                arguments = ranks, method, optimizer, checked.output, self.rank, self.world_size
+                self._monitor = Monitor(*arguments, has_resumed=self.completed_steps > 0)
             except BaseException:
                 self._block.end(succeeded=False)
                 raise
@@ -439,6 +438,8 @@ class DistributedOptimizer(Optimizer):
             state_dict = dict(state_dict)
             state_dict = before(self, state_dict) or state_dict
         block.load_state_dict(state_dict)
+        if self._monitor is not None:
+            self._monitor.note_resume()
         for after in hooks_of(self, "load_state_dict", "post"):
             after(self)
 
