@@ -105,6 +105,9 @@ def test_results_are_read_back_as_they_were(unrendered, tmp_path):
         assert np.array_equal(arrays["collided_1"], one.collisions.collided)
     by_parameter = hogwild_exhibits([one]).charts["collisions"].panels[0].series[0]
     assert by_parameter.marks[-1].mean == pytest.approx(100 * one.collisions.collision_rate)
+    paper = ["--format=latex", "--columns=collided,lag", f"--out={tmp_path}/paper"]  # Old names.
+    assert main(["export", str(out), *paper]) == 0
+    assert r"collided\end{tabular} & Staleness" in (tmp_path / "paper/results-1.tex").read_text()
     for saved in written:  # Earlier versions did not count whole gradients.
         del saved["collisions"]["gradient_collision_rate"]
     (out / "hogwild.json").write_text(json.dumps(written))

@@ -25,6 +25,8 @@ from .sweep import sweep_exhibits
 
 Format = Literal["pdf", "svg", "png", "latex", "document"]
 TIMELINE = "What each node does during part of the first run of each method."
+_RENAMED = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
+"""Released names of columns."""
 
 
 def export_results(
@@ -159,7 +161,8 @@ def with_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
 def _selected(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] | None) -> Exhibits:
     """Rename the series and choose the columns. A table with none of them is left out."""
     keys = dict.fromkeys(key for table in exhibits.tables.values() for key in table.keys)
-    for name in set(columns or ()) - keys.keys():
+    columns = [name if name in keys else _RENAMED.get(name, name) for name in columns or ()]
+    for name in set(columns) - keys.keys():
         raise ValueError(f"unknown column {name!r}; choose from {', '.join(keys)}")
     tables = {
         name: table.select(columns or None)
