@@ -153,6 +153,11 @@ def test_only_asynchronous_methods_share_batches_and_such_jobs_are_kept_apart(la
     assert "needs an asynchronous method" in capsys.readouterr().err
 
 
+def test_a_missing_script_is_reported_as_missing(launches, capsys):
+    assert compare("AllReduceSGD --workers 2 --script 'examples/gone.py --steps 3'") == 2
+    assert "not found: examples/gone.py; the examples are in" in capsys.readouterr().err
+
+
 def test_a_balanced_row_follows_each_synchronous_method(launches, capsys):
     options = "--workers 2 --script train.py --balance-batches"
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0

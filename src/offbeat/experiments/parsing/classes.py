@@ -140,7 +140,9 @@ def _subclasses(base: type) -> Iterator[type]:
 
 def optimizers_as_methods(given: Sequence[str]) -> str | None:
     """Return the command that compares these optimizers, if some were given as methods."""
-    known = {kind.__name__.lower(): kind.__name__ for kind in _subclasses(Optimizer)}
+    # Another library may spell one of our names differently, such as timm's `Lars`.
+    kinds = sorted(_subclasses(Optimizer), key=lambda kind: kind.__module__.startswith("offbeat."))
+    known = {kind.__name__.lower(): kind.__name__ for kind in kinds}
     methods = {kind.__name__.lower() for kind in _subclasses(Method)}
     parts = [text.partition("(") for text in given]
     found = {known[n.lower()] + b + rest: n.lower() for n, b, rest in parts if n.lower() in known}
