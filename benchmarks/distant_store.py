@@ -98,7 +98,7 @@ def run_rank(rank: int, folder: str, options: argparse.Namespace) -> None:
     dist.destroy_process_group()
 
 
-if __name__ == "__main__":
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--round-trip", type=float, default=0.05)
     parser.add_argument("--step-seconds", type=float, default=0.06)
@@ -107,3 +107,7 @@ if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:
         arguments = folder, parser.parse_args()
         torch.multiprocessing.start_processes(run_rank, arguments, 2, start_method="fork")
+
+
+if __name__ == "__main__":
+    main()

@@ -15,11 +15,11 @@ import torch.distributed as dist
 from offbeat import RunError
 from offbeat.integrations.ddp import hooks
 from offbeat.methods import ADPSGD, AsyncSGD, DiLoCo, LocalSGD
-from offbeat.runtime.loop.model.trained_parameters import EMBEDDED
 from tests.integrations import ddp_scripts as scripts
 from tests.support.hosts import wait_until
 from tests.support.launching import connect, job, start
 from tests.support.loop_ranks import assert_fine, run_ranks
+from tests.support.runtime import EMBEDDED
 
 
 def fresh():

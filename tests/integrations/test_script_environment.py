@@ -5,7 +5,6 @@ import sys
 import pytest
 
 from tests.integrations.scripts import run_script
-from tests.integrations.test_launch import LAUNCH
 
 SCRIPT = """
 import atexit, multiprocessing, os, sys
@@ -25,6 +24,7 @@ if __name__ == "__main__":
         child.join()
     atexit.register(lambda: print("SEEN", sys.modules["__main__"].show is show))
 """
+LAUNCH = [sys.executable, "-m", "offbeat", "launch"]
 RUNNER = [sys.executable, "-m", "offbeat.integrations.ddp"]
 
 

@@ -13,17 +13,12 @@ from torch import nn
 
 from offbeat import RunError
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, DiLoCo, LocalSGD
-from offbeat.runtime.host.host import Host
-from offbeat.runtime.loop import startup
-from offbeat.runtime.loop.protocol import absences
-from offbeat.runtime.loop.step import stepping
-from offbeat.runtime.loop.step.gradient_log import replay_loop
 from offbeat.transport import stream
 from offbeat.transport.wire import liveness
 from tests.support.hosts import wait_until
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
-from tests.support.runtime import distribute
+from tests.support.runtime import Host, absences, distribute, replay_loop, startup, stepping
 
 METHODS = [DiLoCo(local_steps=2), AllReduceSGD(), AsyncSGD(servers=2), ADPSGD()]
 

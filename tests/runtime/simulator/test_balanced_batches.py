@@ -11,9 +11,9 @@ from offbeat import methods as m
 from offbeat.cluster import Cluster, Constant, Pareto
 from offbeat.cluster.speeds import balanced_sizes
 from offbeat.experiments.serialization import to_config
-from offbeat.runtime.run.worker.delay_injection import DelayInjector
 from offbeat.testing import Quadratic, small_experiment
 from offbeat.testing.experiments import simulated
+from tests.support.runtime import DelayInjector
 
 PLAIN = Cluster(workers=4, compute=Constant(seconds=1), slow={3: 4}, latency=0, bandwidth=1e18)
 
