@@ -1,8 +1,9 @@
 """A plain DistributedDataParallel script that needs no download. It does not import offbeat.
 
 torchrun --nproc-per-node 4 examples/digits_ddp.py
+offbeat launch --nproc-per-node 4 --balance-batches examples/digits_ddp.py
 
-Each step sleeps to imitate a larger model, and the last rank is four times slower than the others.
+It sleeps for each sample to imitate a larger model, and the last rank is four times slower.
 """
 
 import argparse
@@ -43,7 +44,7 @@ for epoch in range(args.epochs):
     for inputs, targets in loader:
         optimizer.zero_grad()
         loss = F.cross_entropy(model(inputs), targets)
-        time.sleep(step_seconds)
+        time.sleep(step_seconds * len(inputs) / loader.batch_size)
         loss.backward()
         optimizer.step()
 dist.barrier()

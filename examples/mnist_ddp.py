@@ -1,14 +1,16 @@
 """A small CNN on MNIST for plain DistributedDataParallel. It does not import offbeat.
 
 torchrun --nproc-per-node 4 examples/mnist_ddp.py --data-dir mnist
-offbeat launch --nproc-per-node 4 --method AsyncSGD --share-batches examples/mnist_ddp.py \
-    --data-dir mnist
+offbeat launch --nproc-per-node 4 --balance-batches examples/mnist_ddp.py --data-dir mnist
 
-Add `--step-seconds 0.05 0.05 0.05 0.2` to imitate a cluster with one slow machine.
+Add `--step-seconds 0.05 0.05 0.05 0.2` to imitate a cluster with one slow machine, which balanced
+batches help. With `--step-seconds 0.05 0.05 0.05 0.05 --stall-seconds 0.5`, equal machines stall
+at random; for those, launch with `--method AsyncSGD --share-batches`.
 """
 
 import argparse
 import gzip
+import random
 import time
 from pathlib import Path
 
@@ -20,6 +22,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 BATCH_SIZE, LEARNING_RATE = 64, 1e-3
+STALL_PROBABILITY = 0.05
 
 
 def cnn() -> nn.Sequential:
@@ -39,13 +42,14 @@ def mnist(folder: Path, split: str, limit: int | None = None) -> TensorDataset:
     return TensorDataset((images - 0.1307) / 0.3081, read("labels-idx1", 8)[:limit].long())
 
 
-def pad_steps(first_layer: nn.Module, seconds: float) -> None:
-    """Sleep at the end of the backward pass, so that both passes together take `seconds`."""
-    end = 0.0
+def pad_steps(first_layer: nn.Module, seconds: float, stall: float, seed: int) -> None:
+    """Sleep at the end of the backward pass, so that both passes take `seconds` per full batch."""
+    end, generator = 0.0, random.Random(seed)
 
-    def before_forward(module: nn.Module, inputs: object) -> None:
+    def before_forward(module: nn.Module, inputs: tuple[torch.Tensor]) -> None:
         nonlocal end
-        end = time.monotonic() + seconds
+        end = time.monotonic() + seconds * len(inputs[0]) / BATCH_SIZE
+        end += stall if generator.random() < STALL_PROBABILITY else 0
 
     first_layer.register_forward_pre_hook(before_forward)
     first_layer.weight.register_hook(lambda _: time.sleep(max(0.0, end - time.monotonic())))
@@ -58,6 +62,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=2)
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--step-seconds", type=float, nargs="+", help="one value per rank")
+    parser.add_argument("--stall-seconds", type=float, default=0, help="added to 5%% of the steps")
     args = parser.parse_args()
 
     dist.init_process_group("gloo")
@@ -71,7 +76,7 @@ def main() -> None:
     optimizer = torch.optim.Adam(model.parameters(), LEARNING_RATE)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs * len(loader))
     if args.step_seconds:
-        pad_steps(network[0], args.step_seconds[rank])
+        pad_steps(network[0], args.step_seconds[rank], args.stall_seconds, 100 * args.seed + rank)
 
     dist.barrier()
     start = time.monotonic()
