@@ -96,7 +96,8 @@ def compare_script(
         methods = comparison.with_balanced(methods)
     seeds, rates = numbers("--seeds", parsed.seeds, int), numbers("--rates", parsed.rates, float)
     tune = parsed.tune if "{lr}" in parsed.script else "none"
-    settings = {"trials": parsed.trials, "extend": parsed.extend or 0, "seed": seeds[0]}
+    extend: Any = parsed.extend or 0
+    settings = {"trials": parsed.trials, "extend": extend, "seed": seeds[0]}
     with (
         grid_directory(parsed.out, "compare", lambda out: (out / MANIFEST).exists()) as directory,
         claimed(directory),
