@@ -29,6 +29,7 @@ from offbeat.experiments.experiment import Budget
 from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
+from tests.support.releases import unpack
 
 # A shell that starts the tests in the background has them ignore interrupts, and all they start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -113,6 +114,12 @@ def run_script(worker, *others, workers=2, **settings):
 @pytest.fixture(scope="session")
 def script():
     return run_script
+
+
+@pytest.fixture(scope="session")
+def first_release(tmp_path_factory):
+    """The files that offbeat 0.1.0 stored. Copy a file before you change it."""
+    return unpack("0.1.0", tmp_path_factory.mktemp("0.1.0"))
 
 
 @pytest.fixture

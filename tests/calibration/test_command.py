@@ -14,7 +14,6 @@ from offbeat.textio import yaml12
 from tests.support.commands import Command
 from tests.support.runtime import Rank
 
-SAVED = Path(__file__).parents[1] / "compatibility/c58828b"
 PROBLEM = """
 import os, time, torch
 from offbeat.problems import Problem, Split, Supervised
@@ -114,15 +113,17 @@ def test_a_local_failure_names_the_line_and_keeps_the_previous_file():
         (["--cluster.latency=1"], "--cluster.latency does not apply"),
         (["--compressor=TopJ"], "did you mean TopK"),
         (["missing"], "missing has no run.json"),
-        ([SAVED / "simulated"], "not measurements"),
-        ([SAVED / "real", "--workers=4"], "--workers does not apply to a saved run"),
-        ([SAVED / "real", "--out=calibrated.py"], "add --overwrite"),
-        ([SAVED / "real", "--out=calibrated.py/c.yaml"], "cannot write --out"),
-        ([SAVED / "real", "--out=."], "not a regular file"),
+        (["simulated"], "not measurements"),
+        (["real", "--workers=4"], "--workers does not apply to a saved run"),
+        (["real", "--out=calibrated.py"], "add --overwrite"),
+        (["real", "--out=calibrated.py/c.yaml"], "cannot write --out"),
+        (["real", "--out=."], "not a regular file"),
     ],
 )
-def test_invalid_input_gets_one_line(options, message, capsys):
-    assert main(["calibrate", *map(str, options)]) == 2
+def test_invalid_input_gets_one_line(options, message, first_release, capsys):
+    for run in ("simulated", "real"):
+        Path(run).symlink_to(first_release / run)
+    assert main(["calibrate", *options]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line
 

@@ -9,7 +9,11 @@ from offbeat.cli import main
 from offbeat.core.trace import DELIVERED, Trace
 from offbeat.experiments.runs import load_run
 
-REAL = Path(__file__).parents[1] / "compatibility/c58828b/real"
+
+@pytest.fixture(autouse=True)
+def released_run(first_release, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("real").symlink_to(first_release / "real")
 
 
 @pytest.mark.parametrize("method", ["SyncSGD", "AsyncSGD", "DPSGD", "SyncSGD(colocated=True)"])
@@ -27,7 +31,7 @@ def test_queueing_is_not_mistaken_for_low_bandwidth(method, tmp_path):
 
 def traced(sizes, offset=0):
     """Worker 0 and the server exchange messages at 1 MB/s and 2 ms, with different clocks."""
-    run = load_run(REAL)
+    run = load_run("real")
     run.trace = Trace()
     rows = run.trace.rows
     for k, size in enumerate(sizes * 4):
@@ -58,11 +62,10 @@ def test_undetermined_settings_are_reported():
         traced([])
 
 
-def test_a_released_run_gives_a_file_that_simulates(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    assert main(["calibrate", str(REAL)]) == 0
-    options = ["--config", str(REAL / "experiment.yaml"), "--config=cluster.yaml", "--out=again"]
+def test_a_released_run_gives_a_file_that_simulates():
+    assert main(["calibrate", "real"]) == 0
+    options = ["--config", "real/experiment.yaml", "--config=cluster.yaml", "--out=again"]
     assert main(["simulate", *options]) == 0
-    real, simulated = (load_run(path).trace.gradients for path in (REAL, "again"))
+    real, simulated = (load_run(path).trace.gradients for path in ("real", "again"))
     means = [(rows["end_ns"] - rows["start_ns"]).mean() for rows in (real, simulated)]
     assert means[1] == pytest.approx(means[0], rel=0.25)  # 125 draws with sigma 0.8.

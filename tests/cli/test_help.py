@@ -10,7 +10,6 @@ import pytest
 from offbeat.cli import main
 from offbeat.cli.help import COMMANDS, example_lines, short_help
 
-SAVED = Path(__file__).parents[1] / "compatibility" / "c58828b"
 REQUIRED = {
     "simulate": "",
     "run": "",
@@ -29,7 +28,7 @@ class ReadyToTrain(BaseException):
 
 
 @pytest.fixture
-def without_training(tmp_path, monkeypatch):
+def without_training(first_release, tmp_path, monkeypatch):
     """Provide the runs that examples refer to, and stop commands after validation."""
 
     def stop(*arguments, **options):
@@ -37,7 +36,7 @@ def without_training(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     for saved, name in {"simulated": "adpsgd", "real": "async", "checkpointed": "long"}.items():
-        shutil.copytree(SAVED / saved, f"runs/{name}")
+        shutil.copytree(first_release / saved, f"runs/{name}")
     for name in REQUIRED:
         module = importlib.import_module(f"offbeat.cli.commands.{name}")
         outputs = {"run": "_directory", "calibrate": "_require_writable"}

@@ -101,7 +101,7 @@ def test_a_new_worker_gets_inner_and_outer_optimizer_state(slice_bytes):
 
 
 def test_a_participant_may_transfer_its_state_as_plain_bytes(monkeypatch):
-    """The interface of release 8fb4d62, which has no `allocate_state`."""
+    """The interface of release 0.2.0, which has no `allocate_state`."""
     arguments = DiLoCo(local_steps=4, min_workers=1), ("join", 2, 0.05)
     expected = audited(*arguments, steps=8)[1].vector
     monkeypatch.delattr(ElasticWorker, "allocate_state")

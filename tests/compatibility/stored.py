@@ -1,20 +1,12 @@
-"""Each folder here was written by the release that names it. Never regenerate it."""
+"""Helpers for checking what a release stored."""
 
 import shlex
-import shutil
 from pathlib import Path
 
 import torch
 
 import offbeat
 from offbeat.cli import main
-
-HERE = Path(__file__).parent
-
-
-def copy_of(release, folder, monkeypatch):
-    shutil.copytree(HERE / release, folder, dirs_exist_ok=True)
-    monkeypatch.chdir(folder)
 
 
 def command(line):

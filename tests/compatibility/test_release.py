@@ -13,20 +13,25 @@ import pytest
 import torch
 
 import offbeat
+from tests.support.releases import FOLDER, RELEASES, unpack
 
-from .stored import HERE, assert_close, command, copy_of, model_of, trained
+from .stored import assert_close, command, model_of, trained
 
-RELEASES = ["c58828b", "8fb4d62"]
-INTERFACES = [json.loads((HERE / name / "interface.json").read_text()) for name in RELEASES]
+INTERFACES = [json.loads((FOLDER / name / "interface.json").read_text()) for name in RELEASES]
 
 
 @pytest.fixture(params=RELEASES)
 def stored(request, tmp_path, monkeypatch):
-    copy_of(request.param, tmp_path, monkeypatch)
+    monkeypatch.chdir(unpack(request.param, tmp_path))
+
+
+def test_every_release_in_the_changelog_has_stored_files():
+    released = re.findall(r"^## (\d\S+)", (FOLDER.parents[1] / "CHANGELOG.md").read_text(), re.M)
+    assert {*released} - {offbeat.__version__} <= {*RELEASES}
 
 
 def test_every_module_path_imports():
-    for path in (HERE / "c58828b/modules.txt").read_text().split():
+    for path in (FOLDER / "0.1.0/modules.txt").read_text().split():
         # Importing this one configures the process as a fork server.
         if path != "offbeat.runtime.fork_server":
             assert inspect.ismodule(importlib.import_module(path))
@@ -64,9 +69,11 @@ def test_commands_keep_their_flags(name, capsys):
 
 
 def test_studies_and_presets_keep_their_names(capsys):
-    for line, names in INTERFACES[-1]["listed"].items():
+    for line in INTERFACES[-1]["listed"]:
         command(line)
-        assert not set(names) - set(re.findall(r"[\w-]+", capsys.readouterr().out))
+        listed = set(re.findall(r"[\w-]+", capsys.readouterr().out))
+        for interface in INTERFACES:
+            assert not set(interface.get("listed", {}).get(line, ())) - listed
 
 
 def test_a_saved_experiment_repeats(stored):

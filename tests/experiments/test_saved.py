@@ -17,7 +17,6 @@ from offbeat.experiments.saved import announce_imports
 from offbeat.methods import METHODS, AsyncSGD, LocalSGD
 from offbeat.runtime.training.checkpoint import latest_checkpoint, save_checkpoint
 
-RELEASE = Path(__file__).parents[1] / "compatibility" / "c58828b"
 SOURCE = """
 import sys
 from offbeat.methods import AsyncSGD
@@ -36,12 +35,12 @@ def edit(folder, old, new):
 
 
 @pytest.fixture(params=["their_code.py:Theirs", "their_code.Theirs"])
-def named(request, tmp_path, monkeypatch):
+def named(first_release, request, tmp_path, monkeypatch):
     """The method of the real run in `theirs`: in a file, or in an importable module."""
     monkeypatch.chdir(tmp_path)
     Path("their_code.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(tmp_path)
-    shutil.copytree(RELEASE / "real", "theirs")
+    shutil.copytree(first_release / "real", "theirs")
     edit("theirs", "offbeat.methods.async_sgd.AsyncSGD", request.param)
     yield request.param
     sys.modules.pop("their_code", None)
@@ -79,8 +78,8 @@ def test_replay_names_the_code_first(named, capsys):
     assert second == "EXECUTED"
 
 
-def test_resume_names_the_code_first(named, capsys):
-    checkpoint, _ = latest_checkpoint(RELEASE / "checkpointed")
+def test_resume_names_the_code_first(first_release, named, capsys):
+    checkpoint, _ = latest_checkpoint(first_release / "checkpointed")
     experiment = {**checkpoint.experiment, "method": {"class_path": named}}
     nodes = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
     save_checkpoint(Path("theirs"), replace(checkpoint, experiment=experiment), nodes)
@@ -95,8 +94,8 @@ def test_a_saved_experiment_cannot_set_command_options():
         announce_imports(Path("experiment.yaml"), {"seed": 0, "rsh": "true"})
 
 
-def test_descriptions_are_inferred_for_runs_saved_without_one():
-    run = offbeat.load_run(RELEASE / "simulated")
+def test_descriptions_are_inferred_for_runs_saved_without_one(first_release):
+    run = offbeat.load_run(first_release / "simulated")
     assert run.description == describe(run.experiment)
     custom = [AsyncSGD(servers=2, colocated=True), LocalSGD(local_steps=3)]
     base = replace(run.experiment, cluster=offbeat.Cluster(workers=16))

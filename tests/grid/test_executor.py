@@ -26,7 +26,6 @@ from offbeat.report.tables import footnotes
 from offbeat.schedule import Steps
 from offbeat.studies import run_study
 from offbeat.sweep import grid, sweep
-from tests.compatibility import stored
 
 BASE = Experiment(
     method=AsyncSGD(),
@@ -157,8 +156,8 @@ def test_a_different_comparison_is_rejected():
     assert tables("out") == before
 
 
-def test_released_comparison_resumes(groups):
-    shutil.copytree(stored.HERE / "c58828b" / "comparison", "out")
+def test_released_comparison_resumes(first_release, groups):
+    shutil.copytree(first_release / "comparison", "out")
     released = compare_runs("out").entries
     shutil.rmtree("out/LocalSGD")
     experiment = load_experiment("out/AsyncSGD/experiment.yaml")
@@ -170,17 +169,15 @@ def test_released_comparison_resumes(groups):
     assert resumed[1].mean()["loss"] == pytest.approx(released[1].mean()["loss"], rel=1e-3)
 
 
-def test_released_sweep_resumes(groups, monkeypatch):
-    shutil.copytree(stored.HERE / "c58828b" / "sweep", "out")
+def test_released_sweep_resumes(first_release, groups, monkeypatch):
+    shutil.copytree(first_release / "sweep", "out")
     versions = yaml.safe_load(Path("out/sweep.yaml").read_text())["versions"]
     monkeypatch.setattr("offbeat.grid.manifest.versions", lambda: versions)
     shutil.rmtree("out/cells/optimizer.lr=0.1")
     line = "--method AsyncSGD --workers 2 --budget.samples 1000 --over optimizer.lr=0.03,0.1"
     assert main(["sweep", *line.split(), "--out", "out", "--jobs", "1"]) == 0
     assert len(groups) == 1
-    new, old = (
-        (p / "sweep.md").read_text() for p in (Path("out"), stored.HERE / "c58828b" / "sweep")
-    )
+    new, old = ((p / "sweep.md").read_text() for p in (Path("out"), first_release / "sweep"))
     assert new.splitlines()[:6] == old.splitlines()[:6]
 
 

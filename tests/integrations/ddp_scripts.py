@@ -3,7 +3,6 @@
 import copy
 import functools
 import pickle
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -13,6 +12,8 @@ from torch import nn
 from torch.distributed.algorithms.join import Join
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.optim import SGD
+
+from tests.support.releases import stored_file
 
 DDP = nn.parallel.DistributedDataParallel
 STEPS = 4
@@ -223,12 +224,12 @@ def checkpoint():
 
 
 def resumed(dry_run=False):
-    """Release e664412 wrote the file with AllReduceSGD, after the steps of `checkpoint`."""
+    """Release 0.3.0 wrote the file with AllReduceSGD, after the steps of `checkpoint`."""
     optimizer = torch.optim.AdamW((model := DDP(mlp(1))).parameters(), 0.5)
     if dry_run:
         loss(model, 0).backward()
         optimizer.zero_grad()
-    saved = torch.load(Path(__file__).with_name("launch-e664412.pt"))
+    saved = torch.load(stored_file("0.3.0", "launched-all-reduce.pt"))
     model.module.load_state_dict(saved["model"])
     optimizer.load_state_dict(saved["optimizer"])
     return train(model, optimizer, steps=range(STEPS, 2 * STEPS))

@@ -1,7 +1,5 @@
 """A parameter server steps with the hyperparameters of the worker that sent the gradient."""
 
-from pathlib import Path
-
 import pytest
 import torch
 import torch.distributed as dist
@@ -10,9 +8,8 @@ from torch.optim.lr_scheduler import LambdaLR, OneCycleLR
 from offbeat import distribute, methods
 from tests.support.loop_job import flat
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
+from tests.support.releases import unpack
 from tests.support.runtime import replay_loop
-
-RELEASED = Path(__file__).parents[2] / "compatibility" / "e664412" / "async-recording"
 
 
 def weights():
@@ -73,8 +70,9 @@ def test_a_recorded_job_follows_each_senders_schedule_and_replays(tmp_path):
     torch.testing.assert_close(final, flat(model))
 
 
-def test_a_released_recording_replays_with_the_schedule_of_the_servers_rank():
-    torch.testing.assert_close(replayed(RELEASED), torch.load(RELEASED / "final.pt"))
+def test_a_released_recording_replays_with_the_schedule_of_the_servers_rank(tmp_path):
+    released = unpack("0.3.0", tmp_path) / "async-recording"
+    torch.testing.assert_close(replayed(released), torch.load(released / "final.pt"))
 
 
 def decay(out):

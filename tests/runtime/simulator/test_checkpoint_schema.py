@@ -3,8 +3,6 @@
 import inspect
 import pickletools
 import re
-import tarfile
-from pathlib import Path
 
 import pytest
 
@@ -14,10 +12,8 @@ from offbeat.runtime.simulator.membership import Membership
 from offbeat.runtime.training import checkpoint
 from offbeat.testing.experiments import fingerprint
 from offbeat.testing.resumption import is_same_run
+from tests.support.releases import unpack
 from tests.support.simulator_checkpoints import SIMULATIONS, Saved, SavingOnce, runs_of
-
-ARCHIVE = Path(__file__).parents[2] / "compatibility" / "simulator-format-1.tar.xz"
-"""Written by commit e664412."""
 
 NOT_STORED = {
     "simulation": "experiment method world matrix gradients inputs on_departure scheduler trace "
@@ -46,10 +42,7 @@ NOT_STORED = {
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("format-1")
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    return unpack("0.3.0", tmp_path_factory.mktemp("format-1")) / "simulations"
 
 
 def resumed(name, directory):
