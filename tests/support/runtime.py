@@ -28,6 +28,7 @@ _NAMES = {
     "loop.monitoring.losses": ["LossReader"],
     "loop.monitoring.reports": ["Report", "Step", "Totals"],
     "loop.monitoring.status": ["Status"],
+    "loop.options": ["Options"],
     "loop.output": ["Output", "Recorder", "read_output"],
     "loop.protocol": ["absences", "saves", "transfer", "wait"],
     "loop.protocol.channel": ["RankGone"],

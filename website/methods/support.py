@@ -1,12 +1,8 @@
-"""Where a method runs, according to the checks that the runtimes themselves make."""
+"""Where a method runs, in the words of the site's tables."""
 
 from offbeat import Method
+from offbeat.methods.capabilities import backend_operation, runs_in_script
 from offbeat.methods.elastic import supports_min_workers
-from offbeat.runtime.loop.options import Options
-from offbeat.runtime.loop.protocol.native import gathers, gossip_type, may_be_native
-from offbeat.runtime.loop.startup import require_possible
-
-from .simulations import WORKERS, short_run
 
 
 def in_run(method: Method) -> str:
@@ -15,11 +11,7 @@ def in_run(method: Method) -> str:
 
 def in_launch(method: Method) -> str:
     """`launch` is built on `distribute`, so the answer holds for both."""
-    try:
-        require_possible(method, WORKERS)
-    except ValueError:
-        return "No"
-    return "Yes"
+    return "Yes" if runs_in_script(method) else "No"
 
 
 def min_workers(method: Method) -> str:
@@ -35,12 +27,4 @@ def after_failure(method: Method) -> str:
 
 def nccl(method: Method) -> str:
     """Return the operation that NCCL carries under `launch`, or "No"."""
-    unset = dict.fromkeys(("scaler", "clip_norm", "record", "all_reduce"))
-    options = Options(method=method, seed=0, timeout=1, tolerate_failures=False, **unset)
-    if not may_be_native(options):
-        return "No"
-    if gossip_type(method):
-        return "Send and receive"
-    if gathers(method):
-        return "All-gather"
-    return "All-reduce" if "all_reduce" in short_run(method).trace.kinds else "No"
+    return (backend_operation(method) or "no").capitalize()

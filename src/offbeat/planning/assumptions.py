@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 from ..cluster import Cluster
 from ..cluster.speeds import mean_seconds
 from ..methods import DESLOC
+from ..methods.capabilities import runs_in_script
 from ..methods.elastic import min_workers_of
 from ..methods.outer_compression import OuterCompression
 from .clusters import has_jitter, last_event, lowest_bandwidth
-from .deployment import compresses, is_baseline, model_dtype, runs_in_loop
+from .deployment import compresses, is_baseline, model_dtype
 from .dry_run import assumed_states
 from .links import BACKEND_CONNECTIONS, longest_latency, window_rate
 from .loss import outer_settings
@@ -102,13 +103,13 @@ def _about(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]:
         yield f"sharded with FSDP {where}, to fit in memory"
     if row.deployment.offload_outer:
         yield "the outer state stays in host memory, which is assumed to take no time"
-    if not runs_in_loop(method):
+    if not runs_in_script(method):
         yield "runs with offbeat.run, not with distribute()"
     elif method.colocate:
         yield "each server shares a worker's link and memory, as in distribute()"
     elif method.server_count:
         yield "distribute() runs the server in worker 0, which is timed as a remote worker here"
-    if row.deployment.shares_batches and runs_in_loop(method):
+    if row.deployment.shares_batches and runs_in_script(method):
         yield (
             "faster workers take more steps, which needs --share-batches or optimizer.share(); "
             "with equal step counts, see slowest_step_seconds in plan.csv"

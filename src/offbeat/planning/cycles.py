@@ -17,22 +17,14 @@ from ..cluster import Cluster, Constant
 from ..core.method import Method
 from ..core.node import Node
 from ..core.suspensions import Group
-from ..methods import (
-    BMUF,
-    DiLoCo,
-    HierarchicalLocalSGD,
-    LocalSGD,
-    NoLoCo,
-    SparseLoCo,
-    StreamingDiLoCo,
-)
+from ..methods import SparseLoCo, StreamingDiLoCo
+from ..methods.capabilities import FIXED_INTERVAL, is_one_of
 from ..tensors.parameters import Dense
 from ..topology import Topology
 from .dry_run import DryRun, largest_setting, settings_of
 
 MAX_PROBE = 1 << 14
 """The most steps that are simulated to find a period."""
-_MERGEABLE = (LocalSGD, DiLoCo, BMUF, HierarchicalLocalSGD, NoLoCo, SparseLoCo)
 
 
 @dataclass(frozen=True)
@@ -53,7 +45,7 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
     """
     if type(method) is SparseLoCo:
         method = replace(method, outer_warmup=0)  # Predictions are for the steps after warm-up.
-    if type(method) in _MERGEABLE:
+    if is_one_of(method, FIXED_INTERVAL):
         return replace(method, local_steps=1), (method.local_steps,)
     if type(method) is StreamingDiLoCo:
         count, overlap = method.fragments, method.overlap

@@ -16,6 +16,7 @@ from ..collectives.bucketed import IN_FLIGHT, LARGE, bucket_count
 from ..compression import Compressor, Identity
 from ..core.method import Method, ServerMethod
 from ..methods import AllReduceSGD, DeMo, LocalSGD, PowerSGD, SparseLoCo, StreamingDiLoCo
+from ..methods.capabilities import backend_operation, is_built_in, runs_in_script
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..util.labels import label
 from . import links
@@ -59,7 +60,13 @@ class Deployment:
     def can_balance(self) -> bool:
         """Whether the job could divide each step's samples by the speeds of its ranks."""
         is_fixed = self.method.synchronous and min_workers_of(self.method) is None
-        return is_fixed and runs_in_loop(self.method) and self.sharding is None
+        return is_fixed and runs_in_script(self.method) and self.sharding is None
+
+    @property
+    def _has_backend(self) -> bool:
+        """Whether NCCL carries the method's traffic, unless `all_reduce` selects the transport."""
+        tolerates = _has_failures(self.cluster)
+        return backend_operation(self.method, tolerate_failures=tolerates) is not None
 
     @property
     def _all_reduce(self) -> str | None:
@@ -68,12 +75,12 @@ class Deployment:
             return self.cluster.all_reduce
         is_long = links.longest_latency(self.cluster) > links.WIDE_AREA
         is_ddp = self.keeps and not self.cluster.sites  # NCCL is not modelled across sites.
-        return "ring" if is_long and _has_backend(self.method) and not is_ddp else None
+        return "ring" if is_long and self._has_backend and not is_ddp else None
 
     @property
     def on_backend(self) -> bool:
         """Whether NCCL or Gloo carries the method's traffic, instead of offbeat's transport."""
-        if not _has_backend(self.method) or compresses(self.method):
+        if not self._has_backend:
             return False
         if self._all_reduce is not None:
             return self._all_reduce in BACKENDS
@@ -134,6 +141,8 @@ class Deployment:
             options["all_reduce"] = self._all_reduce
         if self.offload_outer:
             options["offload_outer"] = True
+        if self.on_backend and self.method.survives_loss:
+            options["tolerate_failures"] = False
         return options
 
     @property
@@ -141,7 +150,7 @@ class Deployment:
         """Python source: any imports besides `offbeat`, then the lines that start training."""
         imports: set[str] = set()
         lines = self._sharding_code(imports)
-        if not runs_in_loop(self.method):
+        if not runs_in_script(self.method):
             cluster = Cluster(workers=self.cluster.workers, all_reduce=self.cluster.all_reduce)
             method = source_of(self.method, imports)
             lines.append(f"offbeat.run({method}, problem, cluster={source_of(cluster, imports)})")
@@ -174,13 +183,13 @@ class Deployment:
     @property
     def is_launchable(self) -> bool:
         """Whether `offbeat launch` can run this with an unchanged DDP or FSDP2 script."""
-        return min_workers_of(self.method) is None and _is_built_in(self.method)
+        return min_workers_of(self.method) is None and _has_command_line_name(self.method)
 
     @property
     def command(self) -> str | None:
         """The shell command for each machine. Unless it is `offbeat launch`, it needs `code`."""
         balances = self.cluster.balance_batches
-        if (self.keeps and not balances) or not runs_in_loop(self.method):
+        if (self.keeps and not balances) or not runs_in_script(self.method):
             return None
         machines, ranks = self.cluster.workers, f"--nproc-per-node {self.gpus}"
         if min_workers_of(self.method) is not None:
@@ -192,7 +201,9 @@ class Deployment:
         words = ["offbeat launch", job, *["--balance-batches"] * balances]
         if self.keeps:
             return " ".join([*words, "train.py"])
-        for name, value in self.options.items():
+        options = self.options
+        options.pop("tolerate_failures", None)  # `launch` always passes False.
+        for name, value in options.items():
             words.append(f"--{name.replace('_', '-')}")
             if value is not True:
                 words.append(shlex.quote(label(value)))
@@ -203,7 +214,7 @@ class Deployment:
     def script_method(self) -> str | None:
         """The method as an argument of `offbeat compare --script`, if that can run it."""
         method = self.method
-        if not (_is_built_in(method) and runs_in_loop(method)):
+        if not (_has_command_line_name(method) and runs_in_script(method)):
             return None
         is_elastic = min_workers_of(method) is not None
         return shlex.quote(label(replace(method, min_workers=None) if is_elastic else method))
@@ -211,10 +222,9 @@ class Deployment:
 
 def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:
     """Return what to simulate in order to predict `method` in a training loop."""
-    is_dynamic = any(fault.kind != "slow" for fault in cluster.faults)
-    if is_dynamic and supports_min_workers(method) and min_workers_of(method) is None:
+    if _has_failures(cluster) and supports_min_workers(method) and min_workers_of(method) is None:
         method = replace(method, min_workers=1)
-    if isinstance(method, ServerMethod) and runs_in_loop(method):
+    if isinstance(method, ServerMethod) and runs_in_script(method):
         if method.colocated or method.synchronous or method.keeps_pace or method.servers > 1:
             method = replace(method, colocated=True)
         else:
@@ -246,10 +256,6 @@ def model_dtype(cluster: Cluster) -> torch.dtype:
     return getattr(torch, cluster.dtype or "float32")
 
 
-def runs_in_loop(method: Method) -> bool:
-    return not (method.chooses_samples or method.unequal_rounds or method.shares_parameters)
-
-
 def is_baseline(method: Method) -> bool:
     """Return whether the method takes the same steps as `DistributedDataParallel`."""
     return type(method).step is AllReduceSGD.step
@@ -271,12 +277,11 @@ def _reduces_vectors(method: Method) -> bool:
     return is_baseline(method) or (is_local and not compresses(method))
 
 
-def _is_built_in(method: Method) -> bool:
-    parts = (method, *(value for _, value in settings_of(method)))
-    return all(type(p).__module__.partition(".")[0] in ("offbeat", "builtins") for p in parts)
+def _has_command_line_name(method: Method) -> bool:
+    """Return whether the method and its settings, such as a topology, are all offbeat's own."""
+    packages = {type(value).__module__.partition(".")[0] for _, value in settings_of(method)}
+    return is_built_in(method) and packages <= {"offbeat", "builtins"}
 
 
-def _has_backend(method: Method) -> bool:
-    """Return whether `distribute` connects NCCL by default."""
-    is_fixed = method.synchronous and min_workers_of(method) is None
-    return is_fixed and not method.server_count and _is_built_in(method)
+def _has_failures(cluster: Cluster) -> bool:
+    return any(fault.kind != "slow" for fault in cluster.faults)

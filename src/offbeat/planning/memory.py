@@ -16,7 +16,8 @@ from ..cluster import Cluster
 from ..compression import Half
 from ..core.node import Node
 from ..experiments.experiment import OptimizerClass
-from ..methods import DPSGD, DiLoCo, SparseLoCo, StreamingDiLoCo
+from ..methods import DPSGD, DiLoCo, StreamingDiLoCo
+from ..methods.capabilities import can_offload, runs_in_script
 from ..methods.outer_compression import OuterCompression
 from ..runtime.engine.tasks import Task
 from ..runtime.training.optimizers import make_optimizer
@@ -24,7 +25,7 @@ from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Layout
 from .clusters import parameter_count
 from .cycles import cycle_of, fewest_workers, merge_local_steps
-from .deployment import Deployment, compresses, model_dtype, runs_in_loop
+from .deployment import Deployment, compresses, model_dtype
 from .dry_run import DryRun, largest_setting
 
 RESERVED = 0.1
@@ -44,7 +45,7 @@ def fit(
     total, outer = _peak(deployment, dtype, optimizer)
     method, gpus = deployment.method, deployment.gpus
     layouts = [(deployment, total)]
-    if outer and isinstance(method, DiLoCo | StreamingDiLoCo | SparseLoCo):
+    if outer and can_offload(method):
         layouts.append((replace(deployment, offload_outer=True), total - outer))
     if deployment.keeps:
         total -= dtype.itemsize * parameter_count(deployment.cluster)  # FSDP has no bucket copy.
@@ -53,7 +54,7 @@ def fit(
             layouts.append((replace(deployment, sharding="machine"), total / gpus))
         if machines > 1:
             layouts.append((replace(deployment, sharding="all"), total / gpus / machines))
-    elif gpus > 1 and runs_in_loop(method) and not method.needs_whole_vector:
+    elif gpus > 1 and runs_in_script(method) and not method.needs_whole_vector:
         layouts += [(replace(own, sharding="machine"), size / gpus) for own, size in layouts]
     usable = math.inf if capacity is None else (1 - RESERVED) * capacity
     for layout, size in layouts:
@@ -85,7 +86,7 @@ def _peak(
     sent = model_dtype(deployment.cluster)
     state = _optimizer_state(run, optimizer) * dtype.itemsize
     stepping = set(run.trace.steps["node"].tolist())
-    hosts = [h % workers for h in run.world.hosts] if runs_in_loop(method) else run.world.hosts
+    hosts = [h % workers for h in run.world.hosts] if runs_in_script(method) else run.world.hosts
     totals, outer = [0.0] * len(hosts), 0.0
     for node in run.nodes:
         size = 2 * dtype.itemsize + (sent.itemsize if sent != dtype else 0)

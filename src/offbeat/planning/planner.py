@@ -31,6 +31,7 @@ from ..methods import (
     StochasticGradientPush,
     StreamingDiLoCo,
 )
+from ..methods.capabilities import EQUAL_PERIODS, is_one_of
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..problems import IID, Partition, Problem
 from ..schedule import Constant, Schedule
@@ -66,7 +67,6 @@ BATCH_SIZE = 32
 MAX_WORKERS = 1 << 14
 MAX_STEPS = 10_000_000
 """The limit on the measured steps of all workers together."""
-_PERIODIC = (AllReduceSGD, LocalSGD, DiLoCo, StreamingDiLoCo)
 
 
 def default_methods() -> list[Method]:
@@ -390,7 +390,7 @@ class _Job:
 
     def _predict(self, method: Method, timed: Cluster, steps: int | None = None) -> Prediction:
         steps = steps or self.steps
-        if type(method) in _PERIODIC and not clusters.has_jitter(timed):
+        if is_one_of(method, EQUAL_PERIODS) and not clusters.has_jitter(timed):
             steps = min(steps, 16)  # Every period takes equally long.
         return predict(method, timed, steps=steps, seed=self.seed)
 

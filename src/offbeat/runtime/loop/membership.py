@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 
 from ...collectives import BACKENDS
+from ...methods.capabilities import is_built_in
 from ..rendezvous.rendezvous import Rendezvous
 from .block import Phase
 from .checkpointing.continuation import Continuation, agree, checksum, final_states
 from .checkpointing.optimizer_state import broadcast_states, gather_states
 from .method_block import Membership
-from .options import is_built_in
 from .protocol.absences import UNFINISHED
-from .protocol.native import Native, default_backend, may_be_native
+from .protocol.native import Native, default_backend
 from .protocol.rank_host import RankHost
 from .startup import broadcast_model, connected
 from .step.nodes import applies_mean_gradient
@@ -41,12 +41,12 @@ class FixedMembership(Membership):
     def connect(self) -> RankHost:
         block, options = self.block, self.block.options
         algorithm = block.job_settings.all_reduce
-        if algorithm in BACKENDS and may_be_native(options):
+        if algorithm in BACKENDS and options.allows_backend:
             algorithm = "ring"  # The backend computes all means, not the transport.
         settings, device = block.job_settings, block.trained.device
         local = connected(block.job, options, settings, block.record, algorithm, device)
         try:
-            if block.size > 1 and may_be_native(options):
+            if block.size > 1 and options.allows_backend:
                 self._connect_backend(local)
         except BaseException:
             local.host.finish()

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from torch.amp.grad_scaler import GradScaler
 
-from ... import methods
 from ...collectives import BACKENDS
 from ...core.method import Method, ServerMethod
+from ...methods.capabilities import allows_backend, can_offload, is_built_in_type, parts
 from ...methods.elastic import min_workers_of
 from ...transport.wire import liveness
 from ...util.arguments import require_made
@@ -108,9 +108,15 @@ class Options:
             return "a recorded job"  # The replay has only gradients and hyperparameters.
         if method.family == ServerMethod.family:
             return f"the parameter server method {name}"
-        if any(part.background and not _is_built_in(part) for part in parts(method)):
+        if any(part.background and not is_built_in_type(type(part)) for part in parts(method)):
             return f"{name}, a method with background coroutines,"  # Those can step at any time.
         return None
+
+    @property
+    def allows_backend(self) -> bool:
+        """Whether a backend of torch.distributed may carry the job's tensors."""
+        is_allowed = allows_backend(self.method, tolerate_failures=self.tolerate_failures)
+        return is_allowed and self.copy_reason is None
 
 
 def require_patience(method: Method, seconds: float) -> None:
@@ -124,23 +130,8 @@ def require_patience(method: Method, seconds: float) -> None:
 
 
 def require_offloadable(method: Method) -> None:
-    if not isinstance(method, methods.DiLoCo | methods.StreamingDiLoCo | methods.SparseLoCo):
+    if not can_offload(method):
         raise ValueError(
             f"{type(method).__name__} has no outer state that can be offloaded; only DiLoCo, "
             "StreamingDiLoCo and SparseLoCo do"
         )
-
-
-def parts(method: Method) -> list[Method]:
-    """Return a method and those that it wraps."""
-    values = (getattr(method, field.name) for field in dataclasses.fields(method))
-    return [method, *(part for v in values if isinstance(v, Method) for part in parts(v))]
-
-
-def is_built_in(method: Method) -> bool:
-    """Return whether a method runs only offbeat's code, whose communication pattern is known."""
-    return all(map(_is_built_in, parts(method)))
-
-
-def _is_built_in(method: Method) -> bool:
-    return type(method).__module__.startswith("offbeat.methods.")

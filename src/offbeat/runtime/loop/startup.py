@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from ...core.method import Method
 from ...encoding import decode, encode
+from ...methods.capabilities import why_not_in_script
 from ...tensors.checks import require_same_layout
 from ...tensors.parameters import Layout
 from ...transport.wire.addresses import socket_names
@@ -120,22 +121,8 @@ def _kind(tensor: Tensor) -> str:
 def require_possible(method: Method, ranks: int) -> None:
     """Raise ValueError unless `distribute` supports the method at this number of ranks."""
     method.validate(ranks)
-    name = type(method).__name__
-    if method.chooses_samples:
-        raise ValueError(
-            f"{name} chooses the samples for each gradient, but with distribute() your loop loads "
-            "the data; use another method or run it with offbeat.run"
-        )
-    if method.unequal_rounds:
-        raise ValueError(
-            f"{name} lets slow workers run fewer rounds than fast ones, but distribute() runs the "
-            "same number on every rank; run it with offbeat.run"
-        )
-    if method.shares_parameters:
-        raise ValueError(
-            f"{name} requires parameters in shared memory, which distribute() does not support; "
-            "run it with offbeat.run"
-        )
+    if reason := why_not_in_script(method):
+        raise ValueError(f"{type(method).__name__} {reason}")
     if method.server_count > ranks:
         raise ValueError(
             f"{method.server_count} servers require at least {method.server_count} ranks, but the "

@@ -18,14 +18,13 @@ from torch import Tensor, distributed
 from .... import methods
 from ....compression import Compressed
 from ....core.messages import codec_of, message
-from ....core.method import Method
 from ....core.suspensions import Group, Meet
+from ....methods.capabilities import all_gathers, gossip_message
 from ....topology import Neighbors
 from ....util.torch_private import END_COALESCING, START_COALESCING
 from ...engine.tasks import Task
 from ...host.process_groups import ip_of
 from ...rendezvous.rendezvous import Rendezvous
-from ..options import Options, is_built_in, parts
 from .backends import Backends
 from .channel import Channel, RankGone
 
@@ -41,29 +40,6 @@ class Scalars:
     """The fields of a gossip message that are not tensors."""
 
     values: Tensor  # float64
-
-
-def gossip_type(method: Method) -> type | None:
-    """Return the message of (d,) tensors that a worker sends to each neighbor in every round."""
-    gossip = methods.sgp.Share, methods.d_psgd.Weighted, methods.gradient_tracking.WeightedPair
-    return next((kind for part in parts(method) for kind in part.messages if kind in gossip), None)
-
-
-def gathers(method: Method) -> bool:
-    """Return whether the method all-gathers messages whose sizes depend only on the model."""
-    gathering = methods.CompressedAllReduceSGD, methods.DeMo, methods.SparseLoCo
-    compressor = getattr(method, "compressor", method)  # A custom compressor's sizes may vary.
-    return type(method) in gathering and type(compressor).__module__.startswith("offbeat.")
-
-
-def may_be_native(options: Options) -> bool:
-    """Return whether all ranks are known to issue the same operations in the same order."""
-    method = options.method
-    if options.copy_reason is not None or method.server_count or not is_built_in(method):
-        return False
-    if method.survives_loss and (options.tolerate_failures or gossip_type(method) is None):
-        return False  # A backend needs every rank.
-    return method.synchronous
 
 
 def default_backend(job: Rendezvous, device: torch.device, *, allowed: bool) -> str | None:
@@ -92,8 +68,8 @@ class Native(Backends):
         self._issued: deque[Completion] = deque()
         method = self._host.scheduler.method
         # Waiting for Gloo's sends and receives cannot be interrupted, and the transport is faster.
-        self._gossip = None if name == "gloo" else gossip_type(method)
-        self._gathers = name != "gloo" and gathers(method)
+        self._gossip = None if name == "gloo" else gossip_message(method)
+        self._gathers = name != "gloo" and all_gathers(method)
         # AllReduceSGD's steps begin with a CPU collective, which already detects failed ranks.
         self._waits_on_host = type(method) is not methods.AllReduceSGD
         self._sources: Collection[int] = ()

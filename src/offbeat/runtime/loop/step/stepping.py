@@ -11,6 +11,7 @@ import torch
 
 from .... import methods
 from ....core.suspensions import GradientRequest
+from ....methods.capabilities import PLAIN_LOCAL_STEPS, is_built_in, is_one_of
 from ....system.signals import DeferredSignals
 from ....tensors.parameters import COPIED, PiecewiseVector
 from ....util.notices import NOTICE, say
@@ -18,7 +19,6 @@ from ...engine.tasks import Task
 from ...host.devices import without_autocast
 from ..model.guard import Guard
 from ..model.trained_parameters import TrainedParameters
-from ..options import is_built_in
 from ..protocol.absences import SILENCE, skip_silent_neighbor
 from ..protocol.join import Join
 from ..protocol.rank_host import RankHost
@@ -27,8 +27,6 @@ from .gradients import UserGradients
 from .nodes import LoopNode, applies_mean_gradient
 from .own_optimizer import OwnOptimizer
 
-_PERIODIC = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")
-"""Between two synchronizations, these methods only step the optimizer."""
 _NOTHING = contextlib.nullcontext()
 
 
@@ -51,7 +49,7 @@ class Stepper:
         """Seconds that a step waits before it checks whether to report the wait or time out."""
         self._is_synchronous = method.synchronous
         self._depends_on_timing = not method.synchronous or bool(method.absorbs)
-        self._is_periodic = is_built_in(method) and type(method).__name__ in _PERIODIC
+        self._is_periodic = is_one_of(method, PLAIN_LOCAL_STEPS)
         self._reads_loss = trained.device.type == "cpu" or not is_built_in(method)
         self._running_roles: contextlib.AbstractContextManager[None] = _NOTHING
         self._versions: list[int] | None = None

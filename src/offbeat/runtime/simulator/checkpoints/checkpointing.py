@@ -15,6 +15,7 @@ from ....encoding import EncodingError, check_types
 from ....experiments.inputs import changed_inputs, inputs_of
 from ....experiments.runs import versions
 from ....experiments.serialization import to_config
+from ....methods.capabilities import is_built_in
 from ....system.interrupts import Deferral, deferred_signals
 from ....util.errors import CaptureError
 from ....util.files import Content
@@ -129,8 +130,7 @@ class Checkpointing:
         problem = foreign_loop(simulation)
         if changed := simulation.world.behavior.changed:
             problem = f"the model's forward pass changes its attribute {changed[0]}"
-        is_built_in = type(simulation.method).__module__.startswith("offbeat.methods.")
-        if problem is None and not (self.is_optional and is_built_in):
+        if problem is None and not (self.is_optional and is_built_in(simulation.method)):
             problem = self._checkpoint(simulation, history, signals, is_trial=True)
             signals.deliver()
         if problem is None:

@@ -1,0 +1,136 @@
+"""What a method can do. The runtimes, the planner and the documentation all ask here.
+
+The lists below hold class names, so that asking about one method imports no other. They match the
+exact type: a subclass may communicate differently, so it does not inherit a fast path.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from typing import Literal
+
+from ..compression import Identity
+from ..core.method import Method
+
+Operation = Literal["all-reduce", "all-gather", "send and receive"]
+
+_PACKAGE = "offbeat.methods."
+ALL_REDUCING = (
+    "AllReduceSGD",
+    "BMUF",
+    "DESLOC",
+    "DiLoCo",
+    "HierarchicalLocalSGD",
+    "LocalSGD",
+    "PostLocalSGD",
+    "PowerSGD",
+    "SPARTA",
+    "SlowMo",
+    "StreamingDiLoCo",
+)
+"""Without a compressor, these communicate only through `Node.all_reduce` or `Node.apply_mean`."""
+ALL_GATHERING = ("CompressedAllReduceSGD", "DeMo", "SparseLoCo")
+"""These send the same message to every worker, and its size depends only on the model."""
+GOSSIP_MESSAGES = ("sgp.Share", "d_psgd.Weighted", "gradient_tracking.WeightedPair")
+"""Messages of (d,) tensors that a worker sends to each neighbor in every round."""
+OFFLOADING = ("DiLoCo", "StreamingDiLoCo", "SparseLoCo")
+"""These and their subclasses can keep their outer state in host memory."""
+PLAIN_LOCAL_STEPS = ("BMUF", "DiLoCo", "LocalSGD", "PostLocalSGD", "SparseLoCo")
+"""Between two synchronizations, these only step the optimizer."""
+FIXED_INTERVAL = ("BMUF", "DiLoCo", "HierarchicalLocalSGD", "LocalSGD", "NoLoCo", "SparseLoCo")
+"""These communicate after every `local_steps` steps, and at no other time."""
+EQUAL_PERIODS = ("AllReduceSGD", "DiLoCo", "LocalSGD", "StreamingDiLoCo")
+"""With constant compute times, every period of these takes equally long."""
+
+
+def is_one_of(method: Method, names: Collection[str]) -> bool:
+    """Return whether the method's exact type is a built-in method with one of these names."""
+    return is_built_in_type(type(method)) and type(method).__name__ in names
+
+
+def is_built_in_type(kind: type) -> bool:
+    return kind.__module__.startswith(_PACKAGE)
+
+
+def is_built_in(method: Method) -> bool:
+    """Return whether a method runs only offbeat's code, whose communication pattern is known."""
+    return all(is_built_in_type(type(part)) for part in parts(method))
+
+
+def parts(method: Method) -> list[Method]:
+    """Return a method and the methods that it wraps."""
+    values = (getattr(method, field.name) for field in dataclasses.fields(method))
+    return [method, *(part for v in values if isinstance(v, Method) for part in parts(v))]
+
+
+def runs_in_script(method: Method) -> bool:
+    """Return whether `distribute` and `launch` accept the method."""
+    return why_not_in_script(method) is None
+
+
+def why_not_in_script(method: Method) -> str | None:
+    """Return the reason and the remedy, worded to follow the method's name."""
+    if method.chooses_samples:
+        return (
+            "chooses the samples for each gradient, but with distribute() your loop loads the "
+            "data; use another method or run it with offbeat.run"
+        )
+    if method.unequal_rounds:
+        return (
+            "lets slow workers run fewer rounds than fast ones, but distribute() runs the same "
+            "number on every rank; run it with offbeat.run"
+        )
+    if method.shares_parameters:
+        return (
+            "requires parameters in shared memory, which distribute() does not support; run it "
+            "with offbeat.run"
+        )
+    return None
+
+
+def can_offload(method: Method) -> bool:
+    """Return whether the method accepts `offload_outer`."""
+    bases = type(method).__mro__
+    return any(is_built_in_type(base) and base.__name__ in OFFLOADING for base in bases)
+
+
+def allows_backend(method: Method, *, tolerate_failures: bool) -> bool:
+    """Return whether all ranks are known to issue the same operations in the same order."""
+    if method.server_count or not is_built_in(method):
+        return False
+    if method.survives_loss and (tolerate_failures or gossip_message(method) is None):
+        return False  # A backend needs every rank.
+    return method.synchronous
+
+
+def backend_operation(method: Method, *, tolerate_failures: bool = False) -> Operation | None:
+    """Return the NCCL operation that carries the method's traffic in a script.
+
+    None means that the traffic passes through offbeat's transport.
+    """
+    if not allows_backend(method, tolerate_failures=tolerate_failures):
+        return None
+    if gossip_message(method) is not None:
+        return "send and receive"
+    if all_gathers(method):
+        return "all-gather"
+    return "all-reduce" if all(map(_all_reduces, parts(method))) else None
+
+
+def gossip_message(method: Method) -> type | None:
+    """Return the method's message type from `GOSSIP_MESSAGES`, if it has one."""
+    for kind in (kind for part in parts(method) for kind in part.messages):
+        if f"{kind.__module__}.{kind.__name__}".removeprefix(_PACKAGE) in GOSSIP_MESSAGES:
+            return kind
+    return None
+
+
+def all_gathers(method: Method) -> bool:
+    compressor = getattr(method, "compressor", method)  # A custom compressor's sizes may vary.
+    return is_one_of(method, ALL_GATHERING) and type(compressor).__module__.startswith("offbeat.")
+
+
+def _all_reduces(method: Method) -> bool:
+    is_compressed = getattr(method, "compressor", Identity()) != Identity()
+    return is_one_of(method, ALL_REDUCING) and not is_compressed
