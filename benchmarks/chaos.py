@@ -49,7 +49,7 @@ from faults.launches import launch, summary
 from faults.outcomes import Outcome, Settings, experiment, table
 from faults.pauses import pauses
 
-from offbeat.runtime.run.coordination.processes import run_processes
+from offbeat.experiments.processes.coordination.processes import run_processes
 from offbeat.testing.observed import DEADLINE
 from tests.support.leaks import adopt_orphans
 

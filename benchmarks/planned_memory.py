@@ -19,6 +19,8 @@ from torch.multiprocessing.spawn import start_processes
 
 import offbeat
 from offbeat.compression import E3M0, Half
+from offbeat.distributed import startup
+from offbeat.distributed.elastic import member
 from offbeat.methods import (
     ADPSGD,
     AllReduceSGD,
@@ -28,8 +30,6 @@ from offbeat.methods import (
     StochasticGradientPush,
     StreamingDiLoCo,
 )
-from offbeat.runtime.loop import startup
-from offbeat.runtime.loop.elastic import member
 from offbeat.util.labels import label
 
 STREAMING = {"local_steps": 8, "fragments": 4, "overlap": 1}

@@ -20,9 +20,9 @@ import torch
 from common import options
 
 import offbeat
+from offbeat.distributed.monitoring.monitor import Monitor
 from offbeat.methods import LocalSGD
 from offbeat.planning.scripts.jobs import smoothed
-from offbeat.runtime.loop.monitoring.monitor import Monitor
 
 SCRIPT = Path(__file__).parents[1] / "examples" / "gpt_ddp.py"
 METHODS = ("AllReduceSGD", "LocalSGD(local_steps=20)", "DiLoCo(local_steps=20)", "SGP")

@@ -18,8 +18,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import offbeat
-from offbeat.grid import Ray
-from offbeat.grid.ray_cluster import connected
+from offbeat.grid import Ray, connected
 
 
 def train(config: dict) -> None:

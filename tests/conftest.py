@@ -26,7 +26,7 @@ import pytest
 from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
-from offbeat.runtime.simulator.simulation import Simulation
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
 from tests.support.releases import unpack
@@ -65,7 +65,7 @@ def pytest_make_collect_report(collector):
 
 # What processes import that tests start: each takes seconds for it unless it is forked with it.
 IMPORTED = (
-    "offbeat.runtime.loop",
+    "offbeat.distributed",
     "offbeat.testing",
     "offbeat.cli.commands.run",
     "torch._dynamo",

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-RUNTIME = r"offbeat\.runtime\.(?:host|rendezvous|loop|run)\b"
+RUNTIME = r"offbeat\.(?:runtime\.(?:host|rendezvous)|distributed|experiments\.processes)\b"
 IMPORT = re.compile(rf"^(?:from|import) (?:{RUNTIME}|tests\b.*\btest_).*", re.MULTILINE)
 
 

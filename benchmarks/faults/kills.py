@@ -9,8 +9,8 @@ from pathlib import Path
 from torch import Tensor
 
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.processes.coordination.processes import run_processes
 from offbeat.methods import METHODS
-from offbeat.runtime.run.coordination.processes import run_processes
 from offbeat.testing.chaos import Saboteur
 from offbeat.testing.disturbances import run_stormy
 from offbeat.testing.kills import KilledRun, draw_kills, run_killed, run_recovering, run_rejoining

@@ -25,8 +25,8 @@ from common.figures import Part
 from common.workloads import Optimizer, RandomData
 
 import offbeat
+from offbeat.experiments.processes.coordination import membership, replicas
 from offbeat.methods import AllReduceSGD
-from offbeat.runtime.run.coordination import membership, replicas
 
 ADAMW = functools.partial(torch.optim.AdamW, fused=True)
 WORKLOADS = {

@@ -8,9 +8,9 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD
 from offbeat.problems import CIFAR100
-from offbeat.runtime.training.world import World
 
 from .cifar import EPOCHS, LAMB_ON_ALL, WARMUP, LinearPerEpoch
 

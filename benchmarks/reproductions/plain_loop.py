@@ -11,9 +11,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import offbeat
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD
 from offbeat.problems import MNIST
-from offbeat.runtime.training.world import World
 
 from .delayed import OPTIMIZERS
 

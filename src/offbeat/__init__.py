@@ -32,18 +32,21 @@ if TYPE_CHECKING:
     from .cluster import Cluster, Fault
     from .compare import Comparison, compare_runs
     from .compare import compare as compare_methods
+    from .core.costs import charge, timed_model
     from .core.messages import message
     from .core.method import Method, ServerMethod
     from .core.node import Node
     from .core.suspensions import PeerLost
+    from .distributed import DistributedOptimizer, distribute
+    from .distributed.step.gradient_log import replay_loop
     from .experiments.experiment import Budget, Experiment
     from .experiments.runs import Run, load_run
+    from .methods.elastic import ElasticMethod
     from .planning import plan
     from .plotting import plot
     from .report.html import write_report
+    from .report.publication import export_results
     from .runtime.engine.node_state import read_state
-    from .runtime.loop import DistributedOptimizer, distribute
-    from .runtime.loop.step.gradient_log import replay_loop
     from .runtime.rendezvous.rendezvous import rank_and_size
     from .studies import load_study, run_study
     from .sweep import sweep as run_sweep
@@ -58,7 +61,8 @@ _HOME = {
     "Budget": "experiments.experiment",
     "Cluster": "cluster",
     "Comparison": "compare",
-    "DistributedOptimizer": "runtime.loop",
+    "DistributedOptimizer": "distributed",
+    "ElasticMethod": "methods.elastic",
     "Experiment": "experiments.experiment",
     "Fault": "cluster",
     "Method": "core.method",
@@ -68,10 +72,12 @@ _HOME = {
     "RunError": "util.errors",
     "ServerMethod": "core.method",
     "TrainingFinished": "util.errors",
+    "charge": "core.costs",
     "compare_methods": "compare:compare",
     "compare_runs": "compare",
     "conv_relu_pool": "tensors.conv_pool",
-    "distribute": "runtime.loop",
+    "distribute": "distributed",
+    "export_results": "report.publication",
     "fuse_conv": "tensors.conv_pool",
     "load_run": "experiments.runs",
     "load_study": "studies",
@@ -82,11 +88,12 @@ _HOME = {
     "read_state": "runtime.engine.node_state",
     "reestimate_statistics": "tensors.batch_norm",
     "replay": "api",
-    "replay_loop": "runtime.loop.step.gradient_log",
+    "replay_loop": "distributed.step.gradient_log",
     "run": "api",
     "run_study": "studies",
     "run_sweep": "sweep:sweep",
     "simulate": "api",
+    "timed_model": "core.costs",
     "write_report": "report.html",
 }
 
@@ -95,6 +102,7 @@ __all__ = [
     "Cluster",
     "Comparison",
     "DistributedOptimizer",
+    "ElasticMethod",
     "Experiment",
     "Fault",
     "Method",
@@ -105,6 +113,7 @@ __all__ = [
     "ServerMethod",
     "TrainingFinished",
     "analysis",
+    "charge",
     "cluster",
     "compare",
     "compare_methods",
@@ -112,6 +121,7 @@ __all__ = [
     "compression",
     "conv_relu_pool",
     "distribute",
+    "export_results",
     "fuse_conv",
     "grid",
     "load_run",
@@ -136,6 +146,7 @@ __all__ = [
     "simulate",
     "studies",
     "sweep",
+    "timed_model",
     "topologies",
     "topology",
     "write_report",
@@ -151,7 +162,7 @@ def _unavailable(name: str, *args: Any, **kwargs: Any) -> None:
 
 def __getattr__(name: str) -> Any:
     home, _, original = _HOME.get(name, "").partition(":")
-    if home.startswith("runtime.loop") and sys.platform != "linux":
+    if home.startswith("distributed") and sys.platform != "linux":
         value = functools.partial(_unavailable, name)
     elif home:
         value = getattr(importlib.import_module(f".{home}", __name__), original or name)

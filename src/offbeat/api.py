@@ -14,10 +14,10 @@ from .experiments.config import load_cluster
 from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
 from .experiments.progress import with_progress
 from .experiments.runs import Run
+from .experiments.simulator.default_rate import with_fitted_rate
+from .experiments.simulator.run_directory import checkpointed, clean_up, finished_run, simulate_in
+from .experiments.training.world import Progress
 from .problems import IID, Digits, Partition, Problem
-from .runtime.simulator.default_rate import with_fitted_rate
-from .runtime.simulator.run_directory import checkpointed, clean_up, finished_run, simulate_in
-from .runtime.training.world import Progress
 from .schedule import Constant, Schedule
 from .system.platforms import require_linux
 from .util.errors import RunError
@@ -192,7 +192,7 @@ def replay(directory: Path | str) -> Run:
         ValueError: If the directory does not contain a real run or cannot be read.
     """
     from .experiments.saved import import_experiment
-    from .runtime.training.replay import replay_run
+    from .experiments.training.replay import replay_run
 
     where = Path(directory)
     return replay_run(import_experiment(where / "experiment.yaml"), where / "journals")
@@ -228,7 +228,7 @@ def run_experiment(
 ) -> Run:
     """Like `run`, but takes an `Experiment`."""
     require_linux("offbeat.run")
-    from .runtime.run.coordination.processes import run_processes
+    from .experiments.processes.coordination.processes import run_processes
 
     where = None if directory is None else Path(directory)
     result = with_progress(

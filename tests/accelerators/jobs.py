@@ -14,13 +14,13 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat import compression, methods
+from offbeat.distributed.protocol import saves
+from offbeat.distributed.protocol.backends import Backends
+from offbeat.distributed.protocol.native import Native
+from offbeat.distributed.step import nodes, reducer
 from offbeat.integrations.ddp import hooks
 from offbeat.integrations.ddp.environment import Settings
 from offbeat.runtime.host import streams
-from offbeat.runtime.loop.protocol import saves
-from offbeat.runtime.loop.protocol.backends import Backends
-from offbeat.runtime.loop.protocol.native import Native
-from offbeat.runtime.loop.step import nodes, reducer
 from offbeat.runtime.rendezvous.store import serve_store
 from offbeat.testing import job_script
 from offbeat.testing.jobs import check_job

@@ -12,9 +12,9 @@ from torch import nn
 
 from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DPSGD, AllReduceSGD, StochasticGradientPush
 from offbeat.problems import Split, Supervised
-from offbeat.runtime.simulator.simulation import Simulation
 
 PATH = Path(__file__).parents[2] / "benchmarks" / "crossings.py"
 MEGABIT_100 = 12.5e6  # bytes per second

@@ -10,9 +10,9 @@ from torch import nn
 from offbeat.cli import main
 from offbeat.cli.commands.problems import problems_tables
 from offbeat.experiments.runs import load_parameters
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD
 from offbeat.problems import PROBLEMS, LeastSquares, Split, Supervised
-from offbeat.runtime.training.world import World
 from offbeat.testing import small_experiment
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "my_problem.py"

@@ -14,9 +14,9 @@ import pytest
 from offbeat.cli import main
 from offbeat.cli.launch import resuming
 from offbeat.experiments.runs import load_run
+from offbeat.experiments.training.checkpoint import Checkpoint, latest_checkpoint
 from offbeat.methods import SyncSGD
 from offbeat.runtime.recording.journal import Journals
-from offbeat.runtime.training.checkpoint import Checkpoint, latest_checkpoint
 from offbeat.testing import small_experiment
 from offbeat.util.errors import RunError
 from tests.support.directories import contents

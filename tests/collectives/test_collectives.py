@@ -22,13 +22,13 @@ from offbeat.collectives import (
     shared,
 )
 from offbeat.core.messages import codec_of
+from offbeat.experiments.simulator.network import UniformNetwork
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.gradient_backends import SerialEvaluator
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, RingAllReduceSGD
 from offbeat.problems import Digits
-from offbeat.runtime.simulator.network import UniformNetwork
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.gradient_backends import SerialEvaluator
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.world import World
 from offbeat.tensors import vectors
 from offbeat.tensors.parameters import Layout
 from tests.support.experiments import small_experiment

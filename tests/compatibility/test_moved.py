@@ -1,6 +1,7 @@
 """Released module paths are aliases of the current modules."""
 
 import importlib
+import importlib.util
 import pickle
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import offbeat
 from offbeat.experiments import runs
 from offbeat.tensors import vectors
 from offbeat.transport.shm import queues
-from offbeat.util.moved import MOVED
+from offbeat.util.moved import MOVES, current_path
 
 
 def test_an_old_path_is_the_same_module_object():
@@ -29,9 +30,24 @@ def test_pickles_with_old_paths_load():
     assert pickle.loads(b"coffbeat.experiment\nBudget\n.") is offbeat.Budget
 
 
+def test_modules_move_with_their_folder():
+    assert current_path("offbeat.runtime.loop.step.nodes") == "offbeat.distributed.step.nodes"
+    assert current_path("offbeat.runtime.looped") == "offbeat.runtime.looped"
+    from offbeat.runtime.loop import gradient_log  # It had moved within the folder before.
+
+    assert gradient_log.replay_loop is offbeat.replay_loop
+    with pytest.raises(ModuleNotFoundError):
+        importlib.import_module("offbeat.runtime.loop.missing")
+
+
+def test_every_row_leads_to_a_module():
+    for old in MOVES:
+        assert importlib.util.find_spec(current_path(old)), old
+
+
 def test_no_alias_hides_a_module():
     source = Path(offbeat.__file__).parents[1]
-    for old in MOVED:
+    for old in MOVES:
         path = source.joinpath(*old.split("."))
         assert not path.with_suffix(".py").exists()
         assert not (path / "__init__.py").exists()

@@ -23,9 +23,9 @@ from offbeat.cluster.catalogue import preset, preset_names
 from offbeat.compare import compare
 from offbeat.core.method import Method
 from offbeat.experiments.inputs import changed_inputs, inputs_of
+from offbeat.experiments.simulator.checkpoints import Checkpointing
 from offbeat.hogwild import SparseSVM
 from offbeat.problems import CSV, ImageFolder
-from offbeat.runtime.simulator.checkpoints import Checkpointing
 from offbeat.studies import run_study
 from offbeat.sweep import sweep
 from offbeat.topology import EdgeList, neighbors
@@ -182,7 +182,7 @@ def test_checkpoints_do_not_resume_on_edited_data(monkeypatch, capsys):
         raise KeyboardInterrupt
 
     experiment = dataclasses.replace(BASE, problem=table(), budget=Budget(samples=640))
-    monkeypatch.setattr("offbeat.runtime.simulator.checkpoints.checkpointing.INTERVAL", 1e-9)
+    monkeypatch.setattr("offbeat.experiments.simulator.checkpoints.checkpointing.INTERVAL", 1e-9)
     monkeypatch.setattr(Checkpointing, "_write", write_and_stop)
     with pytest.raises(KeyboardInterrupt):
         sweep(experiment, {"seed": [0]}, "out")

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from offbeat.compression import BlockTopK
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import DESLOC, SPARTA, DeMo, DiLoCo, SparseLoCo
 from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.outer_compression import OuterErrors
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.schedule import Schedule
 from offbeat.testing import Quadratic, small_experiment
 from tests.support.published import REAL_DATA

@@ -10,12 +10,12 @@ from torch import nn
 from offbeat.cluster import Cluster
 from offbeat.compression import QSGD, Compressed, Half, Identity, RandomK, Sign, TopK
 from offbeat.core.messages import codec_of
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, CompressedAllReduceSGD, PowerSGD, RingAllReduceSGD
 from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.power_sgd import LowRank, orthonormal
 from offbeat.problems import Digits, Split, Supervised
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.tensors.parameters import Layout
 from offbeat.testing import Quadratic, simulated
 from tests.support.experiments import small_experiment

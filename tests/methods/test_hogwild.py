@@ -18,15 +18,15 @@ from offbeat.api import run_experiment
 from offbeat.cluster import Cluster, Fault, Lognormal
 from offbeat.cluster import Constant as Equal
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.checkpoint import latest_checkpoint
+from offbeat.experiments.training.gradient_backends import SerialEvaluator
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.shared_parameters import CommonParameters, MappedParameters
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import read_state
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.checkpoint import latest_checkpoint
-from offbeat.runtime.training.gradient_backends import SerialEvaluator
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.shared_parameters import CommonParameters, MappedParameters
-from offbeat.runtime.training.world import World
 from offbeat.schedule import Constant, Cosine
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import Quadratic, simulated, small_experiment

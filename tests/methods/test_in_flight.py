@@ -9,14 +9,14 @@ from torch import nn
 
 from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.checkpoint import load_checkpoint
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.world import World
 from offbeat.methods import ADPSGD, METHODS, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum
 from offbeat.runtime.engine.causes import Kind
 from offbeat.runtime.recording.journal import read_journal
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.checkpoint import load_checkpoint
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.world import World
 from offbeat.testing import Quadratic, random_cluster, small_experiment
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 from tests.support.runtime import distribute, replay_loop, run_processes, saved_snapshots

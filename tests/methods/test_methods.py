@@ -7,6 +7,7 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     ADPSGD,
     BMUF,
@@ -31,7 +32,6 @@ from offbeat.methods.slowmo import slow_momentum
 from offbeat.methods.sparse_async_sgd import dense, part_of
 from offbeat.methods.streaming_diloco import Reductions
 from offbeat.problems import Split, Supervised
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.schedule import Cosine
 from offbeat.testing import simulated, small_experiment
 from offbeat.topology import (

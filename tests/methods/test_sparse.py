@@ -15,16 +15,16 @@ from torch import Tensor, nn
 import offbeat
 from offbeat import Budget, Cluster, Method, Node
 from offbeat.core.suspensions import Gradient
-from offbeat.methods import SGD, AllReduceSGD, AsyncSGD
-from offbeat.problems import Split, Supervised
-from offbeat.runtime.training.gradient_backends import (
+from offbeat.experiments.training.gradient_backends import (
     Job,
     PoolEvaluator,
     SerialEvaluator,
     choose_evaluator,
 )
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.vmap import VmapEvaluator
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.vmap import VmapEvaluator
+from offbeat.methods import SGD, AllReduceSGD, AsyncSGD
+from offbeat.problems import Split, Supervised
 from offbeat.tensors.parameters import Layout, SparseVector
 from tests.support.runtime import distribute
 
@@ -199,7 +199,7 @@ def test_a_hidden_sparse_gradient_under_vmap_is_one_line():
     evaluator = VmapEvaluator(Hidden(), PROBLEM.loss, TRAIN)
     job = Job(torch.zeros(2 * WORDS), torch.arange(4), 0)
     evaluator.ask(job)
-    with pytest.raises(offbeat.runtime.training.gradient_backends.EvaluatorError) as caught:
+    with pytest.raises(offbeat.experiments.training.gradient_backends.EvaluatorError) as caught:
         evaluator.answer(job)
     assert "cannot be batched with vmap" in str(caught.value)
     assert "use --evaluator serial" in str(caught.value)

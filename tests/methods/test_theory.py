@@ -15,6 +15,7 @@ from offbeat.cluster import Cluster, Constant
 from offbeat.collectives import Chunk
 from offbeat.core.messages import codec_of, message
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     ADPSGD,
     DPSGD,
@@ -33,7 +34,6 @@ from offbeat.methods.async_sgd import Push
 from offbeat.methods.dc_asgd import delay_compensated
 from offbeat.methods.slowmo import slow_momentum
 from offbeat.problems import Digits
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.schedule import Cosine, Steps
 from offbeat.testing import Quadratic, fingerprint, simulated
 from offbeat.topology import Exponential, OnePeerExponential, Ring, WeightedGraph

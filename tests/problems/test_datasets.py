@@ -15,10 +15,10 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import offbeat
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import ByLabel, Split, StreamSplit, Supervised, datasets
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.world import World
 
 X = torch.randn(200, 8, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)

@@ -11,9 +11,9 @@ from torch.utils.data import TensorDataset
 
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.digest import Digester
+from offbeat.experiments.training.world import World
 from offbeat.methods import FedAvg, LocalSGD
 from offbeat.problems import ByGroup, DataError, Partition, Split, Supervised, shard
-from offbeat.runtime.training.world import World
 from offbeat.testing import simulated, small_experiment
 
 CAMERAS = torch.tensor([0] * 5 + [1, 2, 2, 3, 1] * 19)

@@ -7,10 +7,10 @@ from hypothesis import strategies as st
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.serialization import to_config
+from offbeat.experiments.training.world import World
 from offbeat.methods import LocalSGD
 from offbeat.problems import IID, Batches, ByLabel, Digits, Dirichlet, shard, top_up
 from offbeat.problems.partition import even_parts
-from offbeat.runtime.training.world import World
 from offbeat.testing import simulated, small_experiment
 
 SEEDS = st.integers(0, 2**64 - 1)

@@ -6,9 +6,9 @@ from unittest import mock
 import torch
 from torch.utils.data import Dataset
 
+from offbeat.distributed.balancing import balancer
+from offbeat.distributed.balancing.settings import Balance
 from offbeat.methods import AllReduceSGD
-from offbeat.runtime.loop.balancing import balancer
-from offbeat.runtime.loop.balancing.settings import Balance
 from tests.support.launching import job
 from tests.support.paces import gathered
 

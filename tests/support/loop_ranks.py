@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 
-from offbeat.runtime.loop.model import ddp
+from offbeat.distributed.model import ddp
 from offbeat.system.forks import start_fork_server
 from offbeat.util.errors import RunError
 

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from offbeat.experiments.experiment import Experiment
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.runtime.engine.node_state import capture, read_state, restore
-from offbeat.runtime.simulator.simulation import Simulation
 
 
 class Held(Simulation):

@@ -14,9 +14,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.training.world import World
 from offbeat.methods import PowerSGD
 from offbeat.problems import Split, Supervised
-from offbeat.runtime.training.world import World
 from offbeat.tensors.parameters import Layout
 
 WORKERS, STEPS = 2, 12

@@ -13,8 +13,8 @@ from offbeat.cluster import Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.runs import Run
+from offbeat.experiments.training.replay import replay_run
 from offbeat.problems import Digits
-from offbeat.runtime.training.replay import replay_run
 from tests.support.leaks import folders_of
 
 ARITHMETIC_VARIANTS = ("DelayAdaptiveSGD", "RingmasterSGD", "SoftsyncSGD", "DelayCompensatedSGD")

@@ -16,6 +16,8 @@ from pathlib import Path
 from offbeat import Budget, Cluster, Run
 from offbeat.cluster import Access, Backbone, Exponential, Fault, Outage, Site
 from offbeat.compression import E3M0
+from offbeat.experiments.simulator.checkpoints import Checkpointing
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import (
     ADPSGD,
     DPSGD,
@@ -28,8 +30,6 @@ from offbeat.methods import (
 )
 from offbeat.replicas.simulation import ReplicaSimulation
 from offbeat.runtime.engine.clock import SECOND
-from offbeat.runtime.simulator.checkpoints import Checkpointing
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.testing import small_experiment
 from offbeat.testing.experiments import fingerprint
 

@@ -3,7 +3,7 @@
 import torch
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.runtime.training.world import World
+from offbeat.experiments.training.world import World
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 

@@ -14,9 +14,9 @@ from torch import Tensor
 
 import offbeat
 from offbeat.compare import compare
+from offbeat.experiments.processes.coordination.processes import run_processes
+from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.problems import Data, Problem, Split
-from offbeat.runtime.run.coordination.processes import run_processes
-from offbeat.runtime.training.checkpoint import latest_checkpoint
 from offbeat.sweep import sweep
 
 SCALE = 1.0

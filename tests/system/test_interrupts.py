@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.experiments.runs import load_run
-from offbeat.runtime.training.checkpoint import latest_checkpoint
+from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.system.interrupts import interrupted_by_sigterm, set_sigterm_callback
 from tests.support.commands import Command
 

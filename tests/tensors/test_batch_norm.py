@@ -18,11 +18,11 @@ from offbeat import Budget, Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.runs import Run, load_run
+from offbeat.experiments.training.gradient_backends import Job, PoolEvaluator, SerialEvaluator
+from offbeat.experiments.training.vmap import VmapEvaluator
+from offbeat.experiments.training.world import World
 from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD, AsyncSGD
 from offbeat.problems import Split, Supervised
-from offbeat.runtime.training.gradient_backends import Job, PoolEvaluator, SerialEvaluator
-from offbeat.runtime.training.vmap import VmapEvaluator
-from offbeat.runtime.training.world import World
 from offbeat.tensors.batch_norm import estimation_batches
 from tests.support.runtime import distribute
 

@@ -18,9 +18,9 @@ import torch.distributed.run
 from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.runs import load_run
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD
 from offbeat.problems import Digits
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.system import forks
 from offbeat.testing import small_experiment
 from offbeat.testing.chaos import Await, Saboteur, Watched, count_awaits

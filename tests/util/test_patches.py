@@ -131,7 +131,7 @@ def test_only_messages_checksums_and_annotations_inspect_frames_or_code(sources)
     inspects = re.compile(r"co_name|f_locals|__code__|_getframe|currentframe|walk_stack|f_back")
     assert {name for name, text in sources.items() if inspects.search(text)} == {
         "util/callers.py",  # Matches modules, and finds the user's line.
-        "runtime/loop/collective_calls.py",  # Names a call in messages.
+        "distributed/collective_calls.py",  # Names a call in messages.
         "experiments/digest.py",
         "core/messages.py",
     }

@@ -13,6 +13,8 @@ import torch
 from torch import nn
 
 from ..experiments.runs import Run
+from ..experiments.training.models import Models
+from ..experiments.training.thread_checks import saved_sizes
 from ..problems.batch import Batch
 from ..problems.datasets import DatasetSplit
 from ..problems.evaluation import MAX_BATCH, evaluation_batch_size, mean_metrics
@@ -20,8 +22,6 @@ from ..problems.means import CHECKED_BATCHES, batch_dependence
 from ..problems.problem import Problem
 from ..problems.samples import Samples
 from ..problems.seeding import GlobalRandomState
-from ..runtime.training.models import Models
-from ..runtime.training.thread_checks import saved_sizes
 from ..tensors.mixed_precision import converted
 from .ball import BallSharpness, ball_sharpness
 from .coordinates import sensitivity

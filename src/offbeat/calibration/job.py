@@ -21,11 +21,11 @@ from torch.distributed import FileStore
 from ..cluster import Cluster
 from ..compression import Compressor
 from ..experiments.experiment import Experiment
+from ..experiments.processes.launch.pickling import SharedExperiment
+from ..experiments.training.world import World
 from ..runtime.host.devices import own_device, set_current_device
 from ..runtime.rendezvous import torchrun
 from ..runtime.rendezvous.launchers import local_rank
-from ..runtime.run.launch.pickling import SharedExperiment
-from ..runtime.training.world import World
 from ..system.allocator import keep_freed_memory
 from ..system.forks import exit_immediately, remove_process_files, start_fork_server
 from ..util.errors import RunError, place_of

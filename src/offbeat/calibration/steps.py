@@ -13,8 +13,8 @@ import torch
 
 from ..compression import Compressor
 from ..core.suspensions import GradientRequest
+from ..experiments.training.world import World
 from ..problems import call_model
-from ..runtime.training.world import World
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
 from .group import Group, clock

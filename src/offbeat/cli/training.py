@@ -18,8 +18,8 @@ from ..experiments.parsing.options import value_of
 from ..experiments.progress import with_progress
 from ..experiments.runs import Metrics, Run
 from ..experiments.saved import announce_imports
-from ..runtime.training.checkpoint import Checkpoint
-from ..runtime.training.world import Progress, World
+from ..experiments.training.checkpoint import Checkpoint
+from ..experiments.training.world import Progress, World
 from ..system.forks import start_fork_server_early
 from ..system.interrupts import set_sigterm_callback, uninterrupted
 from ..tensors.flat_optimizer import ParameterOptimizer

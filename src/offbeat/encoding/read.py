@@ -20,7 +20,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load
 from torch import Tensor
 
-from ..util.moved import MOVED
+from ..util.moved import current_path
 from .form import (
     ARRAY_TYPE,
     AS_BYTES,
@@ -241,7 +241,7 @@ class _Decoder:
         found: Any = self._types.get(name)
         if found is None:
             module, _, qualname = _of(str, name).partition(":")
-            module = MOVED.get(module) or module
+            module = current_path(module)
             # Methods, and the packages that define their messages, are imported only when used.
             if module.startswith(_IMPORTED_ON_USE):
                 with contextlib.suppress(ImportError):
@@ -269,7 +269,7 @@ class _TypeChecker(_Decoder):
 def _has_name(cls: type, name: str) -> bool:
     """Whether `name` is the class's current name, or its name in an earlier release."""
     module, _, qualname = name.partition(":")
-    if module in MOVED:
+    if current_path(module) != module:
         return cls.__module__.startswith("offbeat.") and cls.__qualname__ == qualname
     return type_name(cls) == name
 

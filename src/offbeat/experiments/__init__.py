@@ -1,1 +1,1 @@
-"""Experiments, their configuration files and their saved results."""
+"""Experiments: their configuration and results, the simulator, and runs as real processes."""

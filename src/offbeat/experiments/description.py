@@ -15,7 +15,7 @@ from typing import Any, Literal
 from ..cluster.description import MOST_WORKERS
 from ..methods import METHODS as METHODS  # Imports the classes that `_builtin` looks up.
 from ..util.labels import label, optimizer_class
-from ..util.moved import MOVED
+from ..util.moved import current_path
 from .experiment import Experiment
 from .parsing.config_file import Config
 from .serialization import to_config
@@ -162,7 +162,7 @@ def _builtin(config: Any) -> type | None:
     if not isinstance(path, str) or not path.startswith(BUILTIN):
         return None
     module, _, name = path.rpartition(".")
-    found = getattr(sys.modules.get(MOVED.get(module, module)), "__dict__", {}).get(name)
+    found = getattr(sys.modules.get(current_path(module)), "__dict__", {}).get(name)
     return found if isinstance(found, type) else None
 
 

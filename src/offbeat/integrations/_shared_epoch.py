@@ -11,9 +11,9 @@ import torch
 from accelerate.data_loader import BatchSamplerShard
 from accelerate.utils import gather_object, synchronize_rng_states
 
-from ..runtime.loop.sharing.batches import BatchLoop
-from ..runtime.loop.sharing.loading import Prefetcher, Shards
-from ..runtime.loop.sharing.loop import LoopIterator
+from ..distributed.sharing.batches import BatchLoop
+from ..distributed.sharing.loading import Prefetcher, Shards
+from ..distributed.sharing.loop import LoopIterator
 from ..util.patches import replace
 
 _BALANCING = "run the plain Trainer with offbeat launch --balance-batches"

@@ -11,8 +11,9 @@ import torch
 from torch import nn
 
 from ..core.method import Method
-from ..runtime import loop
-from ..runtime.loop.sharing.loop import current_loop
+from ..distributed import DistributedOptimizer
+from ..distributed import distribute as distribute_optimizer
+from ..distributed.sharing.loop import current_loop
 from ..util.patches import replace
 from ..util.private_names import Library
 from ._common import (
@@ -45,7 +46,7 @@ def distribute(
     *,
     method: Method,
     **options: Any,
-) -> Generator[loop.DistributedOptimizer]:
+) -> Generator[DistributedOptimizer]:
     """Train a prepared model with `method` instead of DDP for the duration of the block.
 
     The loop keeps using the prepared objects::
@@ -82,7 +83,9 @@ def distribute(
     with ExitStack() as stack:
         enter = stack.enter_context
         inner, scaler = optimizer.optimizer, accelerator.scaler
-        distributed = enter(loop.distribute(model, inner, method=method, scaler=scaler, **options))
+        distributed = enter(
+            distribute_optimizer(model, inner, method=method, scaler=scaler, **options)
+        )
         reason = "Make the prepared optimizer step and save through the method"
         enter(replace(optimizer, "optimizer", distributed, reason))
         if scaler is not None:
@@ -118,7 +121,7 @@ def require_data_parallel(accelerator: Accelerator) -> None:
 class RankFiles:
     """Stores each rank's state next to the optimizer file that rank 0 writes."""
 
-    def __init__(self, optimizer: loop.DistributedOptimizer, method: Method, index: int) -> None:
+    def __init__(self, optimizer: DistributedOptimizer, method: Method, index: int) -> None:
         self._optimizer, self._exact = optimizer, exactness(method)
         self._name = f"offbeat_{index}_rank{optimizer.rank}.pt"
         self._part: Mapping[str, Any] | None = None

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ..core.method import Method
+from ..distributed import DistributedOptimizer, distribute
 from ..methods import METHODS as METHODS  # LightningCLI knows imported classes by short names.
-from ..runtime.loop import DistributedOptimizer, distribute
 from ..runtime.rendezvous.launchers import temporary_variables
 from ..util.arguments import require_made
 from ..util.patches import replace

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 from ..core.method import Method
-from ..runtime.loop import DistributedOptimizer
-from ..runtime.loop.sharing.job import require_shareable
+from ..distributed import DistributedOptimizer
+from ..distributed.sharing.job import require_shareable
 from ..runtime.rendezvous.rendezvous import Rendezvous
 from ..util.arguments import require_made
 from ..util.notices import say

@@ -18,11 +18,11 @@ from ..core.method import Method
 from ..core.node import Node
 from ..core.suspensions import GradientRequest
 from ..experiments.experiment import Budget, Experiment
+from ..experiments.simulator.gradients import Gradients
+from ..experiments.simulator.simulation import Simulation
+from ..experiments.training.gradient_backends import Job
+from ..experiments.training.world import World
 from ..problems.problem import Data, Problem, Split
-from ..runtime.simulator.gradients import Gradients
-from ..runtime.simulator.simulation import Simulation
-from ..runtime.training.gradient_backends import Job
-from ..runtime.training.world import World
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Dense, joined
 from ..util.errors import RunError

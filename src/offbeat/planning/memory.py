@@ -16,11 +16,11 @@ from ..cluster import Cluster
 from ..compression import Half
 from ..core.node import Node
 from ..experiments.experiment import OptimizerClass
+from ..experiments.training.optimizers import make_optimizer
 from ..methods import DPSGD, DiLoCo, StreamingDiLoCo
 from ..methods.capabilities import can_offload, runs_in_script
 from ..methods.outer_compression import OuterCompression
 from ..runtime.engine.tasks import Task
-from ..runtime.training.optimizers import make_optimizer
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Layout
 from .clusters import parameter_count

@@ -8,11 +8,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from ..experiments.training.evaluation import Evaluation
+from ..experiments.training.world import World
 from ..problems import Problem, Samples, Split, Supervised
 from ..problems.batch import IGNORED
 from ..problems.classification import Classification
-from ..runtime.training.evaluation import Evaluation
-from ..runtime.training.world import World
 from .layers import forward
 from .model import BATCH_BYTES, StackedModel
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
-from ..runtime.simulator.checkpoints import with_checkpoints
-from ..runtime.simulator.simulation import Simulation
+from ..experiments.simulator.checkpoints import with_checkpoints
+from ..experiments.simulator.simulation import Simulation
 from .grouping import can_share
 from .simulation import ReplicaSimulation, StopRule
 

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from ..core.suspensions import GradientRequest
-from ..runtime.simulator.gradients import Gradients
-from ..runtime.training.gradient_backends import Evaluator, Job
-from ..runtime.training.world import World
+from ..experiments.simulator.gradients import Gradients
+from ..experiments.training.gradient_backends import Evaluator, Job
+from ..experiments.training.world import World
 from ..system.cores import available_cores
 from ..tensors.fast_paths import gradients
 from ..tensors.vectors import are_finite

@@ -15,10 +15,10 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
+from ..experiments.training.world import World
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
-from ..runtime.training.world import World
 from ..tensors.parameters import trained_parameters
 from ..util.labels import optimizer_class
 from .model import StackedModel

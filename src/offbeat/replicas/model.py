@@ -11,12 +11,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
+from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
+from ..experiments.training.vmap import MISMATCH
+from ..experiments.training.world import World
 from ..problems import Problem, Split, Supervised
 from ..problems.batch import IGNORED
 from ..problems.classification import Classification
-from ..runtime.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
-from ..runtime.training.vmap import MISMATCH
-from ..runtime.training.world import World
 from ..tensors.batch_norm import drop_running_statistics
 from ..tensors.fast_paths import gradients
 from ..tensors.parameters import trained_parameters

@@ -14,7 +14,7 @@ from torch.optim import SGD, Adam, AdamW
 
 from ..encoding import decode, encode
 from ..experiments.experiment import Experiment
-from ..runtime.training.optimizers import make_optimizer
+from ..experiments.training.optimizers import make_optimizer
 from ..tensors.fast_paths import is_untouched
 from ..tensors.flat_optimizer import OptimizerFactory, ParameterOptimizer
 from ..tensors.optimizer_state import OptimizerState

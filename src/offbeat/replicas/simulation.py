@@ -19,13 +19,13 @@ from ..core.suspensions import GradientRequest, Group
 from ..core.trace import Trace
 from ..experiments.experiment import Experiment
 from ..experiments.runs import Metrics, Run
+from ..experiments.simulator.checkpoints.schema import declare
+from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _judged
+from ..experiments.training.divergence import Diverged, divergence, require_finite, risen_loss
+from ..experiments.training.gradient_backends import Job
+from ..experiments.training.shared_parameters import CommonParameters
 from ..runtime.engine.clock import SECOND
 from ..runtime.engine.in_flight import with_in_flight
-from ..runtime.simulator.checkpoints.schema import declare
-from ..runtime.simulator.simulation import LARGE_BYTES, Series, Simulation, _judged
-from ..runtime.training.divergence import Diverged, divergence, require_finite, risen_loss
-from ..runtime.training.gradient_backends import Job
-from ..runtime.training.shared_parameters import CommonParameters
 from ..tensors.parameters import Dense, joined
 from ..util.errors import RunError
 from .gradients import ReplicaEvaluator, ReplicaGradients

@@ -13,7 +13,7 @@ from ..core.method import Holder
 from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.metrics import Metrics
-from ..runtime.training.world import World
+from ..experiments.training.world import World
 from .evaluation import ReplicaEvaluation
 from .model import StackedModel
 from .optimizers import optimizer_factory

@@ -1,4 +1,4 @@
-"""The runtimes that execute a method: the simulator, real processes and the user's loop."""
+"""The core that both products share: the scheduler, hosts of nodes, journals and rendezvous."""
 
 from types import ModuleType
 

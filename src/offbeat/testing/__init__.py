@@ -25,6 +25,7 @@ from .checks import check_solves_quadratic as check_solves_quadratic
 from .checks import check_staleness as check_staleness
 from .checks import check_start as check_start
 from .checks import check_zero_learning_rate as check_zero_learning_rate
+from .elastic import check_elastic as check_elastic
 from .experiments import Quadratic as Quadratic
 from .experiments import fingerprint as fingerprint
 from .experiments import simulated as simulated

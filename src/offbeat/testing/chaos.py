@@ -8,13 +8,13 @@ from typing import Any
 
 from ..core.node import Node
 from ..experiments.experiment import Experiment
-from ..runtime.run.worker.fault_injection import VARIABLE as VARIABLE
-from ..runtime.run.worker.fault_injection import Await as Await
-from ..runtime.run.worker.fault_injection import FaultInjector as FaultInjector
-from ..runtime.run.worker.fault_injection import Watched as Watched
-from ..runtime.run.worker.fault_injection import kill_self as kill_self
-from ..runtime.run.worker.fault_injection import kind_of as kind_of
-from ..runtime.simulator.simulation import Simulation
+from ..experiments.processes.worker.fault_injection import VARIABLE as VARIABLE
+from ..experiments.processes.worker.fault_injection import Await as Await
+from ..experiments.processes.worker.fault_injection import FaultInjector as FaultInjector
+from ..experiments.processes.worker.fault_injection import Watched as Watched
+from ..experiments.processes.worker.fault_injection import kill_self as kill_self
+from ..experiments.processes.worker.fault_injection import kind_of as kind_of
+from ..experiments.simulator.simulation import Simulation
 from ..util.errors import RunError
 
 Saboteur = FaultInjector

@@ -15,10 +15,10 @@ from ..core.messages import codec_of
 from ..core.method import Method
 from ..core.trace import LOST
 from ..experiments.experiment import Budget, Experiment
+from ..experiments.simulator.simulation import Simulation
 from ..methods import SGD, ChocoSGD, SparseAsyncSGD
 from ..methods.elastic import min_workers_of
 from ..problems import Digits
-from ..runtime.simulator.simulation import Simulation
 from ..schedule import Cosine
 from .audit import check_ledger
 from .experiments import Quadratic, fingerprint, simulated, small_experiment

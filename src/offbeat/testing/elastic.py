@@ -17,10 +17,10 @@ from ..collectives.algorithm import Tag
 from ..core.node import Collective, Node
 from ..core.suspensions import Group, PeerLost
 from ..experiments.experiment import Experiment
+from ..experiments.simulator.simulation import Simulation
 from ..methods.elastic import ElasticMethod
 from ..runtime.engine.clock import nanoseconds
 from ..runtime.engine.tasks import Task
-from ..runtime.simulator.simulation import Simulation
 from ..tensors.parameters import Dense, joined
 from .audit import random_cluster
 from .experiments import small_experiment

@@ -14,8 +14,8 @@ from ..cluster import Cluster
 from ..core.method import Method
 from ..experiments.experiment import Budget, Experiment
 from ..experiments.runs import Run
+from ..experiments.simulator.simulation import Simulation
 from ..problems import LeastSquares
-from ..runtime.simulator.simulation import Simulation
 
 
 @dataclass(frozen=True, kw_only=True)

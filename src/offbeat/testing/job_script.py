@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from ..core.method import Method
-from ..runtime.loop import distribute
+from ..distributed import distribute
 from .jobs import ERROR, JOB_METHODS, TRAINED, backend_for
 
 EPOCHS, STEPS = 2, 12

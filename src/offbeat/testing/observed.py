@@ -16,11 +16,11 @@ import torch
 from torch import Tensor
 
 from ..experiments.experiment import Experiment
+from ..experiments.processes.coordination.processes import run_processes
 from ..experiments.runs import Run
+from ..experiments.training.replay import replay_run
 from ..runtime.engine.causes import Kind
 from ..runtime.recording.journal import read_journal
-from ..runtime.run.coordination.processes import run_processes
-from ..runtime.training.replay import replay_run
 from ..util.errors import RunError
 
 DEADLINE = 120.0

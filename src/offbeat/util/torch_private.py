@@ -2,7 +2,7 @@
 
 Where one is missing, a fast path is skipped, or the feature that needs it raises `MissingName`.
 Not listed are `Tensor._version`, the `torch._foreach` operators, and the dispatcher calls of
-`runtime.training.thread_kernels`, which has its own fallback.
+`experiments.training.thread_kernels`, which has its own fallback.
 """
 
 from __future__ import annotations

@@ -19,10 +19,10 @@ from offbeat.compression import (
 )
 from offbeat.core.messages import codec_of
 from offbeat.core.method import Method
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import DPSGD, ChocoSGD, StochasticGradientPush
 from offbeat.methods.choco_sgd import Copies
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.testing import Quadratic, simulated
 from offbeat.topology import (
     Complete,

@@ -10,13 +10,13 @@ import torch
 from offbeat.cluster import Cluster, Constant, Fault, Lognormal
 from offbeat.core.suspensions import PeerLost
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum, Share
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import capture, read_state, restore
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.world import World
 from offbeat.schedule import Cosine
 from offbeat.testing import (
     audited,

@@ -7,9 +7,9 @@ import pytest
 import torch
 from torch import nn
 
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import DiLoCo, StreamingDiLoCo
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.testing import fingerprint, simulated, small_experiment
 from tests.support.power_sgd_ranks import experiment
 from tests.support.theory import close, run_of

@@ -8,9 +8,9 @@ import torch
 from torch import Tensor
 
 from offbeat.cluster import Cluster
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import HierarchicalLocalSGD, LocalSGD, PostLocalSGD
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.testing import fingerprint, simulated
 from tests.support import averaging_job
 from tests.support.averaging_job import Plan

@@ -7,10 +7,10 @@ import torch
 
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import SGD, NoLoCo, SlowMo
 from offbeat.methods.noloco import SlowWeights, pulled_momentum
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.testing import simulated
 from offbeat.topology import (
     BipartiteMatching,

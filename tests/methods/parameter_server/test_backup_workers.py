@@ -7,8 +7,8 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import BackupSyncSGD, RennalaSGD, SyncSGD
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.schedule import Cosine
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment

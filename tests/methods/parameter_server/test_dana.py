@@ -7,10 +7,10 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import DANA, SGD, AsyncSGD
 from offbeat.methods.dana import Momenta
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.schedule import Cosine
 from offbeat.testing import fingerprint, simulated, small_experiment
 

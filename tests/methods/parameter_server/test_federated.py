@@ -13,12 +13,12 @@ from torch import nn
 import offbeat
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.serialization import to_config
+from offbeat.experiments.simulator import simulation as simulator
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import SCAFFOLD, FedAvg, FedBuff, FedProx
 from offbeat.methods.scaffold import Controls
 from offbeat.problems import Partition, Split, Supervised
-from offbeat.runtime.simulator import simulation as simulator
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.testing import Quadratic, simulated, small_experiment
 from offbeat.testing.resumption import is_same_run, stopped_and_resumed
 from tests.support.theory import close

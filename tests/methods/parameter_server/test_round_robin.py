@@ -5,8 +5,8 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.training.world import World
 from offbeat.methods import RoundRobinSGD
-from offbeat.runtime.training.world import World
 from offbeat.testing import simulated, small_experiment
 
 

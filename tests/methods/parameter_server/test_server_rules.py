@@ -15,6 +15,8 @@ from offbeat.cluster import Cluster, Constant, Pareto
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
 from offbeat.methods import (
     SGD,
     AccumulatedAsyncSGD,
@@ -28,8 +30,6 @@ from offbeat.methods import (
 from offbeat.methods.gathering import Gathered
 from offbeat.methods.staleness import ConstantWeight, DelayAdaptive, DropBeyond, InverseStaleness
 from offbeat.problems import LeastSquares, Partition
-from offbeat.runtime.simulator.simulation import Simulation
-from offbeat.runtime.training.world import World
 from offbeat.schedule import Cosine
 from offbeat.testing import Quadratic, fingerprint, simulated
 from tests.support.experiments import small_experiment

@@ -8,9 +8,9 @@ import torch
 
 from offbeat import testing
 from offbeat.cluster import Cluster, Constant
+from offbeat.experiments.training.world import World
 from offbeat.methods import AsyncSGD, FedAvg, FedBuff, MaleniaSGD, RingleaderASGD
 from offbeat.problems import Partition
-from offbeat.runtime.training.world import World
 from offbeat.testing import Quadratic, simulated, small_experiment
 from tests.support.theory import close
 

@@ -4,8 +4,8 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
+from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD
-from offbeat.runtime.training.world import World
 
 
 def simulate(problem, steps, **settings):

@@ -21,6 +21,10 @@ from offbeat.core.method import Method
 from offbeat.core.node import Node
 from offbeat.encoding import EncodingError, encode
 from offbeat.experiments.experiment import Budget, Experiment
+from offbeat.experiments.training.checkpoint import next_pause
+from offbeat.experiments.training.gradient_backends import SerialEvaluator
+from offbeat.experiments.training.replay import replay_run
+from offbeat.experiments.training.world import World
 from offbeat.methods import (
     METHODS,
     SGD,
@@ -34,10 +38,6 @@ from offbeat.optim import Delayed, NormalDelay
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import CaptureError, capture, read_state, restore
 from offbeat.runtime.engine.tasks import Finished
-from offbeat.runtime.training.checkpoint import next_pause
-from offbeat.runtime.training.gradient_backends import SerialEvaluator
-from offbeat.runtime.training.replay import replay_run
-from offbeat.runtime.training.world import World
 from offbeat.schedule import Schedule
 from offbeat.tensors.flat_optimizer import UNUSABLE
 from offbeat.testing import small_experiment

@@ -11,8 +11,8 @@ from offbeat.cluster import Cluster, Constant
 from offbeat.core.messages import message
 from offbeat.core.method import Method, ServerMethod
 from offbeat.experiments.experiment import Budget
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.methods import AsyncSGD
-from offbeat.runtime.simulator.simulation import Simulation
 from offbeat.testing import small_experiment
 
 

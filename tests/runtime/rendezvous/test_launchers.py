@@ -8,8 +8,8 @@ import torch
 import torch.distributed as dist
 
 from offbeat import distribute
+from offbeat.experiments.training.world import World, process_count
 from offbeat.methods import AllReduceSGD
-from offbeat.runtime.training.world import World, process_count
 from offbeat.util.errors import RunError
 from tests.support.loop_ranks import assert_fine, run_ranks
 from tests.support.real_runs import experiment

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from offbeat.core.method import Method
 from offbeat.core.node import Node
-from offbeat.runtime.simulator.simulation import Simulation
+from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.tensors.parameters import joined
 from offbeat.transport.shm.buffers import Loan, Pool, ReturnedRange
 from offbeat.transport.shm.contiguous import PAGE

@@ -127,11 +127,11 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         require_linux("offbeat calibrate")
     # Fitting a saved run works on platforms without the real runtime.
     from ...calibration.job import Options, calibrate_launched, calibrate_locally
+    from ...experiments.processes.coordination.processes import require_fits_one_machine
+    from ...experiments.processes.launch.pickling import require_sendable
+    from ...experiments.training.validation import require_device
     from ...runtime.host.devices import own_device
     from ...runtime.rendezvous import torchrun
-    from ...runtime.run.coordination.processes import require_fits_one_machine
-    from ...runtime.run.launch.pickling import require_sendable
-    from ...runtime.training.validation import require_device
     from ...system.forks import start_fork_server_early
 
     launched = is_launched_rank()

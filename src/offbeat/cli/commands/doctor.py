@@ -13,8 +13,8 @@ from importlib import metadata
 import torch
 from torch.cuda.nccl import version as nccl_version
 
+from ...experiments.training.validation import require_device
 from ...methods import METHODS
-from ...runtime.training.validation import require_device
 from ...testing import check_device
 from ...testing.jobs import JOB_METHODS, backend_for, check_job
 from ...util.torch_private import TORCH

@@ -22,6 +22,10 @@ from torch.distributed.elastic.rendezvous import RendezvousError
 from ...cluster import AllReduce
 from ...cluster.units import parse_seconds
 from ...core.method import Method
+from ...distributed.balancing.settings import LOSSES, Balance, require_balanceable
+from ...distributed.options import require_offloadable, require_patience
+from ...distributed.output import LOGS, Output, parse_metrics
+from ...distributed.sharing.job import require_shareable
 from ...experiments.locks import require_unclaimed
 from ...experiments.scripts import require_recordable
 from ...integrations import ddp
@@ -29,10 +33,6 @@ from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED, Settings
 from ...loggers import require_installed
 from ...methods import AllReduceSGD
 from ...methods.elastic import min_workers_of
-from ...runtime.loop.balancing.settings import LOSSES, Balance, require_balanceable
-from ...runtime.loop.options import require_offloadable, require_patience
-from ...runtime.loop.output import LOGS, Output, parse_metrics
-from ...runtime.loop.sharing.job import require_shareable
 from ...runtime.rendezvous.access import Access
 from ...runtime.rendezvous.launchers import torchrun_variables
 from ...system.platforms import require_linux

@@ -10,11 +10,11 @@ from jsonargparse import Namespace
 
 from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
+from ...experiments.processes.coordination.processes import require_fits_one_machine
+from ...experiments.training.validation import require_device
 from ...runtime.host.devices import own_device
 from ...runtime.rendezvous import torchrun
 from ...runtime.rendezvous.launchers import local_rank
-from ...runtime.run.coordination.processes import require_fits_one_machine
-from ...runtime.training.validation import require_device
 from ...system.forks import start_fork_server_early
 from ...util.errors import NotResumed
 from ...util.notices import say

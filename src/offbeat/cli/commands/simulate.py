@@ -10,10 +10,10 @@ from functools import partial
 from jsonargparse import ArgumentParser
 
 from ...experiments.parsing.config_file import configs_in
-from ...runtime.simulator.checkpoints import Checkpointing
-from ...runtime.simulator.default_rate import with_fitted_rate
-from ...runtime.simulator.run_directory import clean_up, finished_run, simulate_in
-from ...runtime.training.checkpoint import checkpoints
+from ...experiments.simulator.checkpoints import Checkpointing
+from ...experiments.simulator.default_rate import with_fitted_rate
+from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
+from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
 from ..directories import claimed, claimed_output, existing_directory
 from ..errors import UsageError, one_line

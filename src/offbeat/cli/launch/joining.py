@@ -15,14 +15,14 @@ from typing import NoReturn
 from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
+from ...experiments.processes.coordination.remote_machines import RendezvousSettings
+from ...experiments.processes.launch.agent import Agent, AgentSettings
+from ...experiments.processes.launch.control_channel import ControlChannel
+from ...experiments.processes.worker.control import Offer, RunEnded
 from ...experiments.runs import Run
+from ...experiments.training.world import Progress, process_count
 from ...runtime.host.router import COORDINATOR
 from ...runtime.rendezvous.endpoints import tcp_address
-from ...runtime.run.coordination.remote_machines import RendezvousSettings
-from ...runtime.run.launch.agent import Agent, AgentSettings
-from ...runtime.run.launch.control_channel import ControlChannel
-from ...runtime.run.worker.control import Offer, RunEnded
-from ...runtime.training.world import Progress, process_count
 from ...system.interrupts import exit_on_sigterm
 from ...transport.wire.addresses import socket_address
 from ...util.errors import RunError

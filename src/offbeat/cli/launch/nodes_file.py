@@ -21,8 +21,8 @@ from typing import Any
 from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
-from ...runtime.run.coordination.remote_machines import RendezvousSettings
-from ...runtime.training.world import World
+from ...experiments.processes.coordination.remote_machines import RendezvousSettings
+from ...experiments.training.world import World
 from ...textio import yaml12
 from ...textio.text import DataError, read_lines
 from ...transport.wire.addresses import address_towards

@@ -5,11 +5,11 @@ from __future__ import annotations
 import secrets
 
 from ...experiments.experiment import Experiment
+from ...experiments.processes.coordination.remote_machines import RendezvousSettings
+from ...experiments.processes.launch.agent import AgentSettings
+from ...experiments.training.world import process_count
 from ...runtime.rendezvous import torchrun
 from ...runtime.rendezvous.access import Access
-from ...runtime.run.coordination.remote_machines import RendezvousSettings
-from ...runtime.run.launch.agent import AgentSettings
-from ...runtime.training.world import process_count
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line

@@ -10,19 +10,19 @@ from pathlib import Path
 from ...encoding import EncodingError
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.options import value_of
+from ...experiments.processes.coordination.processes import run_processes
+from ...experiments.processes.coordination.remote_machines import RendezvousSettings
 from ...experiments.runs import Run, load_run
-from ...runtime.engine.node_state import CaptureError, read_state
-from ...runtime.rendezvous import torchrun
-from ...runtime.run.coordination.processes import run_processes
-from ...runtime.run.coordination.remote_machines import RendezvousSettings
-from ...runtime.training.checkpoint import (
+from ...experiments.training.checkpoint import (
     Checkpoint,
     CheckpointError,
     checkpoints,
     latest_checkpoint,
 )
-from ...runtime.training.divergence import divergence
-from ...runtime.training.world import Progress
+from ...experiments.training.divergence import divergence
+from ...experiments.training.world import Progress
+from ...runtime.engine.node_state import CaptureError, read_state
+from ...runtime.rendezvous import torchrun
 from ..directories import is_empty
 from ..errors import UsageError, one_line
 from ..training import Execute, directory_to_resume, saved_options

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.distributed import PrefixStore
 from torch.distributed.algorithms.join import Join
 
-from ...runtime.loop.balancing.balancer import Balancer
+from ...distributed.balancing.balancer import Balancer
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.errors import RunError
 from ...util.patches import wrap

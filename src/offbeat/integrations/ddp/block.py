@@ -15,10 +15,10 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ...runtime.loop import distribute
-from ...runtime.loop.model.buffers import restoring_buffers
-from ...runtime.loop.sharing.loop import current_loop
-from ...runtime.loop.step.nodes import applies_mean_gradient
+from ...distributed import distribute
+from ...distributed.model.buffers import restoring_buffers
+from ...distributed.sharing.loop import current_loop
+from ...distributed.step.nodes import applies_mean_gradient
 from ...util.callers import OWN_OPTIMIZERS, marked
 from ...util.errors import RunError
 from ...util.notices import say

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from ...core.method import Method
-    from ...runtime.loop.balancing.settings import Balance
-    from ...runtime.loop.output import Output
+    from ...distributed.balancing.settings import Balance
+    from ...distributed.output import Output
 
 SETTINGS = "OFFBEAT_LAUNCH"
 MARKER = "OFFBEAT_LAUNCH_MARKER"

@@ -18,10 +18,10 @@ import torch.distributed as dist
 from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 
-from ...runtime.loop.at_exit import is_preempted
-from ...runtime.loop.model.trained_parameters import EMBEDDED
-from ...runtime.loop.sharing.loop import CannotShare
-from ...runtime.loop.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
+from ...distributed.at_exit import is_preempted
+from ...distributed.model.trained_parameters import EMBEDDED
+from ...distributed.sharing.loop import CannotShare
+from ...distributed.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
 from ...util.errors import Diverged, RunError, place_of
 from ...util.notices import named, say

@@ -86,7 +86,7 @@ def install() -> None:
 
 def finish(*, succeeded: bool) -> None:
     """End distributed training in this process, if it has begun."""
-    from ...runtime.loop.at_exit import is_preempted
+    from ...distributed.at_exit import is_preempted
 
     succeeded = succeeded and not is_preempted()
     try:
@@ -100,7 +100,7 @@ def finish(*, succeeded: bool) -> None:
 
 def _balancer() -> ScriptBalancer:
     if not _BALANCERS:
-        from ...runtime.loop import at_exit
+        from ...distributed import at_exit
         from .balancing import ScriptBalancer
 
         _BALANCERS.append(ScriptBalancer(Settings.inherited()))
@@ -122,7 +122,7 @@ def _iterate_early(original: Any, loader: DataLoader[Any], /) -> Any:
 
 def _close_balancer(succeeded: bool) -> None:
     if _BALANCERS:
-        from ...runtime.loop import at_exit
+        from ...distributed import at_exit
         from .failures import has_known_cause
 
         is_innocent = succeeded or has_known_cause()  # Otherwise it suspects the batch size.
@@ -200,7 +200,7 @@ def _forward(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 @disable_dynamo
 def _sync_buffers(original: Any, wrapper: DistributedDataParallel, /) -> None:
-    from ...runtime.loop.monitoring.counters import WAITING
+    from ...distributed.monitoring.counters import WAITING
 
     with WAITING:
         original(wrapper)

@@ -17,10 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ...runtime.loop import at_exit
-from ...runtime.loop.model.trained_parameters import EMBEDDED
-from ...runtime.loop.monitoring.counters import WAITING
-from ...runtime.loop.monitoring.monitor import Monitor
+from ...distributed import at_exit
+from ...distributed.model.trained_parameters import EMBEDDED
+from ...distributed.monitoring.counters import WAITING
+from ...distributed.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.torch_private import after_backward, default_store, set_timeout
 from .._common import parameters_of, unfrozen

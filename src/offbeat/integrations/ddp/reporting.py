@@ -13,8 +13,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 
-from ...runtime.loop.model.dtensors import is_dtensor
-from ...runtime.loop.monitoring.monitor import Monitor
+from ...distributed.model.dtensors import is_dtensor
+from ...distributed.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
 from ...util.files import whole
 from ...util.labels import label

@@ -11,8 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from torch.optim import Optimizer
 
+from ...distributed.collective_calls import CollectiveCall, observe_collectives, world_collectives
 from ...methods import AllReduceSGD
-from ...runtime.loop.collective_calls import CollectiveCall, observe_collectives, world_collectives
 from ...util.callers import marked
 from ...util.errors import RunError
 from ...util.patches import definers, wrap

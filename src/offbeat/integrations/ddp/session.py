@@ -15,8 +15,8 @@ from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from ...runtime.loop import at_exit
-from ...runtime.loop.model.guard import is_distributed
+from ...distributed import at_exit
+from ...distributed.model.guard import is_distributed
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
 from ...util.errors import RunError
 from ...util.torch_private import DIVIDES_BY_WORLD, JOIN_THROWS, JOINABLES

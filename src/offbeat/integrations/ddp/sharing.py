@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
-from ...runtime.loop.sharing.batches import BatchLoop
-from ...runtime.loop.sharing.loading import SHAREABLE, Prefetcher, is_stream, shards_of
-from ...runtime.loop.sharing.loop import LOOPS
+from ...distributed.sharing.batches import BatchLoop
+from ...distributed.sharing.loading import SHAREABLE, Prefetcher, is_stream, shards_of
+from ...distributed.sharing.loop import LOOPS
 from ...util.callers import is_called_from
 from ...util.errors import RunError
 from .._common import LIGHTNING_CANNOT_SHARE

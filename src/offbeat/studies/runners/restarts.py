@@ -10,10 +10,10 @@ from torch import Tensor
 
 from ...core.node import Node
 from ...experiments.experiment import Budget, Experiment
+from ...experiments.simulator.simulation import Simulation
 from ...methods import AllReduceSGD
 from ...runtime.engine.node_state import capture_for_peer, read_state, restore_training
 from ...runtime.engine.tasks import Task
-from ...runtime.simulator.simulation import Simulation
 from ..schema import Settings, StudyError
 from .base import Record
 from .training import SimulationRunner

@@ -18,8 +18,8 @@ from ...experiments.metrics import COLUMNS
 from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.runs import Run
+from ...experiments.training.world import World
 from ...problems import Problem
-from ...runtime.training.world import World
 from ...tensors.parameters import trained_parameters
 from ...textio import yaml12
 from ...util.errors import RunError

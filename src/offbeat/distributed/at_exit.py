@@ -1,0 +1,141 @@
+"""End the `distribute` blocks that are still open when the program exits."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from multiprocessing.util import Finalize
+from typing import Any, ClassVar
+
+from ..util.callers import is_called_from
+from ..util.errors import RunError, is_failure
+from ..util.notices import say
+from ..util.patches import wrap
+
+End = Callable[[bool], None]
+"""Ends a block, given whether the program has succeeded."""
+_TERMINATING = [
+    number
+    for number in signal.Signals
+    if number.name in ("SIGTERM", "SIGINT", "SIGHUP", "SIGUSR1", "SIGUSR2")
+]
+
+
+@dataclass(frozen=True)
+class _Handler:
+    """Stands in for the script's handler of a signal that may announce a preemption."""
+
+    handle: Callable[..., Any]
+    is_exiting: ClassVar[bool] = False
+    """Whether such a handler is running, or has raised `SystemExit`."""
+
+    def __call__(self, *arguments: Any) -> None:
+        before, _Handler.is_exiting = _Handler.is_exiting, True
+        try:
+            self.handle(*arguments)
+        except SystemExit:
+            before = True
+            raise
+        finally:
+            _Handler.is_exiting = before
+
+
+def is_preempted() -> bool:
+    """Return whether a signal handler is ending the program, which must then wait for no rank."""
+    return _Handler.is_exiting
+
+
+def _set_handler(original: Any, number: int, handler: Any, /) -> Any:
+    is_scripts = callable(handler) and handler is not signal.default_int_handler
+    is_watched = is_scripts and number in _TERMINATING
+    return _unwrapped(original(number, _Handler(_unwrapped(handler)) if is_watched else handler))
+
+
+def _unwrapped(handler: Any) -> Any:
+    return handler.handle if isinstance(handler, _Handler) else handler
+
+
+def _set_handlers_again() -> None:
+    """Wrap the current handlers if `signal.signal` is patched, and unwrap them otherwise."""
+    for number in _TERMINATING if threading.current_thread() is threading.main_thread() else ():
+        handler = signal.getsignal(number)
+        if callable(handler) and handler is not signal.default_int_handler:
+            signal.signal(number, _unwrapped(handler))
+
+
+class _OpenBlocks:
+    """The blocks of one process that no `with` statement manages."""
+
+    def __init__(self) -> None:
+        self._ends: dict[End, threading.Thread] = {}
+        self._process, self._has_failed = os.getpid(), False
+        self._patches = contextlib.ExitStack()
+        # `atexit` is too late: Python first waits for the transport thread, and children of
+        # multiprocessing do not run it at all.
+        register: Any = threading._register_atexit  # pyright: ignore[reportAttributeAccessIssue]
+        with contextlib.suppress(RuntimeError):  # Raised if the main thread has already exited.
+            register(self._end_all)
+        # Before Python 3.12.4, a child runs its finalizers while its exception propagates.
+        Finalize(None, self._note_exception, exitpriority=0)
+
+    def add(self, end: End) -> None:
+        if not self._ends:
+            self._has_failed = _Handler.is_exiting = False
+            enter = self._patches.enter_context
+            reason = "Learn whether the program has failed, which exit handlers cannot see"
+            enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
+            enter(wrap(traceback, "print_exc", self._print_exception, reason))
+            self._patches.callback(_set_handlers_again)
+            reason = "Learn whether a signal handler is ending the program"
+            enter(wrap(signal, "signal", _set_handler, reason))
+            _set_handlers_again()
+        self._ends[end] = threading.current_thread()
+
+    def discard(self, end: End) -> None:
+        self._ends.pop(end, None)
+        if not self._ends:
+            self._patches.close()
+
+    def _exit(self, original: Any, status: Any = None, /) -> None:
+        self._has_failed = status not in (None, 0)
+        original(status)
+
+    def _print_exception(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
+        self._has_failed |= is_called_from("multiprocessing.process", through=wrap.__module__)
+        original(*args, **kwargs)
+
+    def _note_exception(self) -> None:
+        self._has_failed |= is_failure(sys.exception())
+
+    def _end_all(self) -> None:
+        if os.getpid() != self._process:
+            return
+        succeeded = not (self._has_failed or is_preempted() or hasattr(sys, "last_value"))
+        for end, thread in reversed(list(self._ends.items())):
+            if thread is threading.current_thread() or not thread.is_alive():
+                try:
+                    end(succeeded)
+                except (RunError, ValueError, KeyboardInterrupt) as error:
+                    say(f"distribute() did not finish cleanly at exit: {error!r}")
+                    succeeded = False
+
+
+@functools.cache
+def _of_process(process: int) -> _OpenBlocks:
+    return _OpenBlocks()
+
+
+def register(end: End) -> None:
+    """Call `end` when the program exits, unless it is unregistered first."""
+    _of_process(os.getpid()).add(end)
+
+
+def unregister(end: End) -> None:
+    _of_process(os.getpid()).discard(end)

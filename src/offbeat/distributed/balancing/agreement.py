@@ -1,0 +1,152 @@
+"""What the ranks post to each other, and the plan that they derive from it."""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ...encoding import decode, encode
+from ...runtime.rendezvous.torchrun import Rank
+from ...util.notices import named, say
+from ..monitoring.counters import waiting
+from .datasets import Fingerprint, are_alike
+from .exchange import ABSENT, Exchange
+from .settings import Balance
+from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revised
+
+TIMEOUT = 60.0
+"""Seconds after which a rank takes its own batches instead of waiting for another's post."""
+WATCHED_EXCHANGES = 4
+"""The exchanges before fixed speeds apply. Their steps show whether the script can be balanced."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Post:
+    """One rank's message about a block of steps.
+
+    Args:
+        block: The number of batches until the next exchange.
+        drawn: The number of batches that the rank's loader has requested so far.
+        batches: For each batch number, the batch's size and the indices that the rank gives away.
+        leaves: Set if the rank has left the epoch: to the problem, or else to an empty string.
+    """
+
+    plan: Plan = field(default_factory=Plan)
+    timing: Timing | None = None
+    batch_size: int = 0
+    block: int = 0
+    drawn: int = 0
+    dataset: Fingerprint | None = None
+    batches: dict[int, tuple[int, list[Any]]] = field(default_factory=dict[int, Any])
+    leaves: str | None = None
+
+
+class Agreement:
+    """This rank's copy of the job's plan. It lasts across epochs.
+
+    Args:
+        least: The smallest batch that the model accepts.
+    """
+
+    def __init__(self, job: Rank, settings: Balance, least: int) -> None:
+        self.job, self.settings, self.least = job, settings, least
+        self.plan, self.sizes = Plan(), list[int]()
+        self.problem: str | None = None
+        """Why batches stay equal from now on."""
+        self.seconds = deque[float](maxlen=MAX_STEPS)
+        """This rank's time for its latest batches under the current plan."""
+        self.stale_keys: list[str] = []
+        """This rank's keys in the store, for epochs that it has left."""
+        self._epochs, self._exchanges = itertools.count(), list[Exchange]()
+        self._was_complete, self._said = True, set[str]()
+        self.has_divided = False
+        self._process: int | None = os.getpid()
+
+    @property
+    def is_open(self) -> bool:
+        """A loader's worker processes inherit this object, but must not use its store."""
+        return self._process == os.getpid()
+
+    def say_once(self, text: str) -> None:
+        if self.job.rank == 0 and text not in self._said:
+            self._said.add(text)
+            say(text)
+
+    def decline(self, problem: str) -> None:
+        """Stop dividing further batches. The other ranks learn of it from the next post."""
+        if self.problem is None:
+            self.problem, self.sizes = problem, []
+            self.say_once(f"{self.settings.name()} keeps equal batches, because {problem}")
+
+    def divide(self, batch_size: int, speeds: tuple[float, ...]) -> list[int]:
+        return divide(batch_size, speeds, self.least, self.settings.max_batch_size)
+
+    def next_epoch(self) -> int:
+        return next(self._epochs)
+
+    def post(self, name: str, post: Post, stale: Sequence[str] = ()) -> Exchange:
+        self._exchanges = [each for each in self._exchanges if each.thread.is_alive()]
+        self._exchanges.append(Exchange(self.job, name, encode(post), stale))
+        return self._exchanges[-1]
+
+    def collect(self, exchange: Exchange) -> list[Post]:
+        """Return the posts that have arrived in time, after revising the plan with them."""
+        with waiting():  # A rank that has missed one exchange is not waited for again.
+            values = exchange.result(TIMEOUT if self._was_complete else 0)
+        posts: list[Post] = [decode(v, (Post, Plan, Timing)) for v in values if v != ABSENT]
+        absent = [rank for rank, value in enumerate(values) if value == ABSENT]
+        if absent and self._was_complete:
+            self.say_once(
+                f"{self.settings.name()} leaves some batches equal, because "
+                f"{named('rank', absent)} fell more than {TIMEOUT:g} s behind"
+            )
+        self._was_complete = not absent
+        try:
+            if problem := next((post.leaves for post in posts if post.leaves), None):
+                raise CannotBalance(problem)
+            if not absent and all(post.leaves is None for post in posts):
+                self._adopt(self._decide(posts), posts[0].batch_size)
+        except CannotBalance as error:
+            self.decline(str(error))
+            return [Post(leaves=str(error))]
+        return posts
+
+    def differs(self, name: str, text: str) -> bool:
+        """Return whether any rank passes another text. Call this before a collective."""
+        with waiting():
+            values = Exchange(self.job, name, text.encode()).result(TIMEOUT)
+        return len({*values} - {ABSENT}) > 1
+
+    def _decide(self, posts: Sequence[Post]) -> Plan:
+        """Start from rank 0's plan. A rank whose epoch ended early may have missed a change."""
+        plan, batch_size = posts[0].plan, posts[0].batch_size
+        if len(sizes := {post.batch_size for post in posts}) > 1:
+            raise CannotBalance(f"the ranks' loaders have the batch sizes {sorted(sizes)} already")
+        if not are_alike([post.dataset for post in posts if post.dataset is not None]):
+            raise CannotBalance("the ranks have different datasets, and cannot load each other's")
+        timings = [p.timing for p in posts if p.timing is not None and p.plan.speeds == plan.speeds]
+        reads_ahead = all(post.plan.reads_ahead for post in posts)
+        if (speeds := self.settings.speeds) is not None:
+            if plan.exchanges >= WATCHED_EXCHANGES and len(set(speeds)) > 1:
+                plan = replace(plan, speeds=speeds)
+        elif len(timings) == len(posts):
+            plan = revised(plan, timings, batch_size, self.least, self.settings.max_batch_size)
+        return replace(plan, reads_ahead=reads_ahead, exchanges=plan.exchanges + 1)
+
+    def _adopt(self, plan: Plan, batch_size: int) -> None:
+        has_changed = plan.speeds != self.plan.speeds
+        self.plan = replace(plan, reads_ahead=plan.reads_ahead and self.plan.reads_ahead)
+        if self.problem is None:
+            self.sizes = self.divide(batch_size, plan.speeds or (1.0,) * self.job.size)
+        if has_changed:
+            self.seconds.clear()
+
+    def close(self) -> None:
+        self._process = None
+        for exchange in self._exchanges:
+            exchange.cancel()
+            exchange.thread.join(5)

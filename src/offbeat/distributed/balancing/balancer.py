@@ -1,0 +1,252 @@
+"""Find the loader that feeds each backward pass, weight the gradient and measure the step."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+from ...core.method import Method
+from ...runtime.rendezvous.torchrun import Rank
+from ...tensors.batch_norm import is_batch_norm
+from ...util.errors import RunError
+from ...util.notices import say
+from ...util.patches import wrap
+from ...util.private_names import require
+from ...util.torch_private import KEPT_ITERATOR, current_autograd_node, disable_dynamo
+from ..collective_calls import CollectiveCall, observe_collectives
+from ..monitoring.clock import BusyClock
+from ..monitoring.counters import BALANCED
+from . import loaders
+from .agreement import Agreement
+from .collectives import STREAK, CollectiveWatch, Phase
+from .epoch import Epoch, Split
+from .settings import Balance, averages_every_gradient
+
+UNFED_STEPS = 10
+"""The number of backward passes without a loader after which the user is told so."""
+RECENT_STEPS = 5
+"""An error within this many steps of new sizes may be due to them."""
+
+
+class Balancer:
+    """Balances the batches of one rank until `close`. Creating it is no collective.
+
+    Args:
+        worker_size: The number of consecutive ranks that form a worker.
+    """
+
+    def __init__(self, job: Rank, settings: Balance, method: Method, worker_size: int) -> None:
+        require(KEPT_ITERATOR)
+        settings.require_ranks(job.size)
+        self.settings, self.agreement = settings, Agreement(job, settings, least=1)
+        size = job.size if averages_every_gradient(method) else worker_size
+        self._averaged = slice(first := job.rank // size * size, first + size)
+        """The ranks whose gradients are averaged with this one's in every step."""
+        self.loaders = None if settings.is_launched else weakref.WeakSet[DataLoader[Any]]()
+        """The loaders to balance, or None for all that feed a DDP wrapper."""
+        self.is_summed, self.share = settings.loss == "sum", 1.0
+        """`share` is the latest batch's size relative to the mean of all ranks."""
+        self.collectives = CollectiveWatch(self.agreement)
+        self._iterated = weakref.WeakSet[DataLoader[Any]]()
+        self._current: Epoch | None = None
+        self._drawn_from: dict[Epoch, None] = {}
+        """The epochs that were drawn from since the last backward pass, the latest last."""
+        self._has_forward = False
+        self._unfed = self._double_fed = 0
+        self._changed, self._recent = Split(0), 0
+        """The first batch with the latest sizes, and for how many more draws they count as new."""
+        self._timed: Split | None = None
+        self._clock: BusyClock[Split | None] | None = None
+        self.cleanup = cleanup = contextlib.ExitStack()
+        cleanup.enter_context(observe_collectives(self._on_collective))
+        reason = "Exchange the indices of a step's samples between ranks"
+        cleanup.enter_context(wrap(DataLoader, "__iter__", self.iterate, reason))
+        reason = "Weight the gradient by this rank's share of the samples"
+        patch = wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo)
+        cleanup.enter_context(patch)
+
+    def add_model(self, model: nn.Module) -> None:
+        if self._clock is None:
+            self._clock = BusyClock[Split | None](next(model.parameters()).device)
+            self.cleanup.callback(self._clock.close)
+        if any(map(is_batch_norm, model.modules())):
+            self.agreement.least = 2  # Batch norm cannot train on one value per channel.
+
+    # Loaders
+
+    def add_loader(self, loader: DataLoader[Any], settings: Balance) -> None:
+        if settings != self.settings:
+            raise ValueError("balance() was called with other settings before; pass the same ones")
+        if self.loaders is not None and self.agreement.job.size > 1:
+            self.loaders.add(getattr(loader, "base_dataloader", loader))  # Accelerate wraps it.
+
+    def iterate(self, original: Any, loader: DataLoader[Any], /) -> Any:
+        if self.loaders is not None and loader not in self.loaders:
+            return original(loader)
+        if loaders.has_indices(loader):
+            sampler = loaders.EpochSampler(loader.batch_sampler, self._begin)
+            iterator = loaders.iterate(original, loader, sampler, loader not in self._iterated)
+            self._iterated.add(loader)
+        else:
+            iterator = original(loader)
+            self._begin(iter(()))
+        epoch = self._newest
+        on_draw, on_drop = (functools.partial(f, epoch) for f in (self._on_draw, self._on_drop))
+        epoch.loader = loader
+        return loaders.WatchedIterator(iterator, on_draw, on_drop)
+
+    def _begin(self, batches: Iterator[Any]) -> Epoch:
+        self._newest = Epoch(batches, self.agreement)
+        return self._newest
+
+    def _on_draw(self, epoch: Epoch, has_ended: bool) -> None:
+        epoch.cursor.on_draw(has_ended=has_ended)
+        split, self._recent = epoch.splits.get(epoch.cursor.latest), self._recent - 1
+        if split is not None and split.speeds not in (None, self._changed.speeds):
+            self._changed, self._recent = split, RECENT_STEPS + epoch.cursor.first_draws
+        self._drawn_from.pop(epoch, None)
+        if not has_ended and (epoch.has_joined or torch.is_grad_enabled()):
+            self._drawn_from[epoch] = None
+        if has_ended or not epoch.has_joined:  # Validation may gather its own batches.
+            self.collectives.phase, self.collectives.batch_size = Phase.OTHER, None
+        elif self.collectives.phase is Phase.OTHER:
+            # Only `launch` reports forward passes.
+            self.collectives.phase = Phase.DRAWN if self.loaders is None else Phase.FORWARD
+
+    def _on_drop(self, epoch: Epoch) -> None:
+        self._drawn_from.pop(epoch, None)
+        epoch.leave()
+        del epoch.loader  # Its persistent workers would keep both alive.
+        if epoch is self._current and not epoch.cursor.has_ended:
+            self._current = None
+            self.collectives.phase, self.collectives.batch_size = Phase.OTHER, None
+
+    # Steps
+
+    def on_forward(self) -> None:
+        """Call this when a DDP wrapper begins a forward pass that records gradients."""
+        self._has_forward, self.collectives.phase = True, Phase.FORWARD
+        self.collectives.restart_count()
+
+    def _feeding(self) -> Epoch | None:
+        """Return the epoch whose batch this backward pass is for."""
+        if self._current is not None and self._current.cursor.has_unused_batches:
+            return self._current
+        drawn, self._drawn_from = list(self._drawn_from), {}
+        if drawn:
+            self._double_fed = self._double_fed + 1 if len(drawn) > 1 else 0
+            self._current = next((epoch for epoch in drawn if epoch.has_joined), drawn[-1])
+        if self._double_fed == STREAK:
+            self.agreement.decline("two loaders feed one step")
+        return self._current
+
+    def _next_split(self) -> Split | None:
+        is_training, self._has_forward = self._has_forward or self.loaders is not None, False
+        number = None if (epoch := self._feeding()) is None else epoch.cursor.on_backward()
+        if epoch is None or number is None:
+            self._current, self._unfed = None, self._unfed + is_training
+            if self._unfed == UNFED_STEPS:
+                stored = "; stored batches, as in itertools.cycle, keep their sizes without weights"
+                problem = "no DataLoader feeds the steps"
+                self.agreement.decline(problem + stored * self.agreement.has_divided)
+            return None
+        self._unfed = 0
+        if is_training and not (epoch.has_joined or epoch.cursor.has_ended):
+            epoch.join()
+            self._announce()
+        split = epoch.splits.get(number)
+        if split is not None and epoch.has_joined and not epoch.cursor.has_ended:
+            self.collectives.batch_size = split.own
+        return split
+
+    def _announce(self) -> None:
+        if self.agreement.problem is not None:
+            return
+        self.agreement.say_once(
+            "balancing batches for a loss that sums over the samples of all ranks"
+            if self.is_summed
+            else "balancing batches, which assumes that the loss is a mean over the batch; if it "
+            f"is a sum, {self.settings.declare_sum}"
+        )
+
+    def _backward(
+        self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if current_autograd_node() is not None:  # Reentrant checkpointing nests backward passes.
+            original(tensors, grad_tensors, *args, **kwargs)
+            return
+        roots = tensors if isinstance(tensors, list | tuple) else [tensors]
+        losses = [root for root in roots if isinstance(root, Tensor) and root.requires_grad]
+        if self.collectives.has_hidden_collectives():
+            self.agreement.decline("a functional or compiled collective may depend on the batch")
+        if any(loss.numel() > 1 for loss in losses):
+            self.agreement.decline("the script calls backward() on a tensor that is not a loss")
+        weight = self._weight(split := self._next_split())
+        with contextlib.ExitStack() as stack:
+            for loss in losses if weight != 1 else ():
+                stack.enter_context(loss.register_hook(lambda gradient: gradient * weight))
+            self.collectives.phase = Phase.BACKWARD
+            stack.callback(setattr, self.collectives, "phase", Phase.OTHER)
+            original(tensors, grad_tensors, *args, **kwargs)
+        self.collectives.restart_count()
+        self._measure(split)
+
+    def _weight(self, split: Split | None) -> float:
+        """Return the factor with which the ranks' mean gradient is that of all their samples."""
+        if split is None or split.sizes is None:
+            self.share = 1.0
+            return 1.0
+        averaged, usual = split.sizes[self._averaged], sum(split.sizes) / len(split.sizes)
+        self.share = split.own / usual
+        return (usual if self.is_summed else split.own) * len(averaged) / sum(averaged)
+
+    def _measure(self, split: Split | None) -> None:
+        if self._clock is None:
+            return
+        job = self.agreement
+        BALANCED.sizes = job.sizes
+        self._clock.lap(split)
+        for timed, seconds in self._clock.finished():
+            is_planned = bool(job.sizes) and timed and timed.own == job.sizes[job.job.rank]
+            if is_planned and timed is self._timed and job.seconds:
+                job.seconds[-1] += seconds  # Another backward pass for the same batch.
+            elif is_planned:
+                job.seconds.append(seconds)
+            self._timed = timed
+
+    # Problems
+
+    def _on_collective(self, call: CollectiveCall) -> None:
+        if (problem := self.collectives.problem(call, is_summed=self.is_summed)) is None:
+            return
+        if self.agreement.has_divided:
+            raise RunError(
+                f"{problem}, which now differs between ranks; remove that call, or train without "
+                f"{self.settings.name()}"
+            )
+        self.agreement.decline(problem)
+
+    def leave(self) -> None:
+        """Call this before waiting for ranks that still train, in case an iterator is open."""
+        if self._current is not None:
+            self._current.leave()
+
+    def close(self, *, succeeded: bool) -> None:
+        if not succeeded and self._recent > 0:
+            say(
+                f"{self.settings.name()} has just changed rank {self.agreement.job.rank}'s batch "
+                f"size to {self._changed.own}; remove it if the script needs a fixed size, or "
+                f"limit the memory with {self.settings.name('max_batch_size')}"
+            )
+        self.leave()
+        self.agreement.close()
+        self.cleanup.close()
+        self._current, self._drawn_from = None, {}
+        BALANCED.sizes = None

@@ -1,0 +1,76 @@
+"""Recognize the script's collectives whose size or meaning may depend on the batch size."""
+
+from __future__ import annotations
+
+import enum
+
+import torch
+import torch.distributed as dist
+
+from ...util.callers import is_called_from
+from ..collective_calls import CollectiveCall, world_collectives
+from .agreement import Agreement
+
+_ALLOW_ANY_SIZE = (
+    "torch.nn.modules._functions",  # SyncBatchNorm
+    "torch.nn.parallel.",
+    "torch.distributed.algorithms.",
+)
+STREAK = 3
+"""The number of consecutive steps that make something a habit of the script."""
+
+
+class Phase(enum.Enum):
+    DRAWN = enum.auto()
+    FORWARD = enum.auto()
+    BACKWARD = enum.auto()
+    OTHER = enum.auto()
+
+
+class CollectiveWatch:
+    """Judges calls by the phase of the step. The owner sets `phase` and `batch_size`."""
+
+    def __init__(self, job: Agreement) -> None:
+        self._job, self.phase = job, Phase.OTHER
+        self.batch_size: int | None = None
+        """That of the latest training step, while its epoch lasts."""
+        self._checked = set[tuple[str, torch.Size]]()
+        self._counted = self._streak = 0
+
+    def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
+        self._counted += call.group is dist.group.WORLD
+        if self.phase is Phase.BACKWARD:  # These are DDP's, or mirror those of the forward pass.
+            return None
+        if not call.tensors or call.group.size() == 1:
+            return None
+        own = min(call.tensors, key=torch.numel)  # A gather's output holds all ranks' inputs.
+        is_object = own.dtype is torch.uint8 and own.dim() == 1  # Pickled, and padded as needed.
+        if is_object or is_called_from(_ALLOW_ANY_SIZE, through="torch.distributed."):
+            return None
+        problem = f"{call.operation} at {call.location} may depend on the batch size"
+        if own.numel() > 1 and self.phase is Phase.FORWARD:
+            return problem
+        if "gather" in call.method and own.dim():
+            return problem if self._follows_batch(call, own.shape) else None
+        is_count = call.method == "allreduce" and own.numel() == 1 and not own.is_floating_point()
+        # A loss that is divided by a count over all ranks is a sum, and is so from the first step.
+        if is_count and self.phase is not Phase.OTHER and not (is_summed or self._job.has_divided):
+            return f"{problem} (if the loss is divided by it, {self._job.settings.declare_sum})"
+        return None
+
+    def _follows_batch(self, call: CollectiveCall, shape: torch.Size) -> bool:
+        """Guess while batches are equal. Later, the ranks can compare their shapes."""
+        if not (self._job.has_divided and call.group.size() == self._job.job.size):
+            return bool(self.batch_size and shape.numel() > 1 and shape[0] % self.batch_size == 0)
+        if (call.location, shape) in self._checked:
+            return False
+        self._checked.add((call.location, shape))
+        return self._job.differs(f"shape/{len(self._checked)}", str(shape))
+
+    def restart_count(self) -> None:
+        self._counted = world_collectives()
+
+    def has_hidden_collectives(self) -> bool:
+        """Call this once per step, to find collectives that bypass Python."""
+        self._streak = self._streak + 1 if world_collectives() > self._counted else 0
+        return self._streak >= STREAK

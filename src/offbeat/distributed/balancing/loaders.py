@@ -1,0 +1,111 @@
+"""Put an `Epoch` between a `DataLoader` and its batch sampler, if the loader allows that."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+
+from ...util.torch_private import KEPT_ITERATOR
+from .settings import Balance
+
+
+def _batch_sampler(loader: DataLoader[Any]) -> Any:
+    """Return the batch sampler inside those with which Accelerate shards and skips batches."""
+    sampler: Any = loader.batch_sampler
+    while type(sampler).__module__ == "accelerate.data_loader":
+        sampler = sampler.batch_sampler
+    return sampler
+
+
+def batch_size_of(loader: DataLoader[Any]) -> int:
+    size: int = _batch_sampler(loader).batch_size
+    outer: Any = loader.batch_sampler
+    while hasattr(outer, "batch_sampler"):
+        size //= outer.num_processes if getattr(outer, "split_batches", False) else 1
+        outer = outer.batch_sampler
+    return size
+
+
+def has_state(loader: DataLoader[Any]) -> bool:
+    """Return whether the script can save the sampler's position, which reading ahead would move."""
+    return hasattr(getattr(_batch_sampler(loader), "sampler", None), "state_dict")
+
+
+def has_indices(loader: DataLoader[Any]) -> bool:
+    return loader.batch_sampler is not None and not isinstance(loader.dataset, IterableDataset)
+
+
+def problem_of(loader: DataLoader[Any], least: int, settings: Balance) -> str | None:
+    """Return why this loader's batches cannot be divided, if so."""
+    if isinstance(loader.dataset, IterableDataset):
+        return f"{type(loader.dataset).__name__} is an iterable dataset, which has no indices"
+    if loader.batch_sampler is None:
+        return "the loader has batch_size=None, so it does not form batches from samples"
+    if type(sampler := _batch_sampler(loader)) is not BatchSampler:
+        return f"the batch sampler {type(sampler).__name__} may group samples or vary in size"
+    if loader.num_workers and not getattr(loader, "in_order", True):
+        return "the loader has in_order=False, so a batch's weight is unknown"
+    if (size := batch_size_of(loader)) <= least:
+        return f"a batch size of {size} is too small to divide"
+    if (most := settings.max_batch_size) is not None and most <= size:
+        return f"{settings.name('max_batch_size')} is {most}, and each rank has {size} already"
+    return None
+
+
+class EpochSampler:
+    """A batch sampler that passes each of another one's iterators through `begin`."""
+
+    def __init__(self, sampler: Any, begin: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
+        self._sampler, self._begin = sampler, begin
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._begin(iter(self._sampler))
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+
+def iterate(
+    original: Callable[..., Any], loader: DataLoader[Any], sampler: EpochSampler, is_new: bool
+) -> Any:
+    """Return the loader's iterator with another batch sampler, which a loader does not let us set.
+
+    Args:
+        is_new: Whether persistent workers, if the loader has any, were started without `sampler`.
+    """
+    own = copy.copy(loader)
+    vars(own).update({"batch_sampler": sampler} | ({KEPT_ITERATOR.name: None} if is_new else {}))
+    iterator = original(own)
+    setattr(loader, KEPT_ITERATOR.name, KEPT_ITERATOR.of(own))
+    return iterator
+
+
+class WatchedIterator(Iterator[Any]):
+    """Reports each draw, with whether the epoch has ended, and when the script drops it."""
+
+    def __init__(
+        self, iterator: Any, on_draw: Callable[[bool], None], on_drop: Callable[[], None]
+    ) -> None:
+        self._iterator, self._on_draw, self._on_drop = iterator, on_draw, on_drop
+
+    def __next__(self) -> Any:
+        has_ended = False
+        try:
+            return next(self._iterator)
+        except StopIteration:
+            has_ended = True
+            raise
+        finally:
+            self._on_draw(has_ended)
+
+    def __len__(self) -> int:
+        return len(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_iterator"), name)
+
+    def __del__(self) -> None:
+        self._on_drop()

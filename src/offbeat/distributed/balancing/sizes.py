@@ -1,0 +1,102 @@
+"""Decide on batch sizes. These are pure functions, so all ranks reach the same decision."""
+
+from __future__ import annotations
+
+import functools
+import math
+import statistics
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from ...util.apportion import apportion
+
+MIN_STEPS, MAX_STEPS = 4, 32
+"""The numbers of recent steps from which a rank's speed is estimated."""
+MIN_SECONDS = 0.002
+"""The least saving per step that justifies other sizes."""
+SAME = 1.1
+"""Speeds or times count as equal within this factor."""
+
+
+@dataclass(frozen=True)
+class Timing:
+    """The median of a rank's seconds per batch, with a confidence interval."""
+
+    low: float
+    median: float
+    high: float
+    steps: int
+
+    @classmethod
+    def of(cls, seconds: Collection[float]) -> Timing | None:
+        """The median ignores random stalls, validation and compilation."""
+        if (count := len(seconds)) < MIN_STEPS:
+            return None
+        ordered, outside = sorted(seconds), int(count / 2 - 0.65 * math.sqrt(count))
+        return cls(ordered[outside], ordered[count // 2], ordered[-1 - outside], count)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What the ranks have agreed on.
+
+    Args:
+        speeds: The proportions in which batches are divided, or None to keep them equal.
+        equal_seconds: The slowest rank's time with equal batches, until other sizes have surely
+            changed it.
+        reads_ahead: False if the sampler of any rank must not be read before a batch is due.
+        exchanges: The number of complete exchanges so far.
+    """
+
+    speeds: tuple[float, ...] | None = None
+    equal_seconds: float | None = None
+    reads_ahead: bool = True
+    exchanges: int = 0
+
+
+class CannotBalance(Exception):
+    """The message completes "batches stay equal, because ..."."""
+
+
+@functools.lru_cache(16)
+def divide(batch_size: int, speeds: tuple[float, ...], least: int, most: int | None) -> list[int]:
+    """Return each rank's size, for a step in which each would have had `batch_size` samples."""
+    if not least < batch_size < (most or math.inf):
+        return [batch_size] * len(speeds)
+    return apportion(batch_size * len(speeds), speeds, least, most or math.inf)
+
+
+def revised(
+    plan: Plan, timings: Sequence[Timing], batch_size: int, least: int, most: int | None
+) -> Plan:
+    """Return the plan with new speeds, if those surely save enough time.
+
+    Raises:
+        CannotBalance: If the slowest rank is as slow as it was with equal batches.
+    """
+    sizes = divide(batch_size, plan.speeds or (1.0,) * len(timings), least, most)
+    slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
+    if plan.equal_seconds is not None:
+        low, high = (s / plan.equal_seconds for s in (timings[slowest].low, timings[slowest].high))
+        if low > 1 / SAME and high < SAME and sizes[slowest] <= 0.75 * batch_size:
+            raise CannotBalance(
+                f"rank {slowest} is as slow with {sizes[slowest]} samples as with {batch_size}; "
+                "an asynchronous method with shared batches would not wait for it"
+            )
+        if high <= 1 / SAME or low >= SAME:
+            plan = replace(plan, equal_seconds=None)
+    measured = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
+    usual = statistics.median_high(measured)  # Small differences from it are noise.
+    speeds = tuple(usual if 1 / SAME < speed / usual < SAME else speed for speed in measured)
+    wanted = divide(batch_size, speeds, least, most)
+    now = max(timing.low for timing in timings)
+    then = max(t.high * new / old for t, new, old in zip(timings, wanted, sizes, strict=True))
+    # Each new size may cause a compilation, so a small gain needs many steps as evidence.
+    steps = min(timing.steps for timing in timings)
+    gain = 0.2 if steps < MAX_STEPS // 2 else 0.04 if plan.speeds and steps == MAX_STEPS else 0.1
+    if now - then < max(gain * now, MIN_SECONDS):
+        return plan
+    if len(set(wanted)) == 1:
+        return replace(plan, speeds=None, equal_seconds=None)
+    before = timings[slowest].median if plan.speeds is None else plan.equal_seconds
+    return replace(plan, speeds=speeds, equal_seconds=before)

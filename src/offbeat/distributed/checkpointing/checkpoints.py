@@ -1,0 +1,446 @@
+"""Save and load the training state of one rank inside a `distribute` block."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ...core.messages import message
+from ...core.node import Node
+from ...encoding import encode
+from ...runtime.engine.scheduler import Scheduler
+from ...util.errors import RunError
+from ...util.notices import say
+from ..model.dtensors import local
+from ..model.guard import Guard
+from ..model.trained_parameters import EMBEDDED, TrainedParameters, hyperparameters, settings_of
+from ..protocol.channel import RankGone
+from ..protocol.rank_host import RankHost
+from ..protocol.saves import Part, Saves, Vote
+from ..protocol.transfer import broadcast
+from ..state_dict import all_have_parts, as_bytes, exact_part, header, own_part, require_loadable
+from ..step.gradients import UserGradients
+from ..step.hyperparameters import Hyperparameters
+from ..step.nodes import LoopNode, applies_mean_gradient
+from ..step.own_optimizer import has_standard_state
+from . import dcp, outer_state
+from .continuation import checksum_of_values
+from .optimizer_state import (
+    OptimizerStates,
+    StateRequest,
+    StateService,
+    load_states,
+    receive_checkpoint,
+    send_checkpoint,
+)
+from .portable import (
+    CUSTOM,
+    METHOD_STATE,
+    Portable,
+    as_optimizer,
+    embed,
+    standard_state_dict,
+    with_optimizer,
+)
+from .remains import Remains, report_missing
+
+_LOAD = "load_state_dict()"
+STATELESS_RANK = "offbeat_follower"
+"""Marks the state dict of a rank whose worker keeps its state on another rank."""
+
+
+@message
+class LoadError:
+    text: Tensor  # (n,) uint8: why the sender cannot load its state dict; empty if it can
+
+
+@dataclass(kw_only=True)
+class Checkpoints:
+    """Implements `state_dict` and `load_state_dict` of a `DistributedOptimizer`."""
+
+    local: RankHost
+    trained: TrainedParameters
+    optimizer: Optimizer
+    """The wrapped optimizer."""
+    guard: Guard
+    settings: Hyperparameters
+    gradients: UserGradients
+    is_recorded: bool
+    new_nodes: Callable[[], list[Node]]
+    """Creates this rank's nodes from the module and the wrapped optimizer."""
+    restart: Callable[[], None]
+    """Starts replaced nodes and loads the worker's parameters into the module."""
+    ending_on_error: Callable[..., AbstractContextManager[None]]
+    """Ends training on this rank if its block raises `RunError`."""
+
+    def __post_init__(self) -> None:
+        self._channel, self._host = self.local.channel, self.local.host
+        self._method = self._host.scheduler.method
+        self._shard = self.trained.shard
+        self._states = StateService(self._channel, self.local.await_step)
+        self.stepping = self._saves = Saves(
+            self._channel, self.local.quiescence, self.local.checkpointer, self.local.await_step
+        )
+        """The context in which to take a step."""
+        self.collective = self._saves.collective
+        """Returns the context in which to communicate in a call that all ranks make."""
+
+    def start(self) -> None:
+        """Begin to answer other ranks, once the worker has requested its first gradient."""
+        self._channel.subscribe(Vote, self._saves.on_vote)
+        self._channel.subscribe(StateRequest, self._states.on_request)
+
+    def close(self) -> None:
+        """Release the last snapshot and remove all hooks from the module."""
+        self._saves.forget()
+
+    @property
+    def _worker(self) -> LoopNode:
+        return cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
+
+    # Saving
+
+    def live_state(self) -> Mapping[Tensor, Any]:
+        """Return the state of this rank's inner optimizers, by parameter."""
+        named = self.trained.named
+        state = defaultdict[Tensor, Any](dict)
+        if dcp.is_calling():
+            # DCP reads only the keys, and would step an optimizer whose state is empty.
+            state.update({p: dict.fromkeys(self._state_keys[name]) for name, p in named})
+            return state
+        if self._worker.own is not None:
+            return self.optimizer.state
+        found = OptimizerStates()
+        with self._host.lock:
+            for node in self._host.scheduler.nodes.values():
+                if node._optimizer is not None and node._optimizer.has_stepped:
+                    found.states |= node._optimizer.remembered_by_name()
+        state.update(self.optimizer.state)
+        state.update(as_optimizer(self.optimizer, named, found).state)
+        return state
+
+    @cached_property
+    def _state_keys(self) -> dict[str, list[str]]:
+        keys = {name: list(state) for name, state in dcp.initial_states(self._worker).items()}
+        if outer_state.has_outer_state(self._method):
+            keys[self.trained.named[0][0]].append(f"{METHOD_STATE}_{self._shard}")
+        return keys
+
+    def save(self, steps: int, *, exact: bool | None, in_consensus: bool) -> dict[str, Any]:
+        """Return the state dict of a loop that has called `step()` `steps` times."""
+        if len(self.optimizer.param_groups) != len(self.settings.current):
+            raise ValueError(
+                "state_dict() was called before the first step with a new parameter group; call "
+                "add_param_group() on the optimizer that distribute() returned"
+            )
+        with self.ending_on_error(tolerates_failure=True):
+            if dcp.is_calling():
+                return self._save_for_dcp()
+            saved, part = self._header(steps), self._saves.require() if exact else None
+            if exact is None:
+                with suppress(RankGone):  # A portable state dict needs no other rank.
+                    part = self._saves.attempt()
+            if part is not None:
+                part = part if in_consensus else self._with_writes(part)
+                scaled_steps = self.gradients.scaled_steps
+                saved |= exact_part(part, self.settings.current, self.optimizer, scaled_steps)
+            if exact:
+                return saved
+            standard = standard_state_dict(self._gather(self._channel.rank))
+        if part is None:
+            saved["outer"] = self._outer_state()
+        parameters = {"parameters": self._module_parameters()} if not part or in_consensus else {}
+        result = self._with_optimizer(saved | parameters, standard)
+        if applies_mean_gradient(self._method):
+            return result
+        return embed(result, saved, self.trained.named)
+
+    def remains(self, steps: int) -> Remains:
+        """Return what a state dict needs once the optimizer has its state back."""
+        saved = self._header(steps) | {"outer": {}}
+        with suppress(RuntimeError):  # The device may have failed, or be out of memory.
+            saved["outer"] = self._outer_state()
+        servers = self._host.placement[self._channel.size :]
+        missing = [rank for rank in servers if rank != self._channel.rank]
+        embeds = not applies_mean_gradient(self._method)
+        return Remains(saved, self.trained, self.optimizer, embeds=embeds, missing=missing)
+
+    def _header(self, steps: int) -> dict[str, Any]:
+        saved = header(self._channel, self.optimizer, self._shard)
+        # "steps" omits skipped steps, and restarts after a resume that is not exact.
+        return saved if saved["steps"] == steps else saved | {"completed_steps": steps}
+
+    def _with_optimizer(self, saved: dict[str, Any], standard: dict[str, Any]) -> dict[str, Any]:
+        own = self._worker.own
+        return with_optimizer(saved, standard, None if own is None else own.custom_state())
+
+    def _with_writes(self, part: Part) -> Part:
+        """Update a snapshot with the loop's changes to the model and optimizer."""
+        own, rank, layout = self._worker.own, self._channel.rank, self.trained.layout
+        if own is None or (self.trained.binding.is_direct and not self._saves.was_cached):
+            return part
+        state = self.local.checkpointer.read(part.nodes[rank])
+        x = layout.flatten(list(state.parameters.values()))
+        self.trained.binding.add_writes(x)
+        parameters = dict(zip(layout.names, layout.views(x), strict=True))
+        state = replace(state, parameters=parameters, optimizer=own.capture())
+        return Part(part.save, part.nodes | {rank: encode(state)})
+
+    def _save_for_dcp(self) -> dict[str, Any]:
+        named, source = self.trained.named, self._channel.rank
+        if not self._method.replicated:
+            source = 0
+            if self._method.synchronous and self.local.checkpointer.is_supported:
+                self._saves.attempt()  # Waits until rank 0 has reached this step.
+        gathered = self._gather(source)
+        if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
+            initial = dcp.initial_states(self._worker)
+            copies = {name: _cloned(initial[name]) for name, _ in missing}
+            load_states(gathered, missing, OptimizerStates(copies))
+        if outer := self._outer_state():
+            gathered.state[named[0][1]][f"{METHOD_STATE}_{self._shard}"] = outer
+        return standard_state_dict(gathered)
+
+    def _gather(self, worker: int) -> Optimizer:
+        """Return a copy of the optimizer state of one worker and all servers that remain."""
+        found, missing = self._states.fetch(worker, of_servers=False), list[int]()
+        for rank in self._host.placement[self._channel.size :]:
+            try:
+                found.add(self._states.fetch(rank, of_servers=True))
+            except RunError:
+                if not self._host.router.departed:
+                    raise
+                missing.append(rank)
+        report_missing(missing)
+        gathered = as_optimizer(self.optimizer, self.trained.named, found)
+        trained = {parameter for _, parameter in self.trained.named}
+        for group in self.optimizer.param_groups:
+            for parameter in group["params"]:
+                has_stepped = found.groups and parameter in trained
+                if not has_stepped and (state := self.optimizer.state.get(parameter)):
+                    gathered.state[parameter] = _cloned(state)
+        return gathered
+
+    def _module_parameters(self) -> dict[str, Tensor]:
+        return {name: local(parameter).clone() for name, parameter in self.trained.named}
+
+    def _outer_state(self) -> dict[str, Tensor]:
+        if not outer_state.has_outer_state(self._method):
+            return {}
+        with self._host.lock:
+            return outer_state.of_node(self._worker)
+
+    # Loading
+
+    def take_loaded(self) -> dict[str, Any] | None:
+        """Remove the method state that loading a state dict has left in the plain optimizer."""
+        return self.optimizer.param_groups[0].pop(EMBEDDED, None)
+
+    def agree_on_loaded(self, embedded: dict[str, Any] | None) -> dict[str, Any] | None:
+        """Return the state dict to load if rank 0's embedded state applies. All ranks call this."""
+        if embedded is not None and embedded.get("method") != type(self._method).__qualname__:
+            embedded = None  # Ignore another method's state, so that users can switch methods.
+        applies = torch.tensor([embedded is not None])
+        if embedded is not None and self._channel.rank == 0:
+            if self.is_recorded:
+                applies[0] = False
+                say("the loaded method state is ignored, because this job is recorded")
+            elif embedded.get("checksum") != checksum_of_values(self.trained.named):
+                applies[0] = False
+                say(
+                    "the loaded method state is ignored, because the model's parameters are not "
+                    "those that were saved with it; to keep it, call load_state_dict() on the "
+                    "optimizer that distribute() returns"
+                )
+        broadcast(self._channel, 0, [applies], "rank 0's loaded state")
+        if not applies:
+            return None
+        # The script may have changed hyperparameters since it loaded them.
+        saved = {} if embedded is None else embedded | {"changed": settings_of(self.optimizer)}
+        if "nodes" not in saved:
+            saved.pop("changed", None)
+        saved["parameters"] = self._module_parameters()
+        return self._with_optimizer(saved, standard_state_dict(self.optimizer))
+
+    def load(self, state_dict: Mapping[str, Any]) -> None:
+        self._load(state_dict, keeps_weights=False)
+        self._accept_weights(state_dict)
+
+    def check_on_all_ranks(self, state_dict: Mapping[str, Any]) -> None:
+        """Raise ValueError on all ranks if any cannot load its state dict. This is a collective."""
+        own = b""
+        try:
+            self._restored(state_dict)
+        except ValueError as error:
+            own = str(error).encode()
+        error_text = LoadError(torch.tensor(list(own), dtype=torch.uint8))
+        others = self._channel.exchange(error_text, _LOAD).values()
+        if text := own or max((bytes(received.text.tolist()) for received in others), default=b""):
+            raise ValueError(text.decode())
+
+    def _restored(self, state_dict: Mapping[str, Any], *, exact: bool = True) -> Scheduler | None:
+        """Check a state dict on this rank alone, and return its nodes if it has this rank's."""
+        if self.is_recorded:
+            raise ValueError("a recorded job cannot be resumed; call distribute() without record")
+        if not self._custom(state_dict) or "offbeat" in state_dict:
+            require_loadable(state_dict, self._channel, self.optimizer, self._shard)
+        part = own_part(state_dict, self._channel) if exact else None
+        return None if part is None else self.local.checkpointer.restored(self.new_nodes(), part)
+
+    def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
+        """With `keeps_weights`, the module's parameters take precedence over the saved ones."""
+        checkpointer, paused = self.local.checkpointer, self.local.quiescence.paused
+        restored = self._restored(state_dict, exact=not keeps_weights)
+        with self.collective():
+            with self.ending_on_error():
+                is_exact = all_have_parts(self._channel, state_dict, has_part=restored is not None)
+            if is_exact and restored is not None:
+                with self.ending_on_error(), paused(_LOAD):
+                    groups = self.optimizer.param_groups
+                    for group, saved in zip(groups, state_dict["param_groups"], strict=True):
+                        group.update(hyperparameters(saved))
+                    checkpointer.replace(restored)
+                    self._restore_settings(state_dict["changed"])
+                self.gradients.scaled_steps = state_dict["scaled_steps"]
+                self.restart()
+            else:
+                del restored
+                with self.ending_on_error():
+                    self._load_portable(self._broadcast(state_dict, keeps_weights=keeps_weights))
+
+    def _restore_settings(self, changed: list[Mapping[str, Any]]) -> None:
+        """Apply what a scheduler changed between the last step and the save."""
+        if (own := self._worker.own) is not None:
+            own.commit(with_settings=True)
+            for group, values in zip(self.optimizer.param_groups, changed, strict=True):
+                # Skip boolean flags, which describe the saved worker's parameters; see `modes`.
+                group.update({k: v for k, v in values.items() if type(v) is not bool})
+            changed = [{} for _ in changed]
+        self.settings.restore(changed)
+
+    def _custom(self, saved: Any) -> dict[str, Any]:
+        """Return the part of a state dict that only the user's optimizer can read, if any."""
+        if self._worker.own is None or not isinstance(saved, Mapping):
+            return {}
+        found = dict[str, Any](saved)
+        if "offbeat" in found:
+            return found.get(CUSTOM, {})
+        is_custom = self.trained.mesh is None and not has_standard_state(self.optimizer)
+        return found if is_custom and not dcp.is_calling() else {}
+
+    def _broadcast(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
+        """Return the portable state in rank 0's state dict, or raise ValueError on all ranks."""
+        if self._channel.rank != 0:
+            return receive_checkpoint(self._channel, 0, f"rank 0's state in {_LOAD}")
+
+        def read() -> Portable:
+            portable = self._read(saved)
+            if keeps_weights or not portable.parameters:
+                portable.parameters = self._module_parameters()
+            portable.fit(self.trained.named, self._outer_state())
+            return portable
+
+        portable = send_checkpoint(self._channel, self._channel.others, read)
+        if "offbeat" in saved and self._channel.size > 1 and not self._method.replicated:
+            say(
+                "all ranks resume from rank 0's state dict; an exact resume needs each rank's own "
+                "state dict from the same step and world size"
+            )
+        return portable
+
+    def _read(self, saved: Mapping[str, Any]) -> Portable:
+        if STATELESS_RANK in saved:
+            raise ValueError(
+                "this state dict is empty, because only the first rank of a worker holds its "
+                "state; load one that was saved where optimizer.local_rank is 0"
+            )
+        portable = Portable(outer=dict(saved.get("outer", {})), custom=dict(self._custom(saved)))
+        if not portable.custom:
+            portable.read_standard(saved, self.optimizer, self.trained.named)
+        if "nodes" in saved:
+            read = self.local.checkpointer.read
+            states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
+            portable.read_worker(states[0], self._method)
+            if "params" not in saved["param_groups"][0]:
+                if len(states) != 1 + self._method.server_count:
+                    raise ValueError(
+                        "the state dict lacks the optimizer state of servers on other ranks; load "
+                        f"each rank's own state dict at world size {saved['world_size']}, then "
+                        "save again with state_dict(exact=False)"
+                    )
+                portable.fit(self.trained.named, self._outer_state())
+                portable.read_optimizers(states, self.new_nodes())
+        portable.parameters = dict(saved.get("parameters", portable.parameters))
+        return portable
+
+    def _load_portable(self, portable: Portable) -> None:
+        """Start the method again from the same state on all ranks."""
+        checkpointer = self.local.checkpointer
+        with self.local.quiescence.paused(_LOAD):
+            self._load_optimizer(portable)
+            nodes = self.new_nodes()
+            for node in nodes:
+                node.round = int(portable.outer.get(outer_state.ROUND, 0))
+                views = node.layout.views(node.parameters)
+                for name, view in zip(node.layout.names, views, strict=True):
+                    view.copy_(portable.parameters[name])
+            checkpointer.replace(checkpointer.restored(nodes, {}))
+            self.settings.restore([{} for _ in self.optimizer.param_groups])
+        self.restart()
+        if portable.outer:
+            with self._host.lock:
+                outer_state.restore(self._worker, portable.outer)
+
+    def _load_optimizer(self, portable: Portable) -> None:
+        if portable.custom:
+            with self.guard:
+                self.optimizer.load_state_dict(copy.deepcopy(portable.custom))
+            return
+        for position, settings in portable.groups.items():
+            self.optimizer.param_groups[position].update(settings)
+        for parameter in self.trained.parameters:
+            self.optimizer.state.pop(parameter, None)
+        load_states(self.optimizer, self.trained.named, OptimizerStates(portable.states))
+
+    def _accept_weights(self, saved: Mapping[str, Any]) -> None:
+        """Allow `model.load_state_dict` until the next step. DCP loads the model last."""
+        model, before = self.trained.module, dict[str, Tensor]()
+        pending, replaced = dict(saved), False
+
+        def remember(module: nn.Module, *_: object) -> None:
+            if module is model:  # Copies of a module inherit its hooks.
+                before.update(self._module_parameters())
+
+        def reload(module: nn.Module, *_: object) -> None:
+            nonlocal replaced
+            if module is not model:
+                return
+            replaced |= not all(local(p).equal(before[name]) for name, p in self.trained.named)
+            self._saves.on_move = None  # Keep the hooks: torch is iterating over them.
+            try:
+                self._load(pending, keeps_weights=replaced)
+            finally:
+                self._saves.on_move = hooks.close
+
+        hooks = ExitStack()
+        hooks.enter_context(model.register_load_state_dict_pre_hook(remember))
+        hooks.enter_context(model.register_load_state_dict_post_hook(reload))
+        hooks.callback(pending.clear)
+        hooks.callback(before.clear)
+        self._saves.on_move = hooks.close
+
+
+def _cloned(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {
+        key: value.detach().clone() if isinstance(value, Tensor) else copy.deepcopy(value)
+        for key, value in state.items()
+    }

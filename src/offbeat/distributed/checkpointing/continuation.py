@@ -1,0 +1,165 @@
+"""Carry the method's state from one `distribute` block to the next with the same optimizer."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...core.messages import codec_of
+from ...core.node import Node
+from ...runtime.engine.node_state import NodeState, restore, state_of
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...tensors.parameters import Layout
+from ...util.errors import CaptureError, RunError
+from ...util.notices import say
+from ..model.dtensors import local as local_tensor
+from ..model.inner_optimizer import members
+from ..model.trained_parameters import TrainedParameters
+from ..protocol.rank_host import RankHost
+from ..protocol.rounds import Sent, renumber
+from ..startup import JobSettings
+from ..step.nodes import applies_mean_gradient
+
+_ATTRIBUTE = "_offbeat_continuation"
+"""Stored on the user's optimizer, which omits it from copies and state dicts."""
+
+
+@dataclass(kw_only=True)
+class Continuation:
+    """The state of this rank's nodes at the end of a block."""
+
+    settings: JobSettings
+    block: str
+    """Identifies the block. The same on all ranks."""
+    states: dict[int, NodeState] | str
+    """The state of each node, or the reason why it could not be captured."""
+    checksum: int
+    """The checksum of the consensus model that the block left in the module."""
+    elapsed: int
+
+    @staticmethod
+    def take(optimizer: Optimizer, settings: JobSettings) -> Continuation | None:
+        """Remove the previous block's state from the optimizer; return it if the method matches."""
+        found: Continuation | None = vars(members(optimizer)[0]).pop(_ATTRIBUTE, None)
+        return found if found is not None and found.settings.method == settings.method else None
+
+    def keep(self, optimizer: Optimizer) -> None:
+        vars(members(optimizer)[0])[_ATTRIBUTE] = self
+
+    def resume(self, local: RankHost) -> None:
+        """Load the state into nodes that have not started."""
+        assert not isinstance(self.states, str)
+        scheduler = local.host.scheduler
+        with local.host.lock:
+            for rank, state in self.states.items():
+                restore(scheduler, state)
+                renumber(scheduler.mailboxes[rank], rank, local.host.records.received)
+
+    def transfer_momentum(self, node: Node) -> None:
+        """Copy the outer momentum, by name, to a worker that started from other parameters."""
+        assert not isinstance(self.states, str)
+        state, layout = self.states[node.rank], self.settings.layout
+        for name in state.outer.keys() & node._outer.keys():
+            outer, (buffers,) = node._outer[name], state.outer[name].optimizer.buffers
+            if buffers and (saved := buffers.get("momentum_buffer")) is not None:
+                momentum = torch.zeros_like(outer.parameters)
+                _transfer(saved, layout, momentum, node.layout)
+                outer._optimizer.remember([{"momentum_buffer": momentum}])
+        for held in state.states:
+            old, new = (getattr(s, "momentum", None) for s in (held, node.states.get(type(held))))
+            if isinstance(old, Tensor) and isinstance(new, Tensor):
+                _transfer(old, layout, new, node.layout)
+
+
+def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> None:
+    if old_layout == layout:
+        new.copy_(old)
+    elif (len(old), len(new)) == (old_layout.size, layout.size):
+        saved = dict(zip(old_layout.names, old_layout.views(old), strict=True))
+        for name, view in zip(layout.names, layout.views(new), strict=True):
+            if name in saved and saved[name].shape == view.shape:
+                view.copy_(saved[name])
+
+
+def checksum(trained: TrainedParameters) -> int:
+    kind = f"{trained.dtype} {trained.device}"
+    return checksum_of_values(trained.named, zlib.crc32(kind.encode()))
+
+
+def checksum_of_values(named: Iterable[tuple[str, Tensor]], value: int = 0) -> int:
+    for _, parameter in named:
+        if (tensor := local_tensor(parameter)).numel():
+            value = zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data, value)
+    return value
+
+
+def agree(
+    job: Rendezvous,
+    previous: Continuation | None,
+    settings: JobSettings,
+    trained: TrainedParameters,
+    *,
+    synchronous: bool,
+    is_recorded: bool,
+) -> tuple[Continuation | None, bool]:
+    """Return the state to continue from and whether all of it applies. This is a collective."""
+    own = ":"
+    states = {} if previous is None else previous.states
+    if isinstance(states, str):
+        say(f"rank {job.rank} could not keep the state of the previous block: {states}")
+    elif previous is not None and job.rank in states and not is_recorded:
+        own = f"{previous.block}:"
+        same = (previous.settings.layout, previous.settings.seed) == (
+            settings.layout,
+            settings.seed,
+        )
+        if same and previous.checksum == checksum(trained):
+            own += str(states[job.rank].round if synchronous else 0)
+    found = set(job.exchange("previous block", own).values())
+    is_usable = own != ":" and len({text.partition(":")[0] for text in found}) == 1
+    is_exact = len(found) == 1 and not own.endswith(":")
+    if previous is not None and not is_exact and job.rank == 0:
+        reason = "the parameters, seed or step counts differ, so only outer momentum is kept"
+        if not is_usable:
+            reason = "this block is recorded" if is_recorded else "not all ranks have its state"
+        say(f"{settings.method} restarts instead of continuing the previous block: {reason}")
+    return (previous if is_usable else None), is_exact
+
+
+def final_states(local: RankHost) -> dict[int, NodeState] | str | None:
+    """Return this rank's node states after all loops have ended. This is a collective.
+
+    The result is None if the method has no state to carry over. If the state cannot be captured,
+    the result is an error message, which is reported only if another block follows.
+    """
+    method = local.host.scheduler.method
+    # Under `keeps_pace`, the method's state only orders the steps within one block.
+    if method.keeps_pace or applies_mean_gradient(method):
+        return None
+    try:
+        return dict(_rewound_states(local))
+    except (RunError, CaptureError) as error:
+        return str(error)
+
+
+def _rewound_states(local: RankHost) -> Iterator[tuple[int, NodeState]]:
+    channel, scheduler = local.channel, local.host.scheduler
+    sent = {channel.rank: Sent(torch.empty(0, 3, dtype=torch.int64))}
+    if local.checkpointer.is_in_round:
+        try:
+            sent[channel.rank] = local.checkpointer.sent_before_request()
+        finally:  # The other ranks wait for this message.
+            channel.send_to_others(sent[channel.rank])
+        for rank in channel.all_others:
+            sent[rank] = channel.receive(Sent, rank, f"rank {rank}'s last round")
+    for rank in scheduler.nodes:
+        with local.host.lock, local.checkpointer.rewound(rank, sent):
+            # The user's optimizer carries the inner optimizer's state.
+            state = state_of(scheduler, rank, with_optimizer=False)
+            unread = tuple((s, n, codec_of(type(m)).copy(m)) for s, n, m in state.unread)
+        yield rank, replace(state, departed=(), unread=unread)

@@ -1,0 +1,85 @@
+"""The state of a local-update method that remains valid at another world size.
+
+It consists of the round number, the outer parameters and the outer momentum. It is stored as a flat
+dict of tensors with fixed shapes, which `torch.distributed.checkpoint` can load in place.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import methods
+from ...core.method import Method
+from ...core.node import Node
+from ...runtime.engine.node_state import NodeState
+from ...tensors.flat_optimizer import OuterOptimizer
+from ...util.callers import OWN_OPTIMIZERS, marked
+
+ROUND = "round"
+
+
+def has_outer_state(method: Method) -> bool:
+    is_local = method.outer_steps or method.family == "local updates"
+    return is_local and method.synchronous and not method.server_count
+
+
+def of_node(worker: Node) -> dict[str, Tensor]:
+    """Return a copy of a running worker's outer state."""
+    outers = {name: (outer.parameters, _buffers(outer)) for name, outer in worker._outer.items()}
+    found = _flatten(worker.round, worker.states.values(), outers)
+    return {key: value.detach().clone() for key, value in found.items()}
+
+
+def of_saved(worker: NodeState) -> dict[str, Tensor]:
+    outers = {
+        name: (outer.vector, outer.optimizer.buffers[0] or {})
+        for name, outer in worker.outer.items()
+    }
+    return _flatten(worker.round, worker.states, outers)
+
+
+def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
+    """Overwrite the outer state that a new worker has created before its first gradient."""
+    outers = {name: (outer.parameters, _buffers(outer)) for name, outer in worker._outer.items()}
+    for key, tensor in _flatten(worker.round, worker.states.values(), outers).items():
+        if key in saved:
+            tensor.copy_(saved[key])
+    for name, (_, buffers) in outers.items():
+        worker._outer[name]._optimizer.remember([buffers or None])
+
+
+def _flatten(
+    round: int, states: Iterable[Any], outers: Mapping[str, tuple[Tensor, Mapping[str, Any]]]
+) -> dict[str, Tensor]:
+    kinds = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
+    tables = {type(held).__name__: vars(held) for held in states if isinstance(held, kinds)}
+    tables |= {name: {"parameters": x, **buffers} for name, (x, buffers) in outers.items()}
+    return {ROUND: torch.tensor(round)} | {
+        f"{name}/{key}": value
+        for name, table in tables.items()
+        for key, value in table.items()
+        if isinstance(value, Tensor)
+    }
+
+
+def _buffers(outer: OuterOptimizer) -> dict[str, Any]:
+    """Return an outer optimizer's buffers, or their initial values before its first step."""
+    if buffers := outer._optimizer.remembered()[0]:
+        return buffers
+    with marked(OWN_OPTIMIZERS):
+        scratch = copy.deepcopy(outer._optimizer.inner)
+    (parameter,) = scratch.param_groups[0]["params"]
+    parameter.data.zero_()
+    parameter.grad = torch.zeros_like(parameter)
+    scratch.step()
+    return before_first_step(scratch.state[parameter])
+
+
+def before_first_step(state: dict[str, Any]) -> dict[str, Any]:
+    """Reset the step count of optimizer state that was initialized by a step on zeros."""
+    return state | {"step": state["step"] * 0} if "step" in state else state

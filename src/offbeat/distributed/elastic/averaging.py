@@ -1,0 +1,59 @@
+"""`sync_gradients` for a job with `min_workers`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from ...collectives.elastic.worker import MOST_DROPS
+from ...runtime.host.devices import without_autocast
+from ...tensors.missing import MISSING, missing_tensors
+from ...util.errors import Diverged
+from ...util.notices import say
+from ..step.averaging import GradientAverager
+from ..step.discarded import all_finite
+
+
+class ElasticAverager(GradientAverager):
+    """Averages all gradients in one reduction after backward, so that it commits atomically."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._reducer = None
+        self.is_scaled = False
+        """Whether a GradScaler is in use, which has to see the overflows of all ranks."""
+        self._drops = 0
+
+    def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        channel, host, layout = self._channel, self._channel.host, self._trained.layout
+        node = host.scheduler.nodes[channel.rank]
+        values = self._contribution(layout.flatten(tensors))
+
+        async def average() -> None:
+            mean = await node.reduce(
+                partial(node._mean, values), node._next_tag(node.workers, None)
+            )
+            for tensor, view in zip(tensors, layout.views(mean), strict=True):
+                tensor.copy_(view)
+            host.changed.notify_all()
+
+        with without_autocast(self._trained.device), host.lock:
+            task = host.start(node, "gradient averaging", average())
+            host.drain()
+        channel.wait(lambda: task.outcome, "the mean gradient")
+        return missing_tensors(tensors)
+
+    def _contribution(self, gradient: Tensor) -> Tensor:
+        """Drop a non-finite gradient. It has not been applied, so the worker's state is intact."""
+        if self.is_scaled or all_finite([gradient]):
+            self._drops = 0
+            return gradient
+        self._drops += 1
+        text = f"rank {self._channel.rank} has a non-finite gradient"
+        if self._drops == MOST_DROPS:
+            raise Diverged(f"{text} in {MOST_DROPS} steps in a row; check its data and hardware")
+        say(f"{text}, which is dropped")
+        return gradient.fill_(MISSING)

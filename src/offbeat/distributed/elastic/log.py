@@ -1,0 +1,182 @@
+"""A totally ordered log in a c10d store.
+
+entry/N      written once with `claim`, so a writer that dies leaves no gap
+floor        the first entry that has not been deleted
+snapshot/N   the `Job` before entry N
+"""
+
+from __future__ import annotations
+
+import json
+import queue
+import threading
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+from torch.distributed import Store
+
+from ...encoding import decode, encode
+from ...runtime.rendezvous.store import claim, discard, follow
+from ...util.errors import RunError
+from .job import Effect, Entry, Job
+
+SNAPSHOT_INTERVAL = 512
+"""Entries between two snapshots."""
+MISSED_HEARTBEATS = 30
+"""A process is removed after this many heartbeat intervals without an entry."""
+
+
+class JobLog:
+    """Appends this process's events, and applies the entries of all processes to `job`.
+
+    Args:
+        connect: Opens a connection to the store.
+        job: The state before the first entry.
+        token: Identifies this incarnation of the worker.
+        lock: Held while `job` changes.
+        heartbeat: Seconds between heartbeats.
+        on_effects: Called under the lock after each entry since the registration.
+        on_error: Called if the log can no longer be used.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Store],
+        job: Job,
+        rank: int,
+        *,
+        shard: int,
+        token: str,
+        lock: threading.RLock,
+        heartbeat: float,
+        on_effects: Callable[[list[Effect]], None],
+        on_error: Callable[[Exception], None],
+    ) -> None:
+        self.job, self.token, self._shard = job, token, shard
+        self._connect, self._rank, self._lock, self._heartbeat = connect, rank, lock, heartbeat
+        self._on_effects, self._on_error = on_effects, on_error
+        self._events = queue.SimpleQueue[list[Any]]()
+        self._missed: dict[tuple[str, int], int] = {}
+        self._beat_at = time.monotonic()
+        self._snapshot: tuple[int, bytes] | None = None
+        self._threads: list[threading.Thread] = []
+
+    def register(self, machine: str, addresses: str) -> None:
+        """Read the log to its end, add this process to the job, and start following the log."""
+        store, rank = self._connect(), self._rank
+        store.compare_set("floor", "", "0")
+        while True:
+            start = self.job.length
+            own = Entry(rank, self.token, start, [["register", machine, addresses]], self._shard)
+            found = claim(store, "entry", start, json.dumps(own).encode())
+            while (floor := int(store.get("floor"))) > self.job.length:
+                # Unlike `get`, this does not block if the snapshot was deleted meanwhile.
+                if (snapshot := store.compare_set(f"snapshot/{floor}", "-", "-")) != b"-":
+                    self.job = decode(snapshot)
+            if (index := start + len(found) - 1) >= floor:
+                break
+            store.delete_key(_key(index))  # The claim reused the key of a deleted entry.
+        effects: list[Effect] = []
+        for data in found[self.job.length - start :]:
+            effects = self.job.apply(Entry(*json.loads(data)))
+        with self._lock:
+            self._on_effects(effects)
+        for work, connection in ((self._read, store), (self._write, self._connect())):
+            thread = threading.Thread(
+                target=self._run, args=(work, connection), name="offbeat-log", daemon=True
+            )
+            self._threads.append(thread)
+            thread.start()
+
+    def append(self, *event: Any) -> None:
+        """Queue an event without blocking."""
+        self._events.put(list(event))
+
+    def close(self) -> None:
+        self.append("exit")
+        while self._threads:
+            self._threads.pop().join(5.0)
+
+    @property
+    def _is_registered(self) -> bool:
+        return self.job.find(self._rank, self.token) is not None
+
+    def _is_own(self, entry: Entry) -> bool:
+        return (entry.token, entry.shard) == (self.token, self._shard)
+
+    def _run(self, work: Callable[[Store], None], store: Store) -> None:
+        try:
+            work(store)
+        except Exception as error:
+            self._on_error(error)
+
+    def _write(self, store: Store) -> None:
+        index = 0
+        while True:
+            try:
+                events = [self._events.get(timeout=self._heartbeat)]
+            except queue.Empty:
+                events = []
+            while not self._events.empty():
+                events.append(self._events.get())
+            if not self._is_registered:
+                return
+            data = json.dumps(Entry(self._rank, self.token, self.job.length, events, self._shard))
+            # Start after this process's last entry, which may have the same content.
+            index = max(index + 1, self.job.length)
+            index += len(claim(store, "entry", index, data.encode())) - 1
+            if ["exit"] in events:
+                return
+
+    def _read(self, store: Store) -> None:
+        store.set_timeout(timedelta(days=1))  # The training thread enforces the timeout.
+        while self._is_registered:
+            index = self.job.length
+            *entries, floor = follow(store, "entry", index, "floor")
+            if int(floor) > index:
+                # The original entry is gone. This one was written by a removed process.
+                raise RunError(
+                    f"rank {self._rank} was removed from the job while it was unresponsive; "
+                    "restart it to rejoin"
+                )
+            for data in entries:
+                if self._is_registered:
+                    self._apply(store, Entry(*json.loads(data)), int(floor))
+
+    def _apply(self, store: Store, entry: Entry, floor: int) -> None:
+        with self._lock:
+            self._on_effects(self.job.apply(entry))
+        self._detect_failures(entry)
+        if self.job.length % SNAPSHOT_INTERVAL == 0:
+            if self._is_own(entry):
+                self._compact(store, floor)
+            self._snapshot = self.job.length, encode(self.job)
+
+    def _detect_failures(self, entry: Entry) -> None:
+        """Remove silent processes. Our own heartbeats measure the time, to ignore local pauses."""
+        self._missed[entry.token, entry.shard] = 0
+        if not self._is_own(entry) or time.monotonic() - self._beat_at < 0.9 * self._heartbeat:
+            return
+        self._beat_at, before, self._missed = time.monotonic(), self._missed, {}
+        for rank, process in self.job.processes.items():
+            keys = [(process.token, shard) for shard in range(self.job.shards)]
+            self._missed |= {key: before.get(key, 0) + 1 for key in keys}
+            if any(self._missed[key] > MISSED_HEARTBEATS for key in keys):
+                reason = f"it sent no heartbeat for {MISSED_HEARTBEATS * self._heartbeat:g} s"
+                self.append("remove", rank, process.incarnation, reason)
+
+    def _compact(self, store: Store, floor: int) -> None:
+        """Delete the entries before the previous snapshot, if every live process has read them."""
+        index, snapshot = self._snapshot or (0, b"")
+        cursors = (c for p in self.job.processes.values() for c in p.shards.cursors.values())
+        if index <= floor or any(cursor < index for cursor in cursors):
+            return
+        store.set(f"snapshot/{index}", snapshot)  # pyright: ignore[reportArgumentType]
+        if int(store.compare_set("floor", str(floor), str(index))) == index:
+            discard(store, [f"snapshot/{floor}", *map(_key, range(floor, index))])
+
+
+def _key(index: int) -> str:
+    return f"entry/{index}"

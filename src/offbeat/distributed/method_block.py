@@ -1,0 +1,548 @@
+"""`MethodBlock`, which runs the method on one rank, and the `Membership` interface that it uses."""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Generator, Mapping
+from typing import TYPE_CHECKING, Any, NoReturn, cast
+
+import torch
+from torch import Tensor, nn
+from torch.distributed import PrefixStore
+from torch.optim import Optimizer
+
+from ..collectives import require_carried
+from ..core.node import Node
+from ..runtime.rendezvous.rendezvous import Rendezvous
+from ..system.signals import DeferredSignals
+from ..tensors.batch_norm import set_synchronizer
+from ..tensors.parameters import COPIED
+from ..util.errors import Diverged, RunError
+from ..util.notices import say
+from .block import REFUSALS, Block, Phase
+from .checkpointing import Checkpoints, dcp
+from .checkpointing.optimizer_state import (
+    OptimizerStates,
+    load_states,
+)
+from .checkpointing.remains import Remains, require_finite
+from .consensus import consensus_model
+from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
+from .model.guard import Guard
+from .model.inner_optimizer import require_copyable
+from .model.trained_parameters import TrainedParameters
+from .monitoring.counters import WAITING
+from .options import Options
+from .protocol.absences import TAKEN_OVER, UNUSED, LossReporter
+from .protocol.channel import RankGone, RankLeft
+from .protocol.join import Join
+from .protocol.rank_host import RankHost
+from .sharing.loop import LOOPS
+from .sharing.speeds import Speeds
+from .startup import JobSettings, require_possible
+from .state_dict import Stateful, saved_steps
+from .step.averaging import GradientAverager
+from .step.discarded import GradientCheck, all_finite
+from .step.gradients import UserGradients
+from .step.hyperparameters import Hyperparameters
+from .step.nodes import LoopNode, NodeFactory, applies_mean_gradient
+from .step.own_optimizer import modes
+from .step.stepping import Stepper
+from .step.uneven import UnevenInputs
+from .worker.layout import report_single_worker, require_shardable
+
+if TYPE_CHECKING:
+    from .step.gradient_log import GradientLog
+
+
+def unsupported(what: str, advice: str) -> NoReturn:
+    raise ValueError(f"min_workers does not support {what}; {advice}")
+
+
+class Membership(ABC):
+    """Decides which ranks take part in a block, and how they start and finish together."""
+
+    block: MethodBlock
+    """Set by the block before it calls any method."""
+    is_elastic = False
+    """Whether ranks may fail and join. Such a job drops non-finite values instead of raising."""
+    is_joiner = False
+    """Whether this rank has joined a running job, and got its state from a peer."""
+    averager_type: type[GradientAverager] = GradientAverager
+    all_ranks: Rendezvous | None = None
+    """The rendezvous of all ranks of all workers, or None if `rendezvous` has not created one."""
+    restorations = 0
+    """The number of times that a step replaced buffers or registered objects with a peer's."""
+
+    @abstractmethod
+    def rendezvous(self) -> Rendezvous:
+        """Return the ranks that run the method together with this one."""
+
+    @abstractmethod
+    def connect(self) -> RankHost:
+        """Connect to those ranks."""
+
+    @abstractmethod
+    def start(self) -> None:
+        """Agree on the initial state, and run the nodes until the worker needs a gradient."""
+
+    @abstractmethod
+    def enter_consensus(self) -> None:
+        """Wait for the other ranks, and load the consensus model."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """Load the final consensus and the optimizer state, and disconnect."""
+
+    def prepare(self, node: Node) -> None:
+        """Called with each new node before it starts."""
+
+    def stepping(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a step communicates."""
+        return contextlib.nullcontext()
+
+    def skips_step(self, *, overflow: bool) -> bool:
+        """Return whether to skip a step, given whether this rank's GradScaler found an overflow."""
+        return self.block.gradients.are_skipped(overflow=overflow)
+
+    def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
+        self.block.stepper.step(loss, is_averaged=is_averaged, has_data=has_data)
+
+    def register_state(self, name: str, stateful: Stateful) -> bool:
+        return False
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        self.block.local.wait_for_device(True)
+        self.block.checkpoints.load(state_dict)
+        self.block.completed_steps = saved_steps(state_dict)
+
+    def release(self) -> None:
+        """Drop all references to the user's objects."""
+
+
+class MethodBlock(Block):
+    """Runs the method on this rank's worker and servers.
+
+    Args:
+        previous: The finished block that this one continues with more parameters.
+    """
+
+    statistics: SharedStatistics | None = None
+    """Shares batch norm statistics that are re-estimated for the latest consensus model."""
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizer: Optimizer,
+        proxy: Optimizer,
+        options: Options,
+        membership: Membership,
+        previous: MethodBlock | None = None,
+    ) -> None:
+        method, kept = options.method, () if previous is None else previous.trained.parameters
+        trained = TrainedParameters(module, optimizer, method, kept)
+        super().__init__(trained, optimizer, proxy, options)
+        if options.copy_reason is not None:
+            require_copyable(optimizer, options.copy_reason)
+        self.membership, membership.block = membership, self
+        self.job = job = (
+            membership.rendezvous() if previous is None else previous._next_job(trained)
+        )
+        self.rank, self.size, self.local_rank = job.rank, job.size, trained.shard
+        self.record = options.record
+        if self.record is not None and (options.mesh is not None or trained.mesh is not None):
+            self.record /= f"shard-{trained.shard}"
+        if self.size == 1 and previous is None:
+            report_single_worker(method, is_sharded=options.ranks_per_worker is None)
+        require_possible(method, self.size)
+        if trained.mesh is not None:
+            require_shardable(method, optimizer)
+        require_carried(all_reduce := options.all_reduce or "ring", trained.device)
+        self.completed_steps = 0 if previous is None else previous.completed_steps
+        self.consensus_ranks = list(range(self.size))
+        self._has_restored = self._is_released = self._has_started = False
+        self._remains: Remains | None = None
+        self.log: GradientLog | None = None
+        self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)
+        self.local = membership.connect()
+        self.host, self.channel = self.local.host, self.local.channel
+        self.guard = Guard(trained, optimizer, options.copy_reason)
+        try:
+            if self.record is not None:
+                from .step.gradient_log import GradientLog  # It imports the code for replay.
+
+                self.log = GradientLog(self.record, self.rank, self.host.records.incarnation)
+            self._assemble()
+            loaded = self.checkpoints.take_loaded()
+            set_synchronizer(module, None)
+            membership.start()
+            self.checkpoints.start()
+            if not membership.is_joiner:
+                self._resume(loaded)
+            if (options.ranks_per_worker or 1) == 1:
+                self._replace_ddp()
+            self._has_started = True
+        except BaseException:
+            self._abort()
+            raise
+
+    # Starting
+
+    def _next_job(self, trained: TrainedParameters) -> Rendezvous:
+        trained.shard = self.trained.shard
+        store = PrefixStore("restart", self.job.store)
+        return Rendezvous(rank=self.rank, size=self.size, store=store)
+
+    def _assemble(self) -> None:
+        options, method, trained = self.options, self.options.method, self.trained
+        local, channel, is_own = self.local, self.channel, options.copy_reason is None
+        self._node_factory = NodeFactory(
+            trained,
+            self.optimizer,
+            method,
+            self.size,
+            options.seed,
+            is_recorded=self.log is not None,
+            guard=self.guard if is_own else None,
+            native=local.native,
+            offloads_outer=options.offload_outer,
+        )
+        self.settings = Hyperparameters(self.optimizer, local, self.log)
+        self.gradients = UserGradients(self._proxy, trained, channel, self.log, options)
+        self.checkpoints = Checkpoints(
+            local=local,
+            trained=trained,
+            optimizer=self.optimizer,
+            guard=self.guard,
+            settings=self.settings,
+            gradients=self.gradients,
+            is_recorded=self.log is not None,
+            new_nodes=self.new_nodes,
+            restart=self._start_nodes,
+            ending_on_error=self.ending_on_error,
+        )
+        self.cleanup.callback(self.checkpoints.close)
+        with self.host.lock:
+            counts = Join(channel, self.settings.encoded)
+            self._speeds = Speeds(channel)
+        is_quiet = self.membership.is_elastic or trained.shard or not method.survives_loss
+        self.losses = None if is_quiet else LossReporter(channel)
+        self._may_advise = method.can_share_batches and self.size > 1 and not trained.shard
+        self.stepper = Stepper(local, trained, self.gradients, self.guard, counts)
+        averager = self.membership.averager_type(
+            trained,
+            channel,
+            counts,
+            local.native,
+            applies=applies_mean_gradient(method) and method.synchronous and self.size > 1,
+            communicating=self._stepping,
+        )
+        self.uneven = UnevenInputs(
+            channel=channel,
+            counts=counts,
+            trained=trained,
+            stepper=self.stepper,
+            averager=averager,
+            settings=self.settings,
+            gradients=self.gradients,
+            communicating=self.collective,
+        )
+        self.cleanup.callback(self.uneven.close)
+        self._install_hooks(averager, has_peers=self.size > 1)
+        self._check = GradientCheck(trained, self.rank)
+        self._began_finite = all_finite(trained.parameters)
+
+    def _resume(self, loaded: dict[str, Any] | None) -> None:
+        """Restore the method state of a state dict that was loaded before this block."""
+        if (saved := self.checkpoints.agree_on_loaded(loaded)) is None:
+            return
+        try:
+            self.checkpoints.check_on_all_ranks(saved)
+            self.load_state_dict(saved)
+        except ValueError as error:
+            if self.rank == 0:
+                say(f"the loaded method state is ignored: {error}")
+
+    def _replace_ddp(self) -> None:
+        averager, options = cast(GradientAverager, self.averager), self.options
+        if options.sync_gradients:
+            averager.average_after_backward()
+        elif options.sync_gradients is None:
+            averager.advise(may_overlap=options.follows_wrapper)
+
+        def on_found(ranks: int, is_new: bool) -> None:
+            self.guard.expects_write |= is_new  # DDP's constructor broadcasts the parameters.
+            is_intended = options.mesh is not None or options.ranks_per_worker is not None
+            if 1 < ranks < self.size and self.rank == 0 and not is_intended:
+                say(
+                    f"DDP over {ranks} ranks is disabled, and each of the {self.size} ranks is a "
+                    f"worker; pass ranks_per_worker={ranks} to average gradients within each group"
+                )
+            if options.follows_wrapper:
+                averager.average_after_backward()
+
+        self._disable_ddp(on_found)
+
+    def new_nodes(self) -> list[Node]:
+        """Create this rank's worker and servers from the module's current parameters."""
+        start, placement = self.trained.binding.flatten(), self.host.placement
+        ranks = [rank for rank, place in enumerate(placement) if place == self.rank]
+        nodes: list[Node] = [self._node_factory.node(rank, self.host, start) for rank in ranks]
+        for node in nodes:
+            self.membership.prepare(node)
+        return nodes
+
+    def _start_nodes(self) -> None:
+        with self.ending_on_error():
+            self.stepper.start()
+
+    # Training
+
+    def require_training(self, what: str) -> None:
+        if self.phase is not Phase.TRAINING or self.stepper.pending is None:
+            has_failed = not self.has_ended and self.stepper.pending is None
+            raise RunError(f"{what} {REFUSALS[Phase.STOPPED if has_failed else self.phase]}")
+
+    def step(self, loss: Any) -> bool:
+        if self._unstepped:
+            self.mark_stepped()
+        overflow: Tensor | float | None = vars(self._proxy).get("found_inf")  # From a GradScaler.
+        if overflow is None and not self.membership.is_elastic:
+            # Raise before anything changes, so that the loop can still skip the step or save.
+            own = self.averager.sample if self.averager.is_averaged else None
+            self._check.require_finite(self.completed_steps + 1, own)
+        if self._in_lockstep and self._discarded.begin_step():
+            return False
+        is_averaged = self._in_lockstep and self.averager.consume()
+        with self._stepping():
+            is_taken = overflow is None or not self.membership.skips_step(overflow=bool(overflow))
+            if is_taken:
+                self.settings.update()
+                self.membership.step(loss, is_averaged=is_averaged, has_data=True)
+        self.completed_steps += 1
+        if self.host.router.departed and self.losses is not None:
+            self.losses.report(TAKEN_OVER if LOOPS else UNUSED)
+        if self._may_advise and not LOOPS:
+            self._speeds.count_step()
+        return is_taken
+
+    def discard_gradients(self, *, may_step: bool = True) -> None:
+        if not self._in_lockstep or self.phase is not Phase.TRAINING or not self.stepper.pending:
+            return
+        if self.averager.discard() and self._discarded.is_due() and may_step:
+            with self._stepping():
+                self.settings.update()
+                self.membership.step(None, is_averaged=False, has_data=False)
+            self.completed_steps += 1
+
+    def average_gradients(self) -> None:
+        self.averager.average()
+
+    def require_joinable(self) -> None:
+        if self.membership.is_elastic:
+            unsupported("join()", "loop over step numbers, from optimizer.completed_steps")
+
+    def join(self) -> None:
+        self.uneven.join()
+
+    # Changing the set of trained parameters
+
+    def require_restartable(self, change: str) -> None:
+        if self.membership.is_elastic:
+            unsupported(change, "exit the block and call distribute() again")
+        if self.log is not None:
+            raise ValueError(
+                f"a recorded job does not support {change}; exit the block and call distribute() "
+                "again with another record directory"
+            )
+
+    def restarted(self) -> MethodBlock:
+        module, user, options = self.trained.module, self.optimizer, self.options
+        self.require_restartable(self.trained.addition() or "")
+        TrainedParameters(module, user, options.method)  # Validate before this block is closed.
+        try:
+            self.membership.finish()
+            self._abort()
+            return MethodBlock(module, user, self._proxy, options, self.membership, self)
+        finally:
+            self.end(succeeded=False)
+
+    # Saving
+
+    def live_state(self) -> Mapping[Tensor, Any]:
+        return self.checkpoints.live_state()
+
+    def state_dict(self, *, exact: bool | None) -> dict[str, Any]:
+        if self.membership.is_elastic:
+            if exact or dcp.is_calling():
+                unsupported("checkpoints that need all ranks", "save one rank's state_dict()")
+            exact = False
+        if self.phase is not Phase.CONSENSUS and (exact or dcp.is_calling()):
+            self.require_training("state_dict()")
+        if self._remains is not None:
+            return self._remains.state_dict()
+        self.local.wait_for_device(True)
+        self._check.read()
+        if self._began_finite:
+            require_finite(self.trained.parameters, self.rank, self.completed_steps)
+        return self.checkpoints.save(
+            self.completed_steps, exact=exact, in_consensus=self.phase is Phase.CONSENSUS
+        )
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        self.membership.load_state_dict(state_dict)
+
+    def register_state(self, name: str, stateful: Stateful) -> bool:
+        return self.membership.register_state(name, stateful)
+
+    # The consensus model
+
+    @contextlib.contextmanager
+    def consensus(self) -> Generator[nn.Module]:
+        module = self.trained.module
+        self.uneven.join()
+        self.stepper.take_writes()
+        own = self.stepper.own
+        with restoring_buffers(module), self.averager.paused():
+            try:
+                if own is not None:
+                    own.hidden_modes = modes(self.optimizer)
+                with self.collective():
+                    self.membership.enter_consensus()
+                self.phase = Phase.CONSENSUS
+                yield module
+            finally:
+                set_synchronizer(module, None)
+                if not self.has_ended:
+                    self.phase = Phase.TRAINING
+                    self.stepper.load()
+                    if own is not None:
+                        own.repeat_mode_switch()
+
+    def load_consensus(self, what: str, number: int, without: Collection[int] = ()) -> None:
+        """Load the consensus model into the module. `number` identifies it on all ranks."""
+        module, last = self.trained.module, self.uneven.last
+        with torch.inference_mode(False):
+            tensors, ranks = consensus_model(self.channel, what, without)
+            if self._began_finite and not all_finite(tensors):
+                self._check.read()
+                whose = "another rank" if all_finite(self.trained.parameters) else "it"
+                raise Diverged(
+                    f"rank {self.rank} cannot complete {what}: {whose} has non-finite parameters "
+                    f"after step {self.completed_steps}; lower the learning rate"
+                )
+            self.trained.binding.assign(tensors)
+        self.consensus_ranks = sorted(rank for rank in ranks if rank < self.size)
+        source = last if last is not None and last in ranks else min(ranks)
+        broadcast_buffers(self.channel, module, source)
+        if self.size > 1:
+            self.statistics = SharedStatistics(self.job, str(number))
+            set_synchronizer(module, self.statistics)
+
+    # Finishing
+
+    def end(self, *, succeeded: bool) -> None:
+        if self._is_released:
+            return
+        try:
+            # A signal handler that ends the block during a step cannot wait for other ranks.
+            if succeeded and not (self.has_ended or self.checkpoints.stepping.depth):
+                self.membership.finish()
+        finally:
+            try:
+                self._abort()
+            finally:
+                self._release()
+
+    def restore_optimizer(self, found: OptimizerStates) -> None:
+        """Leave the trained state in the user's optimizer."""
+        self._has_restored = True
+        load_states(self.optimizer, self.trained.named, found)
+
+    @contextlib.contextmanager
+    def _stepping(self) -> Generator[None]:
+        try:
+            with WAITING, self.checkpoints.stepping, self.membership.stepping():
+                yield
+        except RunError:
+            self._abort()
+            raise
+
+    @contextlib.contextmanager
+    def collective(self) -> Generator[None]:
+        self.local.wait_for_device(True)
+        with WAITING, self.ending_on_error(), self.checkpoints.collective():
+            yield
+
+    @contextlib.contextmanager
+    def ending_on_error(self, *, tolerates_failure: bool = False) -> Generator[None]:
+        """Stop training on this rank if the body of the `with` statement raises `RunError`.
+
+        Args:
+            tolerates_failure: Continue if a rank is missing and the method tolerates that.
+        """
+        try:
+            yield
+        except RunError as error:
+            survives = tolerates_failure and self.options.method.survives_loss
+            if not (survives and isinstance(error, RankGone | RankLeft)):
+                self._abort()
+            raise
+
+    def _abort(self) -> None:
+        if self._is_released:  # By a signal handler, during the call that now fails.
+            return
+        self.local.wait_for_device(False)  # A collective may block the stream forever.
+        try:
+            if not self._has_restored:
+                # Use only local state, since other ranks are unreachable. A failed GPU may raise.
+                with contextlib.suppress(RuntimeError), self.host.lock:
+                    self.restore_optimizer(
+                        OptimizerStates.of_copies(self.host.scheduler.nodes.values())
+                    )
+        finally:  # Even after a second Ctrl-C.
+            with DeferredSignals(lambda: None):
+                if self.phase is not Phase.FINISHED:
+                    self.phase = Phase.STOPPED
+                self.channel.loop_ended = True
+                self.guard.remove()
+                self.cleanup.close()
+                with contextlib.suppress(RuntimeError):
+                    self.trained.binding.release()
+                self.host.finish()
+                self.host.abort()
+                if self._has_started and self.phase is Phase.STOPPED and self._remains is None:
+                    self._remains = self.checkpoints.remains(self.completed_steps)
+                if self.local.native is not None:
+                    self.local.native.close(succeeded=self.phase is Phase.FINISHED)
+                if self.log is not None:
+                    self.log.close()
+
+    def _release(self) -> None:
+        """Drop all references to the user's objects and to large tensors.
+
+        The parts of a block refer to each other, so they are freed only by the garbage collector,
+        which may not run until several more models have been trained.
+        """
+        self._is_released = True
+        scheduler = self.host.scheduler
+        for rank, node in scheduler.nodes.items():
+            node._optimizer = None
+            if self.trained.nbytes > COPIED:
+                cast(LoopNode, node).free_memory()
+                scheduler.mailboxes[rank].by_type.clear()
+                for task in scheduler.tasks[rank]:
+                    task.waiting = None
+        parts = (
+            self.trained,
+            self._node_factory,
+            self.guard,
+            self.settings,
+            self.gradients,
+            self._check,
+        )
+        for part in (*parts, self.checkpoints, self.stepper, self.averager, self._discarded):
+            vars(part).clear()
+        self.membership.release()
+        del self.optimizer, self._proxy, self._unstepped

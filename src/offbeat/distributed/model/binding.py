@@ -1,0 +1,256 @@
+"""Connect the user's module to a worker's flat parameter vector, in both directions."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Generator, Iterable, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from ...tensors.parameters import ALIGNMENT, Layout
+from .dtensors import broadcast_replicated, fsdp_modules, is_dtensor, local, worker_mesh
+
+DEVICE_ALIGNMENT = 16
+"""The alignment in bytes that compiled GPU kernels assume for a tensor at storage offset zero."""
+_copy_all, _add_all, _sub_all = torch._foreach_copy_, torch._foreach_add_, torch._foreach_sub_
+
+
+class Binding:
+    """Makes a module compute with the values of a flat vector, and collects writes to the module.
+
+    Parameters alias the vector where possible. Those with another dtype or memory format, DTensors
+    and those that would be misaligned on an accelerator keep their own memory and receive copies.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        parameters: Sequence[nn.Parameter],
+        layout: Layout,
+        dtype: torch.dtype,
+    ) -> None:
+        self._parameters, self._layout, self._dtype = parameters, layout, dtype
+        self._fsdp, self._mesh = fsdp_modules(module), worker_mesh(parameters)
+        self._kinds = [(p.dtype, p.device, p.shape) for p in parameters]
+        period = 1 if parameters[0].is_cpu else max(1, DEVICE_ALIGNMENT // dtype.itemsize)
+        leads = {
+            index: -span.start % period
+            for index, (p, span) in enumerate(zip(parameters, layout.spans, strict=True))
+            if not is_dtensor(p) and p.dtype == dtype and p.is_contiguous() and p.numel()
+        }
+        aligned = Counter({0: 0})
+        for index, lead in leads.items():
+            aligned[lead] += parameters[index].numel()
+        self._lead = aligned.most_common(1)[0][0]
+        """The elements of padding before a vector, chosen to maximize the aligned parameters."""
+        self.copied = {index for index in range(len(parameters)) if leads.get(index) != self._lead}
+        kinds = dict.fromkeys(p.dtype for p in parameters)
+        groups = ([i for i in self.copied if parameters[i].dtype == kind] for kind in kinds)
+        self._copied_by_dtype = [group for group in groups if group]
+        self._aliased = sorted(set(range(len(parameters))).difference(self.copied))
+        self._aliased_parameters = [parameters[index] for index in self._aliased]
+        self._strides = [p.stride() for p in self._aliased_parameters]
+        self._held: _Aliases | None = None
+        self._previous: _Aliases | None = None
+        self._scratch: Tensor | None = None
+        self._loaded: Tensor | None = None
+        """The vector passed to `hold`, or None while the training loop is not using the module."""
+        self._in_place = False
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the training loop has the module: from `hold` until `absorb` or `reclaim`."""
+        return self._loaded is not None
+
+    @property
+    def is_direct(self) -> bool:
+        """Whether all writes to the module are in the loaded vector already."""
+        return self._in_place and not self.copied and not self._is_rebound()
+
+    def flatten(self) -> Tensor:
+        """Return a copy of the module's current parameters, of shape (d,)."""
+        vector = self._new_vector()
+        for view, parameter in zip(self._layout.views(vector), self._parameters, strict=True):
+            view.copy_(local(parameter))
+        return vector
+
+    def hold(self, vector: Tensor, *, in_place: bool) -> None:
+        """Load a vector of shape (d,), which must not change while the module computes.
+
+        Args:
+            in_place: Whether the module may use the vector's memory, and thus write to it.
+        """
+        start = vector.data_ptr() - self._lead * vector.itemsize
+        self._in_place = in_place and start % ALIGNMENT == 0 and vector.is_contiguous()
+        if self._in_place:
+            self.alias(vector)
+        elif self._aliased:
+            if self._scratch is None:
+                self._scratch = self._new_vector()
+            self.alias(self._scratch.copy_(vector))
+        if self.copied:
+            self._copy(self._layout.views(vector))
+        self._loaded = vector
+
+    def absorb(self, x: Tensor) -> None:
+        """Add what was written to the module since `hold` to the worker's parameters `x`.
+
+        `x` must be the loaded vector if that is held in place. Call `hold` before the next forward.
+        """
+        if self._loaded is None:
+            return
+        self.collect()
+        if self._aliased and not self._in_place:
+            assert self._scratch is not None
+            x.add_(self._scratch.sub_(self._loaded))
+        for indices in self._copied_by_dtype:
+            self._add_writes(x, indices)
+        self.alias(x)
+        self._loaded = None
+
+    def reclaim(self) -> None:
+        """Like `absorb`, but discard the writes."""
+        self._loaded = None
+
+    def add_writes(self, x: Tensor) -> None:
+        """Add the module's writes to `x`, a copy of the worker's parameters. Changes only `x`."""
+        if self._loaded is not None:
+            if self._in_place:
+                x.copy_(self._loaded)
+            for index in range(len(self._parameters)):
+                self._add_writes(x, [index])
+
+    @contextlib.contextmanager
+    def updating(self, x: Tensor) -> Generator[None]:
+        """Return a context in which updates to the module's parameters are applied to `x`.
+
+        A parameter with less precision is updated in its own dtype, and `x` keeps the residual.
+        """
+        self.alias(x)
+        groups = [(group, self._views(x, group)) for group in self._copied_by_dtype]
+        for indices, views in groups:
+            _copy_all(values := self._values(indices), views)
+            if values[0].dtype != x.dtype:
+                _sub_all(views, values)
+        try:
+            yield
+        finally:
+            for indices, views in groups:
+                values = self._values(indices)
+                (_copy_all if values[0].dtype == x.dtype else _add_all)(views, values)
+        self.collect()
+
+    def collect(self) -> None:
+        """Restore the alias of each parameter whose `.data` was replaced, keeping its new values.
+
+        Raises:
+            ValueError: If a parameter has another dtype, device or shape.
+        """
+        for index in self.copied:
+            self._require_same_kind(index)
+        if self._held is not None and self._is_rebound():
+            for index, alias in zip(self._aliased, self._held.tensors, strict=True):
+                if (parameter := self._parameters[index]).data_ptr() != alias.data_ptr():
+                    self._require_same_kind(index)
+                    parameter.data = alias.copy_(parameter.data.clone())
+
+    def assign(self, tensors: Sequence[Tensor]) -> None:
+        """Load one contiguous tensor per parameter. The module takes ownership of their memory."""
+        for index, stride in zip(self._aliased, self._strides, strict=True):
+            self._parameters[index].data = tensors[index].as_strided(self._kinds[index][2], stride)
+        self._held = self._loaded = None
+        self._copy(tensors)
+        self.align_replicas()
+
+    def release(self) -> None:
+        """Give every parameter its own memory again."""
+        if self._held is not None:
+            for parameter in self._aliased_parameters:
+                parameter.data = parameter.data.clone()
+        self._held = self._previous = self._scratch = self._loaded = None
+
+    def align_replicas(self) -> None:
+        """Make replicated parameters equal within a sharded worker. This is a collective."""
+        # Scripts destroy their process groups before they exit, which ends an open block.
+        if self._mesh is not None and torch.distributed.is_initialized():
+            broadcast_replicated(self._parameters, self._mesh)
+
+    def _add_writes(self, x: Tensor, indices: Sequence[int]) -> None:
+        """Add the writes to the parameters at `indices`, which must share a dtype, to `x`."""
+        assert self._loaded is not None
+        values, views = self._values(indices), self._views(x, indices)
+        if self._in_place and values[0].dtype == x.dtype:
+            _copy_all(views, values)
+            return
+        for value, view, given in zip(
+            values, views, self._views(self._loaded, indices), strict=True
+        ):
+            written = value if self._in_place else view + (value - given)
+            view.copy_(torch.where(value == given.to(value.dtype), view, written))
+
+    def _new_vector(self) -> Tensor:
+        size = self._lead + self._layout.size
+        memory = local(self._parameters[0]).new_empty(size, dtype=self._dtype)
+        return memory[self._lead :] if self._lead else memory
+
+    def _values(self, indices: Iterable[int]) -> list[Tensor]:
+        return [local(self._parameters[index]) for index in indices]
+
+    def _views(self, vector: Tensor, indices: Iterable[int]) -> list[Tensor]:
+        return [vector[self._layout.spans[i]].view(self._layout.shapes[i]) for i in indices]
+
+    def _is_rebound(self) -> bool:
+        pointers = [*map(Tensor.data_ptr, self._aliased_parameters)]
+        return self._held is not None and pointers != self._held.pointers
+
+    def _require_same_kind(self, index: int) -> None:
+        parameter = self._parameters[index]
+        if (parameter.dtype, parameter.device, parameter.shape) != self._kinds[index]:
+            raise ValueError(
+                f"parameter {self._layout.names[index]} was moved, converted or resized inside "
+                "the distribute() block; do that before distribute()"
+            )
+
+    def alias(self, vector: Tensor) -> None:
+        """Point all parameters that are not in `copied` at the memory of a vector (d,)."""
+        held, previous = self._held, self._previous
+        if held is not None and held.vector is vector and not self._is_rebound():
+            return
+        if previous is None or previous.vector is not vector:
+            previous = _Aliases(vector, self._layout, self._aliased, self._strides)
+        for parameter, alias in zip(self._aliased_parameters, previous.tensors, strict=True):
+            parameter.data = alias
+        # Keep the old aliases only when alternating between the scratch and the worker's vector.
+        alternates = held is not None and any(v is self._scratch for v in (vector, held.vector))
+        self._held, self._previous = previous, held if alternates else None
+
+    def _copy(self, tensors: Sequence[Tensor]) -> None:
+        for module in self._fsdp:
+            module.reshard()  # A forward pass without backward leaves stale gathered parameters.
+        for indices in self._copied_by_dtype:
+            _copy_all(self._values(indices), [tensors[index] for index in indices])
+
+
+class _Aliases:
+    """Tensors that share memory with a flat vector.
+
+    They are slices of the storage rather than views: safetensors and Accelerate treat tensors with
+    one storage as tied and save only the first, and torch.save writes the whole storage.
+    """
+
+    def __init__(
+        self,
+        vector: Tensor,
+        layout: Layout,
+        indices: Sequence[int],
+        strides: Sequence[tuple[int, ...]],
+    ) -> None:
+        self.vector, self.tensors = vector, list[Tensor]()
+        storage, first, size = vector.untyped_storage(), vector.storage_offset(), vector.itemsize
+        for index, stride in zip(indices, strides, strict=True):
+            span = layout.spans[index]
+            own = storage[(first + span.start) * size : (first + span.stop) * size]
+            self.tensors.append(vector.new_empty(0).set_(own, 0, layout.shapes[index], stride))
+        self.pointers = [*map(Tensor.data_ptr, self.tensors)]

@@ -1,0 +1,137 @@
+"""Refuse the uses of the model and optimizer that a `distribute` block cannot honor."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from ...util.errors import RunError
+from ...util.patches import Patch, replace
+from ...util.torch_private import OPTIMIZER_HOOKS
+from .dtensors import local
+from .inner_optimizer import nested
+from .trained_parameters import TrainedParameters
+
+_OPEN: dict[Guard, set[Tensor]] = {}
+"""The parameters that each open block trains."""
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+
+
+def is_distributed(parameter: Tensor) -> bool:
+    """Return whether an open block trains this parameter."""
+    return any(parameter in parameters for parameters in list(_OPEN.values()))
+
+
+class Guard:
+    """Watches the user's module and optimizer. Enter it around offbeat's own optimizer calls.
+
+    Args:
+        copy_reason: Why copies of the optimizer take the steps, or None. If it is set, writes to
+            parameters are refused.
+    """
+
+    def __init__(
+        self, trained: TrainedParameters, optimizer: Optimizer, copy_reason: str | None
+    ) -> None:
+        self._trained, self._optimizer, self._copy_reason = trained, optimizer, copy_reason
+        self._foreign = {name: (p, p._version) for name, p in trained.foreign}
+        """The parameters outside the optimizer, and their initial versions."""
+        self._names_to_check = itertools.cycle(self._foreign)
+        self.expects_write = False
+        """Whether to accept in-place changes made before the next step."""
+        self._checksums: Tensor | None = None
+        self._entered: list[None] = []
+        _OPEN[self] = set(trained.parameters)
+        self._hooks: list[RemovableHandle | Patch] = [
+            hook
+            for member in nested(optimizer)
+            if hasattr(member, OPTIMIZER_HOOKS[0])  # Some wrappers have no hooks.
+            for hook in (
+                member.register_step_pre_hook(self._refuse_step),
+                member.register_state_dict_pre_hook(self._refuse_state),
+                member.register_load_state_dict_pre_hook(self._refuse_state),
+            )
+        ]
+        if copy_reason is not None and hasattr(optimizer, "eval"):
+            reason = "Refuse a switch of modes that the stepping copies would not see"
+            self._hooks.append(replace(optimizer, "eval", self._refuse_eval, reason))
+
+    def __enter__(self) -> None:
+        self._entered.append(None)
+
+    def __exit__(self, *_: object) -> None:
+        self._entered.pop()
+
+    def remove(self) -> None:
+        """Stop watching."""
+        _OPEN.pop(self, None)
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def record_checksums(self) -> None:
+        """Remember the parameters that the module has just been given."""
+        if self._copy_reason is not None:
+            self._checksums = self._current_checksums()
+
+    def require_unwritten(self) -> None:
+        """Raise ValueError if a parameter has changed since `record_checksums`."""
+        self._trained.binding.collect()
+        if self._checksums is None or self.expects_write:
+            return
+        if not self._checksums.equal(current := self._current_checksums()):
+            name = self._trained.layout.names[int((self._checksums != current).nonzero()[0])]
+            raise ValueError(
+                f"parameter {name} was modified inside the distribute() block, which "
+                f"{self._copy_reason} does not support; make the change in the optimizer's step(), "
+                "or load weights before distribute() or before optimizer.load_state_dict()"
+            )
+
+    def require_nothing_trained_locally(self) -> None:
+        """Raise if a parameter outside the optimizer was trained. Each call checks one in turn."""
+        if self.expects_write:
+            self._foreign = {key: (p, p._version) for key, (p, _) in self._foreign.items()}
+        if (name := next(self._names_to_check, None)) is None:
+            return
+        parameter, version = self._foreign[name]
+        if parameter._version == version:
+            return
+        if parameter.requires_grad and not is_distributed(parameter):
+            raise ValueError(
+                f"parameter {name} is not in the optimizer but was updated on this rank alone; "
+                "pass all optimizers to distribute(), as a list or in nested blocks"
+            )
+        self._foreign[name] = parameter, parameter._version
+
+    def _current_checksums(self) -> Tensor:
+        """Sum each parameter's bits. Version counters miss writes through `.data`."""
+        sums, is_sharded = list[Tensor](), self._trained.mesh is not None
+        for parameter in self._trained.parameters:
+            values = local(parameter) if is_sharded else parameter
+            bits = _INTEGERS.get(parameter.itemsize, torch.int64)
+            sums.append(values.view(bits).sum(dtype=bits))
+        return torch.stack(sums)
+
+    def _refuse_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if not self._entered:
+            raise RunError(
+                "step() on the wrapped optimizer would update only this rank; call step() on the "
+                "optimizer that distribute() returned"
+            )
+
+    def _refuse_state(self, optimizer: Optimizer, *state: Any) -> None:
+        if not self._entered:
+            raise RunError(
+                "the wrapped optimizer's state is unavailable until the block ends; call "
+                "state_dict() and load_state_dict() on the optimizer that distribute() returned"
+            )
+
+    def _refuse_eval(self) -> NoReturn:
+        raise ValueError(
+            f"{type(self._optimizer).__name__}.eval() would do nothing, because a copy of the "
+            f"optimizer takes the steps in {self._copy_reason}; call it after the block"
+        )

@@ -1,0 +1,149 @@
+"""Run a copy of the user's optimizer on a flat vector, for servers and recorded jobs."""
+
+from __future__ import annotations
+
+import copy
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer, SparseAdam
+
+from ...optim import Combined
+from ...tensors.flat_optimizer import UNUSABLE, OptimizerFactory
+from ...tensors.missing import missing_parameters, to_sparse
+from ...tensors.mixed_precision import MixedPrecisionOptimizer
+from ...tensors.parameters import Dense, Layout
+from ...util.torch_private import WRAPPED_BY_SCHEDULER, reset_hooks
+from .dtensors import local
+
+
+def members(optimizer: Optimizer) -> list[Optimizer]:
+    """Return the optimizers in a `Combined`, or else the optimizer itself."""
+    if type(optimizer) is Combined:
+        return [member for part in optimizer.optimizers for member in members(part)]
+    return [optimizer]
+
+
+def nested(optimizer: Optimizer) -> list[Optimizer]:
+    """Return an optimizer and all that it wraps, directly or not."""
+    found = [optimizer]
+    for outer in found:
+        for value in vars(outer).values():
+            for item in _items(value):
+                if isinstance(item, Optimizer) and all(item is not known for known in found):
+                    found.append(item)
+    return found
+
+
+def _items(value: Any) -> Iterable[Any]:
+    if isinstance(value, Mapping):
+        return list[Any](value.values())
+    return list[Any](value) if isinstance(value, list | tuple | set) else [value]
+
+
+def has_replaced_step(optimizer: Optimizer) -> bool:
+    """Return whether anything but a scheduler has replaced `step` on this instance."""
+    replaced = vars(optimizer).get("step")
+    is_wrapper = getattr(replaced, "__wrapped__", None) is type(optimizer).step
+    return replaced is not None and not (
+        is_wrapper and hasattr(replaced, WRAPPED_BY_SCHEDULER.name)
+    )
+
+
+def require_copyable(optimizer: Optimizer, user: str) -> None:
+    """Raise ValueError if `rebind` cannot copy the optimizer. `user` names what needs the copy."""
+    for member in members(optimizer):
+        name = type(member).__name__
+        if wrapped := nested(member)[1:]:
+            raise ValueError(
+                f"optimizer {name} wraps another optimizer ({type(wrapped[0]).__name__}), but "
+                f"{user} needs to copy it; pass a list of optimizers, or one that stores its "
+                "state in self.state"
+            )
+        if has_replaced_step(member):
+            raise ValueError(
+                f"step() was replaced on this {name} instance, but {user} needs to copy it; "
+                "override step() in a subclass"
+            )
+
+
+def local_state(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a parameter's optimizer state with local, dense and contiguous tensors."""
+    return {
+        key: local(value).to_dense().contiguous() if isinstance(value, Tensor) else value
+        for key, value in state.items()
+    }
+
+
+def rebind(
+    optimizer: Optimizer,
+    counterparts: Mapping[Tensor, nn.Parameter],
+    settings: Sequence[Mapping[str, Any]],
+) -> Optimizer:
+    """Return a copy of an optimizer that updates the counterparts of its parameters.
+
+    Args:
+        settings: Values to override in each parameter group.
+    """
+    copies: list[Optimizer] = []
+    position = 0
+    for member in members(optimizer):
+        # Bypass the constructor, whose arguments cannot be recovered.
+        inner = object.__new__(type(member))
+        inner.__dict__.update(member.__dict__)
+        inner.__dict__.pop("step", None)  # A scheduler's wrapper, which steps the original.
+        inner.__dict__.pop("eval", None)  # The guard's wrapper.
+        inner.state, inner.param_groups = defaultdict(dict), []
+        reset_hooks(inner)
+        for group in member.param_groups:
+            kept = {p: counterparts[p] for p in group["params"] if p in counterparts}
+            for parameter, counterpart in kept.items():
+                if parameter in member.state:
+                    inner.state[counterpart] = copy.deepcopy(local_state(member.state[parameter]))
+            if kept:
+                own = {"params": list(kept.values()), "original": position}
+                inner.param_groups.append({**group, **settings[position], **own})
+            position += 1
+        if inner.param_groups:
+            copies.append(inner)
+    return Combined(copies) if type(optimizer) is Combined else copies[0]
+
+
+class InnerOptimizer(MixedPrecisionOptimizer):
+    """Gives the optimizer the gradients that it would get from the module.
+
+    Missing gradients are None, and SparseAdam's are sparse.
+    """
+
+    unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE["LBFGS"]}
+
+    def __init__(
+        self,
+        parameters: Tensor,
+        layout: Layout,
+        factory: OptimizerFactory,
+        dtypes: Sequence[torch.dtype],
+    ) -> None:
+        self.skipped: Collection[int] = ()
+        """Indices of parameters to skip even if their gradients are not marked as missing."""
+        self._missing: Collection[int] = ()
+        super().__init__(parameters, layout, factory, dtypes)
+        sparse = [member for member in members(self.inner) if isinstance(member, SparseAdam)]
+        self._sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        if self._sparse:
+            self.separate()
+
+    def step(self, gradient: Dense, scale: float = 1.0) -> None:
+        self._missing = set(self.skipped or missing_parameters(gradient, self._layout))
+        if self._missing:
+            self.separate()
+        super().step(gradient, scale)
+
+    def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
+        found = None if index in self._missing else super()._gradient_of(index, tensor)
+        if found is not None and self._tensors[index] in self._sparse:
+            return to_sparse(found)
+        return found

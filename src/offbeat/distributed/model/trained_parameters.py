@@ -1,0 +1,273 @@
+"""Select and validate the trainable parameters of the user's module."""
+
+from __future__ import annotations
+
+import functools
+import json
+import operator
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer, SparseAdam
+
+from ...core.method import Method
+from ...optim import Delayed
+from ...tensors.checks import require_separate, require_shapes
+from ...tensors.missing import MISSING, missing_tensors, to_dense, to_sparse
+from ...tensors.parameters import Layout
+from .binding import Binding
+from .dtensors import fsdp_modules, like, local, local_gradient, worker_mesh
+from .inner_optimizer import InnerOptimizer, nested
+
+IMPLEMENTATION_FLAGS = {"foreach", "fused", "capturable", "differentiable"}
+"""Options of PyTorch's optimizers that select an implementation, not a result."""
+SCHEDULED = frozenset({"lr", "momentum", "betas", "weight_decay"})
+"""The hyperparameters that schedules usually change."""
+EMBEDDED = "offbeat"
+"""The key under which a state dict's first parameter group carries the method's state."""
+
+
+class TrainedParameters:
+    """The parameters of a module that require gradients and belong to the optimizer.
+
+    The others are broadcast at the start and not communicated afterwards.
+
+    Args:
+        kept: Parameters to train even if they are frozen at the moment.
+
+    Attributes:
+        layout: The names and shapes of this rank's shards.
+        dtype: The dtype of the flat vector, which can represent every parameter.
+        mesh: The mesh over which the worker's model is distributed, if it is.
+        shard: The index of this rank within its worker.
+        marks_missing: Whether missing gradients are recognized by their values, which takes reads
+            from the device. If not, the ranks exchange `missing()`.
+
+    Raises:
+        ValueError: If the module or the optimizer is not supported.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizer: Optimizer,
+        method: Method | None = None,
+        kept: Collection[Tensor] = (),
+    ) -> None:
+        require_types(module, optimizer)
+        require_shapes(module, "distribute()")
+        for member in nested(optimizer):
+            require_usable(member)
+        for sharded in fsdp_modules(module):
+            sharded.reshard()
+        self.module, self._optimizer = module, optimizer
+        self._group_sizes = _group_sizes(optimizer)
+        held = {p for group in optimizer.param_groups for p in group["params"]}
+        named = list(module.named_parameters())
+        frozen = {p for p in held if not p.requires_grad}.difference(kept)
+        self.named = [(n, p) for n, p in named if p in held and p not in frozen]
+        self._frozen = [(n, p) for n, p in named if p in frozen]
+        self.foreign = [(n, p) for n, p in named if p not in held]
+        """The parameters that are not in the optimizer."""
+        self._require_held(optimizer)
+        self.parameters = [parameter for _, parameter in self.named]
+        sparse = [member for member in nested(optimizer) if isinstance(member, SparseAdam)]
+        in_sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
+        self._sparse = {index for index, p in enumerate(self.parameters) if p in in_sparse}
+        shards = {name: local(parameter) for name, parameter in self.named}
+        require_separate([(name, nn.Parameter(shard)) for name, shard in shards.items()])
+        self.layout = Layout(tuple(shards), tuple(tuple(s.shape) for s in shards.values()))
+        self.device = _common_device(shards)
+        self.dtype = functools.reduce(torch.promote_types, (p.dtype for p in self.parameters))
+        if isinstance(method, Method):
+            self.dtype = method.vector_dtype(self.dtype)
+        self.nbytes = self.layout.size * self.dtype.itemsize
+        self.mesh, self.shard = worker_mesh(p for _, p in named), 0
+        self.marks_missing = True
+        self.binding = Binding(module, self.parameters, self.layout, self.dtype)
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return all parameters and buffers by name."""
+        return dict([*self.named, *self._frozen, *self.foreign, *self.module.named_buffers()])
+
+    def addition(self) -> str | None:
+        """Describe a change that gives the optimizer other parameters to train, if there is one."""
+        if _group_sizes(self._optimizer) != self._group_sizes:
+            return "a new parameter group"
+        for name, parameter in self._frozen:
+            if parameter.requires_grad:
+                return f"unfreezing parameter {name}"
+        return None
+
+    def gradients(self) -> list[Tensor]:
+        """Return `.grad` as dense, contiguous, local tensors of `dtype`, copying only if needed."""
+        found: list[Tensor] = []
+        for parameter in self.parameters:
+            if (gradient := parameter.grad) is None:
+                found.append(self._missing(local(parameter).shape))
+                continue
+            if gradient.requires_grad:  # After `backward(create_graph=True)`.
+                gradient = gradient.detach()
+            if self.mesh is not None:
+                gradient = local_gradient(gradient, parameter)
+            if gradient.is_sparse:
+                gradient = to_dense(gradient)
+            if gradient.dtype != self.dtype:
+                gradient = gradient.to(self.dtype)
+            found.append(gradient.contiguous())
+        for index in missing_tensors(found) if self.marks_missing else ():
+            if self.parameters[index].grad is not None and not self._is_sparse(index):
+                found[index] = torch.zeros_like(found[index])  # Clear the missing-gradient mark.
+        return found
+
+    def missing(self, *, has_data: bool) -> list[int]:
+        """Return the indices of the parameters for which this rank has no gradient."""
+        return [i for i, p in enumerate(self.parameters) if p.grad is None or not has_data]
+
+    def no_gradients(self) -> list[Tensor]:
+        """Return what `gradients` returns if no parameter has one."""
+        return [self._missing(shape) for shape in self.layout.shapes]
+
+    def set_gradients(self, tensors: Sequence[Tensor], missing: Collection[int]) -> None:
+        """Store tensors in `.grad`, and None at the indices `missing`. Inverts `gradients`."""
+        missing = set(missing)
+        for index, (parameter, tensor) in enumerate(zip(self.parameters, tensors, strict=True)):
+            if index in missing:
+                parameter.grad = None
+            elif tensor is not (own := parameter.grad):
+                if index in self.binding.copied:
+                    tensor = like(parameter, tensor.to(parameter.dtype))
+                is_sparse = index in self._sparse or (own is not None and own.is_sparse)
+                parameter.grad = to_sparse(tensor) if is_sparse else tensor
+
+    def _is_sparse(self, index: int) -> bool:
+        gradient = self.parameters[index].grad
+        return gradient is not None and gradient.is_sparse
+
+    def _missing(self, shape: Sequence[int]) -> Tensor:
+        return torch.full(shape, MISSING, dtype=self.dtype, device=self.device)
+
+    def _require_held(self, optimizer: Optimizer) -> None:
+        own = {id(p) for _, p in self.named}
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad and id(parameter) not in own:
+                    shape = tuple(parameter.shape)
+                    raise ValueError(
+                        f"the optimizer has a parameter of shape {shape} that is not in the "
+                        "model; pass distribute() a module that contains all optimized parameters"
+                    )
+        if not self.named:
+            raise ValueError("the model has no parameter that requires gradients in the optimizer")
+
+
+def _group_sizes(optimizer: Optimizer) -> list[int]:
+    return [len(group["params"]) for group in optimizer.param_groups]
+
+
+def _common_device(tensors: Mapping[str, Tensor]) -> torch.device:
+    (first_name, first), *others = tensors.items()
+    for name, tensor in others:
+        if tensor.device != first.device:
+            raise ValueError(
+                f"parameters differ in device: {first_name} has {first.device}, {name} has "
+                f"{tensor.device}; use one rank per device and shard the model with a DeviceMesh"
+            )
+    return first.device
+
+
+def require_types(module: object, optimizer: object) -> None:
+    # The caller may have swapped the arguments, and may not use a type checker.
+    for what, value, wanted in (("model", module, nn.Module), ("optimizer", optimizer, Optimizer)):
+        if not isinstance(value, wanted):
+            raise ValueError(
+                f"{what} is a {type(value).__name__}; it must be a torch {wanted.__name__}"
+            )
+
+
+def require_usable(optimizer: Optimizer) -> None:
+    name = type(optimizer).__name__
+    if name in InnerOptimizer.unusable:
+        raise ValueError(f"optimizer {name} cannot be used: {InnerOptimizer.unusable[name]}")
+    if isinstance(optimizer, Delayed):
+        raise ValueError(
+            "optimizer Delayed cannot be distributed: it simulates gradient delays, which are "
+            "real in a distributed job; pass distribute() the optimizer that it wraps"
+        )
+    if type(optimizer).__module__.startswith("torch.distributed.optim"):
+        raise ValueError(
+            f"optimizer {name} cannot be distributed: it communicates in its own step; pass "
+            "distribute() the optimizer that it wraps"
+        )
+
+
+_NOTHING = object()
+"""A sentinel that matches no value in a parameter group."""
+_SETTINGS = (int, float, str, tuple, type(None))  # `isinstance` is 10x slower with a union.
+_EXACT_TYPES = frozenset({bool, *_SETTINGS})
+
+
+def settings_of(optimizer: Optimizer) -> list[dict[str, Any]]:
+    """Return the hyperparameters of each group: numbers, tuples, booleans, strings and None."""
+    return [*map(plain, optimizer.param_groups)]
+
+
+class ChangeDetector:
+    """Detects changes to an optimizer's hyperparameters, which are rare but checked at every step.
+
+    Values are compared by identity, which is faster than by equality.
+    """
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self._optimizer = optimizer
+        self._seen: list[Any] = []
+
+    def may_have_changed(self) -> bool:
+        """Return whether any hyperparameter may have changed since the last call."""
+        values: list[Any] = []
+        for group in self._optimizer.param_groups:
+            values += group.values()
+        if len(values) == len(self._seen) and all(map(operator.is_, values, self._seen)):
+            return False
+        # A tensor can change in place, so it always counts as changed.
+        self._seen = [_NOTHING if isinstance(value, Tensor) else value for value in values]
+        return True
+
+
+def changed_settings(
+    before: Sequence[Mapping[str, Any]], after: Sequence[Mapping[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return only each group's changed values. An optimizer may keep counters in the others."""
+    return [
+        {key: value for key, value in new.items() if key not in old or old[key] != value}
+        for old, new in zip(before, after, strict=True)
+    ]
+
+
+def plain(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a group's hyperparameters, with one-element tensors converted to numbers."""
+    found: dict[str, Any] = {}
+    for key, value in group.items():
+        if type(value) in _EXACT_TYPES or isinstance(value, _SETTINGS):
+            found[key] = value
+        elif isinstance(value, Tensor) and value.numel() == 1:
+            found[key] = value.item()
+    return found
+
+
+def to_json(settings: Sequence[Mapping[str, Any]], keys: Collection[str] = SCHEDULED) -> str:
+    """Serialize some hyperparameters of each parameter group."""
+    groups = [{k: v for k, v in g.items() if k in keys and v is not None} for g in settings]
+    return json.dumps(groups, default=float)
+
+
+def from_json(text: str | bytes) -> list[dict[str, Any]]:
+    groups: list[dict[str, Any]] = json.loads(text)
+    return [{k: tuple(v) if isinstance(v, list) else v for k, v in g.items()} for g in groups]
+
+
+def hyperparameters(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a parameter group without its parameters and any embedded method state."""
+    return {k: v for k, v in group.items() if k not in ("params", "param_names", EMBEDDED)}

@@ -1,0 +1,116 @@
+"""The per-worker counters that the runtime always maintains."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Generator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from typing import Any, ClassVar
+
+import torch.distributed as dist
+from torch.optim import Optimizer
+
+from ...core.node import Recorded, mean_recorded
+from ...runtime.host.host import Host
+from ...util.patches import wrap
+from ...util.torch_private import current_autograd_node, disable_dynamo
+from ..collective_calls import communicating_methods
+
+STEP_OBSERVERS: list[Callable[[Optimizer, int, int, dict[str, float]], None]] = []
+"""Called after each step with the optimizer and the result of `Counters.after_step`."""
+
+
+class WaitClock:
+    """Measures waits for other ranks, as wall time minus the thread's CPU time. Reentrant."""
+
+    def __init__(self) -> None:
+        self.seconds, self.depth, self._start = 0.0, 0, 0.0
+        self.listeners: list[Callable[[], None]] = []
+        """Called when a wait begins and when it ends."""
+
+    def __enter__(self) -> None:
+        self.depth += 1
+        if self.depth == 1:
+            self._start = time.monotonic() - time.thread_time()
+            for listener in self.listeners:
+                listener()
+
+    def __exit__(self, *_: object) -> None:
+        self.depth -= 1
+        if self.depth == 0:
+            self.seconds += max(0.0, time.monotonic() - time.thread_time() - self._start)
+            for listener in self.listeners:
+                listener()
+
+
+WAITING = WaitClock()
+
+
+class BALANCED:
+    sizes: ClassVar[Sequence[int] | None] = None
+    """Each rank's batch size: None unless batches are balanced, and empty if they cannot be."""
+
+
+def waiting() -> AbstractContextManager[None]:
+    """Return `WAITING` in the training thread, and in the threads that run its backward passes."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return WAITING if is_main or current_autograd_node() is not None else nullcontext()
+
+
+@contextmanager
+def counting_waits(*, on_device: bool) -> Generator[None]:
+    """Also count the script's waits for `torch.distributed` operations."""
+    reason = "Measure how long the script waits for other ranks"
+    with ExitStack() as stack:
+        stack.enter_context(wrap(dist.Work, "wait", _wait, reason))
+        for name in communicating_methods() if on_device else ():  # NCCL may return no `Work`.
+            stack.enter_context(wrap(dist.ProcessGroup, name, _wait, reason, disable_dynamo))
+        yield
+
+
+def _wait(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+    with waiting():
+        return original(*args, **kwargs)
+
+
+def _recorded(host: Host) -> dict[str, float]:
+    if not any(Recorded in node.states for node in host.scheduler.nodes.values()):
+        return {}
+    with host.lock:
+        return mean_recorded(host.scheduler.nodes.values())
+
+
+class Counters:
+    def __init__(self) -> None:
+        self._start, self._waited = time.monotonic(), WAITING.seconds
+        self._sent = self._version = self._sent_earlier = 0
+
+    def carry_over(self, ended: Host) -> None:
+        """Keep counting the bytes of a host that another has replaced."""
+        self._sent_earlier += ended.records.bytes_sent
+        self._sent, self._version = self._sent - ended.records.bytes_sent, 0
+
+    def before_step(self, host: Host) -> None:
+        self._version = self._version or min(host.scheduler.nodes[host.index].versions)
+
+    def after_step(self, host: Host) -> tuple[int, int, dict[str, float]]:
+        """Return the bytes sent since the last call, the step's staleness and recorded values."""
+        records, version = host.records, min(host.scheduler.nodes[host.index].versions)
+        # A server that applies the gradient replies with its version, which counts that step too.
+        behind = max(0, version - self._version - 1)
+        sent = max(0, records.bytes_sent - self._sent)
+        self._sent, self._version = records.bytes_sent, version
+        return sent, records.staleness.get(host.index, behind), _recorded(host)
+
+    def totals(self, host: Host | None) -> dict[str, float]:
+        return (
+            ({} if host is None else _recorded(host))
+            | {
+                "seconds": time.monotonic() - self._start,
+                "wait_seconds": WAITING.seconds - self._waited,
+                "bytes": math.nan if host is None else self._sent_earlier + host.records.bytes_sent,
+            }
+            | dict.fromkeys(("loss", "staleness", "consensus"), math.nan)
+        )

@@ -1,0 +1,334 @@
+"""Rank 0's record of a job, which it saves as a run directory. Its size is bounded.
+
+This is the only module of `distribute` that uses the code of experiments.
+"""
+
+from __future__ import annotations
+
+import atexit
+import heapq
+import itertools
+import math
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+from torch.optim import Optimizer
+
+from ...core.method import Method
+from ...experiments.curves import MONITORED
+from ...experiments.metrics import COLUMNS
+from ...experiments.runs import UNFINISHED, Metrics, Run
+from ...experiments.scripts import (
+    CONTINUED,
+    ESTIMATED,
+    RESUMED,
+    RUNNING,
+    earlier_metrics,
+    script_directory,
+    script_run,
+)
+from ...loggers import Isolated, open_logger
+from ...textio.csv_output import write_rows
+from ...util.notices import say
+from ..output import Output, Recorder, read_output
+from .coordinates import Alignment
+from .reports import Report, Totals
+
+STEPS_PER_ROW, MAX_ROWS = 10, 400
+"""Above `MAX_ROWS` of metrics.csv, or of one worker, adjacent rows are merged in pairs."""
+MAX_TRACED = 100_000
+DELAY = 3.0
+"""Seconds for which events are held back, so that those of all workers can be put in order."""
+_TAKEN = {*COLUMNS, *MONITORED, "excess"}
+WORKER_COLUMNS = ("worker", "steps", "seconds", "bytes", *MONITORED)
+SAVE_EVERY, SAVE_SHARE = 2.0, 0.001
+"""The minimum seconds between saves, and the maximum fraction of the time spent saving."""
+_NO_LOSS = "the loss of some steps is unknown, because they did not call backward() on a scalar"
+_INCOMPLETE = "recording failed at some point, so values may be missing; see the job's output"
+
+
+class RunDirectory:
+    """Keeps the job's run directory up to date. Thread-safe.
+
+    Args:
+        recorder: Takes the errors of all methods but the constructor.
+        progress: Returns the time and number of this rank's latest step.
+    """
+
+    def __init__(
+        self,
+        output: Output,
+        method: Method,
+        optimizer: Optimizer,
+        workers: int,
+        *,
+        recorder: Recorder,
+        progress: Callable[[], tuple[float, int]],
+    ) -> None:
+        self._folder, self._workers, self._progress = output.folder, workers, progress
+        self._lock, self._save_at, self._recorder = threading.RLock(), 0.0, recorder
+        self._log, self._logger = Recorder(f"the {output.log} log"), None
+        run = script_run(method, optimizer, workers, has_resumed=False)
+        with ExitStack() as stack:
+            self._earlier = stack.enter_context(script_directory(output.folder))
+            self.history = History(
+                output.folder, run, self._log_row, is_synchronous=method.synchronous
+            )
+            self.history.save()
+            self._resources = stack.pop_all()
+        if output.log is not None:
+            with self._log:
+                is_shared = output.log.startswith("wandb")
+                self._logger = (Isolated if is_shared else open_logger)(output.log, output.folder)
+        self._unseen = set(output.metrics)
+        if output.metrics:
+            atexit.register(self._report_unseen)
+            read_output(output.metrics, self._add_metric)
+
+    def resume(self) -> None:
+        """Continue the earlier record, because the script has loaded a checkpoint."""
+        with self._lock, self._recorder:
+            self.history.resume(earlier_metrics(self._earlier, self.history.run))
+            self.history.save()
+
+    def add(self, worker: int, report: Report) -> None:
+        with self._lock, self._recorder:
+            self._recorder.has_failed |= report.is_incomplete
+            self.history.add(worker, report)
+            is_unknown = any(step.loss is None and not step.is_skipped for step in report.steps)
+            if is_unknown and not self._recorder.has_failed:
+                self._note(_NO_LOSS)
+
+    def update(self, now: float, absent: Collection[int], summary: str) -> None:
+        """Call `History.update`, and save if that is due."""
+        with self._lock, self._recorder:
+            self.history.run.summary = summary
+            self.history.update(now, absent)
+            if now >= self._save_at:
+                start, self._save_at = time.thread_time(), now + SAVE_EVERY
+                self._save()
+                self._save_at = now + max(SAVE_EVERY, (time.thread_time() - start) / SAVE_SHARE)
+
+    def finish(self, error: str | None, totals: Sequence[Totals], summary: str) -> None:
+        run = self.history.run
+        with self._lock:
+            run.stop, run.error, run.summary = "error" if error else "finished", error, summary
+            if error and isinstance(sys.exception(), KeyboardInterrupt):
+                run.stop, run.error = "interrupted", None
+            run.notes.remove(RUNNING)
+            if not (error or totals[0].steps):
+                self._note("no optimizer step was recorded; a compiled optimizer's are not seen")
+            with self._recorder, self._resources:
+                self.history.add_idle_time(totals)
+                self._save_all()
+            logger, self._logger, self._save_at = self._logger, None, math.inf
+        if logger is not None:
+            with suppress(Exception) if self._recorder.has_failed else self._log:
+                logger.close()
+        if run.metrics and not (self._recorder.has_failed or self._log.has_failed):
+            say(f"recorded the job; see `offbeat report {self._folder}`")
+
+    def _note(self, text: str) -> None:
+        if text not in self.history.run.notes:
+            self.history.run.notes.append(text)
+            say(text)
+
+    def _log_row(self, row: Metrics) -> None:
+        if self._logger is not None and not (self._log.has_failed or self._recorder.has_failed):
+            with self._log:
+                self._logger(row)
+
+    def _add_metric(self, name: str, value: float | None) -> None:
+        if value is None:
+            self._note(f"the pattern of metric {name} matched text without a number")
+            return
+        self._unseen.discard(name)
+        with self._lock, self._recorder:
+            self.history.add_event(*self._progress(), {name: value})
+            if self._save_at == math.inf:  # The script evaluates after training has ended.
+                self._save_all()
+
+    def _report_unseen(self) -> None:
+        for name in sorted(self._unseen):
+            say(f"the pattern of metric {name} matched no line that Python code printed on rank 0")
+
+    def _save_all(self) -> None:
+        self.history.update(math.inf, range(self._workers))
+        self._save()
+
+    def _save(self) -> None:
+        if self._recorder.has_failed and _INCOMPLETE not in self.history.run.notes:
+            self.history.run.notes.append(_INCOMPLETE)
+        self.history.save()
+
+
+class _Row:
+    def __init__(self) -> None:
+        self.end, self.sums, self.counts = 0.0, Counter[str](), Counter[str]()
+
+    def mean(self, name: str, default: float = math.nan) -> float:
+        return self.sums[name] / self.counts[name] if self.counts[name] else default
+
+    def add(self, seconds: float, values: dict[str, float]) -> None:
+        self.end = max(self.end, seconds)
+        self.sums.update(values)
+        self.counts.update(values.keys())
+
+    def merge(self, other: _Row) -> None:
+        self.end = max(self.end, other.end)
+        self.sums.update(other.sums)
+        self.counts.update(other.counts)
+
+
+class _Rows(list[_Row]):
+    """Rows of equal width, which doubles whenever there would be more than `MAX_ROWS`."""
+
+    def __init__(self, width: int) -> None:
+        self._width = width
+
+    def at(self, place: int) -> _Row:
+        while place // self._width >= MAX_ROWS:
+            for first, second in zip(self[::2], self[1::2], strict=False):
+                first.merge(second)
+            self[:], self._width = self[::2], 2 * self._width
+        index = place // self._width
+        self.extend(_Row() for _ in range(index + 1 - len(self)))
+        return self[index]
+
+
+class History:
+    """Averages the workers' steps over equal intervals of the job's progress.
+
+    Args:
+        run: The job's description, to which this adds the results.
+        is_synchronous: Whether to group steps by step number rather than by time.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        run: Run,
+        logger: Callable[[Metrics], None] | None,
+        *,
+        is_synchronous: bool,
+    ) -> None:
+        self.run = run
+        self.consensus = 0.0 if run.description.family == "all-reduce" else math.nan
+        self._folder, self.logger, self._is_synchronous = folder, logger, is_synchronous
+        self._workers = run.description.workers
+        self._alignment = Alignment(self._workers)
+        self._events: list[tuple[float, int, int, dict[str, float]]] = []
+        self._order = itertools.count()
+        self._rows, self._by_worker = _Rows(STEPS_PER_ROW), [_Rows(1) for _ in range(self._workers)]
+        self._steps = self._logged = 0
+        self._earlier: list[Metrics] = []
+
+    def resume(self, earlier: list[Metrics]) -> None:
+        """Put the rows of the job's earlier attempts first. Call this before `add`."""
+        self._earlier = earlier[:: -math.ceil(len(earlier) / MAX_ROWS) or 1][::-1]
+        self.run.notes.append(CONTINUED.format(self._start) if earlier else RESUMED)
+
+    @property
+    def _start(self) -> float:
+        return self._earlier[-1].seconds if self._earlier else 0.0
+
+    def add(self, worker: int, report: Report) -> None:
+        self._alignment.pending[worker].extend(report.samples)
+        own, trace = self._by_worker[worker], self.run.trace
+        for step in report.steps:
+            means = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
+            values = {name: x for name, x in zip(MONITORED, means, strict=True) if x is not None}
+            own.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
+            for name, value in (step.recorded or {}).items():
+                values[f"method_{name}" if name in _TAKEN else name] = value
+            self.add_event(step.end, step.number, values | {"bytes": step.bytes})
+            if trace.until is None:
+                times = step.end - step.waiting - step.computing, step.end - step.waiting, step.end
+                start, computed, end = (round((self._start + seconds) * 1e9) for seconds in times)
+                loss = values.get("worker_loss", math.nan)
+                trace.rows["gradients"].append((worker, start, computed, loss))
+                trace.rows["waits"].append((worker, computed, end))
+                trace.rows["steps"].append((worker, end, step.number, step.staleness, 0))
+                trace.until = end if len(trace.rows["steps"]) >= MAX_TRACED else None
+
+    def add_idle_time(self, totals: Sequence[Totals]) -> None:
+        """Count the time outside a worker's steps as its last step's wait, as the summary does."""
+        self.update(math.inf, range(self._workers))
+        end = max(each.seconds for each in totals)
+        for worker, (own, rows) in enumerate(zip(totals, self._by_worker, strict=True)):
+            if rows:
+                idle = end - own.computing - sum(row.sums["wait_seconds"] for row in rows)
+                last = next(row for row in reversed(self._rows) if row.counts["bytes"])
+                for row in (rows[-1], last):
+                    row.sums.update({"wait_seconds": max(idle, 0.0)})
+                if self.run.trace.until is None and own.seconds < end:
+                    times = (round((self._start + seconds) * 1e9) for seconds in (own.seconds, end))
+                    self.run.trace.rows["waits"].append((worker, *times))
+
+    def add_event(self, seconds: float, step: int, values: dict[str, float]) -> None:
+        heapq.heappush(self._events, (seconds, next(self._order), step, values))
+
+    def update(self, now: float, absent: Collection[int]) -> None:
+        """Take in the events up to `now`, without waiting for the samples of `absent` workers."""
+        for sample, distance, excess in self._alignment.estimates(absent):
+            self.consensus = distance
+            if ESTIMATED not in self.run.notes:
+                self.run.notes.append(ESTIMATED)
+            self.add_event(sample.seconds, sample.key, {"consensus": distance, "excess": excess})
+        while self._events and self._events[0][0] <= now - DELAY:
+            seconds, _, step, values = heapq.heappop(self._events)
+            self._steps += "bytes" in values
+            progress = step if self._is_synchronous else max(0, self._steps - 1) // self._workers
+            self._rows.at(progress).add(seconds, values)
+
+    def save(self) -> None:
+        run = self.run
+        run.metrics = [*self._earlier, *self._metrics()]
+        if run.metrics:
+            run.seconds = run.metrics[-1].seconds
+        # Steps are still being added to the last row.
+        for row in run.metrics[: -1 if run.stop == UNFINISHED else None]:
+            if self.logger is not None and row.steps > self._logged:
+                self.logger(row)
+                self._logged = row.steps
+        run.save(self._folder)
+        rows = sorted(self._worker_rows(), key=lambda row: row[2])
+        write_rows(self._folder / "workers.csv", WORKER_COLUMNS, rows)
+
+    def _worker_rows(self) -> Iterator[tuple[float, ...]]:
+        for worker, rows in enumerate(self._by_worker):
+            steps = sent = 0
+            for row in filter(lambda row: row.counts["bytes"], rows):
+                steps, sent = steps + row.counts["bytes"], sent + row.sums["bytes"]
+                yield worker, steps, self._start + row.end, sent, *map(row.mean, MONITORED)
+
+    def _metrics(self) -> Iterator[Metrics]:
+        seconds, excess, has_loss = 0.0, 0.0, False
+        steps, sent = (
+            (self._earlier[-1].steps, self._earlier[-1].bytes) if self._earlier else (0, 0)
+        )
+        names = dict.fromkeys(name for row in self._rows for name in row.counts)
+        extra = [name for name in names if name not in ("bytes", "consensus", "excess")]
+        for row in filter(lambda row: row.counts["bytes"], self._rows):
+            seconds, steps = max(seconds, row.end), steps + row.counts["bytes"]
+            sent, excess = sent + row.sums["bytes"], row.mean("excess", excess)
+            has_loss |= row.counts["worker_loss"] > 0 or "worker_loss" not in names
+            if not has_loss:
+                continue  # A GradScaler has skipped all steps so far.
+            yield Metrics(
+                seconds=self._start + seconds,
+                samples=steps,
+                steps=steps,
+                loss=row.mean("worker_loss") - excess,
+                accuracy=math.nan,
+                consensus=row.mean(
+                    "consensus", math.nan if "consensus" in names else self.consensus
+                ),
+                bytes=sent,
+                extra={name: row.mean(name) for name in extra},
+            )

@@ -1,0 +1,121 @@
+"""Read the training loss from the script's calls of `backward`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.amp.grad_scaler import GradScaler
+
+from ...util.patches import wrap
+from ...util.torch_private import SCALE, SCALER_STATES, current_autograd_node, disable_dynamo
+from ..model.dtensors import local
+from ..output import Recorder
+
+Scalar = Tensor | float
+"""A value on an accelerator stays a tensor, because reading it would wait for the device."""
+SKIPPED = -math.inf
+"""Stands for the loss of a step that a `GradScaler` has skipped."""
+
+
+class LossReader:
+    """Sums the losses of the backward passes that lead to an optimizer step, until `close`.
+
+    Args:
+        after_backward: Called with the factor by which a `GradScaler` has scaled the gradients.
+        after_skip: Called with the ids of a scaler's optimizers if it has skipped the step.
+        parameters: Returns those of the optimizer. Without their gradients, the sum restarts.
+    """
+
+    def __init__(
+        self,
+        recorder: Recorder,
+        after_backward: Callable[[Scalar], None],
+        after_skip: Callable[[list[int]], None] = lambda optimizers: None,
+        parameters: Callable[[], Iterable[Tensor]] = tuple,
+    ) -> None:
+        self._recorder, self._parameters = recorder, parameters
+        self._after_backward, self._after_skip = after_backward, after_skip
+        self._losses: list[Scalar | None] = []
+        """One for each backward pass of the current step. None stands for an unknown loss."""
+        self._is_outdated = False
+        """Whether the next backward pass begins a new step."""
+        self._scale: Scalar = 1.0
+        self._scaler: GradScaler | None = None
+        self._was_taken = False
+        """Whether the optimizer has stepped since the scaler's last update."""
+        self._trained: Tensor | None = None
+        """A parameter that has a gradient from the current step."""
+        reason = "Read the training loss, without a `GradScaler`'s factor"
+        self._patches = [
+            wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo),
+            wrap(GradScaler, "scale", self._apply_scale, reason),
+            wrap(GradScaler, "update", self._update_scale, reason, disable_dynamo),
+        ]
+
+    def _apply_scale(self, original: Any, scaler: GradScaler, /, outputs: Any) -> Any:
+        scaled = original(scaler, outputs)
+        with self._recorder:
+            # The public `get_scale` would wait for the device.
+            self._scale = SCALE.of(scaler) if scaler.is_enabled() else 1.0
+            self._scaler = scaler if scaler.is_enabled() else None
+        return scaled
+
+    def _update_scale(self, original: Any, scaler: GradScaler, /, *args: Any, **kwargs: Any) -> Any:
+        if scaler is self._scaler and self._losses:
+            with self._recorder:
+                self._after_skip([] if self._was_taken else [*SCALER_STATES.of(scaler)])
+            self._is_outdated = True
+        self._was_taken = False
+        return original(scaler, *args, **kwargs)
+
+    def _backward(
+        self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
+    ) -> None:
+        is_nested = current_autograd_node() is not None  # As under reentrant checkpointing.
+        is_discarded = not is_nested and self._trained is not None and self._trained.grad is None
+        original(tensors, grad_tensors, *args, **kwargs)
+        if is_nested:
+            return
+        with self._recorder:
+            if self._is_outdated or is_discarded:
+                self._losses, self._is_outdated = [], False
+            for loss in tensors if isinstance(tensors, list | tuple) else [tensors]:
+                is_known = grad_tensors is None and isinstance(loss, Tensor)
+                self._losses.append(_unscaled(loss, self._scale) if is_known else None)
+            self._trained = next((p for p in self._parameters() if p.grad is not None), None)
+            self._after_backward(self._scale)
+        self._scale = 1.0
+
+    def note_other_step(self) -> None:
+        """Restart the sum after another optimizer's step, such as that of a GAN's other network."""
+        self._is_outdated = True
+
+    def take(self) -> Scalar | None:
+        """Return the loss of the step that has just been taken, or None if it is unknown."""
+        losses, self._losses, self._trained = self._losses, [], None
+        self._was_taken = True
+        known = [loss for loss in losses if loss is not None]
+        if not losses or len(known) < len(losses):
+            return None
+        total: Scalar = sum(known)
+        states = () if self._scaler is None else SCALER_STATES.of(self._scaler).values()
+        for found in (flag for each in states for flag in each["found_inf_per_device"].values()):
+            if isinstance(total, Tensor):
+                total = total.masked_fill(found.to(total.device).sum() > 0, SKIPPED)
+            elif found.item():
+                return SKIPPED
+        return total
+
+    def close(self) -> None:
+        self._trained = self._scaler = None
+        while self._patches:
+            self._patches.pop().remove()
+
+
+def _unscaled(loss: Tensor, scale: Scalar) -> Scalar:
+    value = local(loss.detach()).real
+    return value.item() / float(scale) if value.is_cpu else value.float().sum() / scale

@@ -1,0 +1,326 @@
+"""Measure one worker's steps, and collect them on rank 0, in a background thread.
+
+That thread touches only host memory and the job's store, and the training loop never waits for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...core.method import Method
+from ...runtime.rendezvous.torchrun import Rank
+from ...util.notices import say
+from ..output import Output, Recorder
+from ..sharing.loop import LOOPS
+from ..sharing.speeds import is_sharing_requested
+from .clock import BusyClock
+from .coordinates import MAX_PENDING, Coordinates, Sample, is_sampled, tick
+from .counters import BALANCED, STEP_OBSERVERS, WAITING
+from .losses import SKIPPED, LossReader, Scalar
+from .reports import Mailbox, Report, Step, Totals
+from .status import Status
+
+if TYPE_CHECKING:
+    from .history import RunDirectory
+
+REPORT_EVERY = 1.0
+READ_EVERY = 16
+"""Steps between two reads from an accelerator, each of which waits for the device."""
+MAX_UNSENT = 20_000
+LAST_REPORTS = 5.0
+"""Seconds that rank 0 waits for the others' last reports after its own last step."""
+
+
+class _Unread(NamedTuple):
+    """A step whose values may still be on the device."""
+
+    step: Step
+    loss: Scalar | None
+    rate: Scalar
+    sample: Tensor | None
+    key: int
+
+
+class Monitor:
+    """Runs on the first rank of each worker. Its clock starts when it is created.
+
+    Args:
+        output: If None, the job only prints its status, and the loss is not read.
+        has_resumed: Whether the script has loaded optimizer state.
+    """
+
+    def __init__(
+        self,
+        job: Rank,
+        method: Method,
+        optimizer: Optimizer,
+        output: Output | None,
+        worker: int,
+        workers: int,
+        *,
+        has_resumed: bool = False,
+    ) -> None:
+        # Before the work that only rank 0 does, so that all clocks start together.
+        self._start = time.monotonic()
+        self._method, self._mailbox = method, Mailbox(job.store, worker)
+        self._totals, self._sending, self._is_done = Totals(), threading.Lock(), False
+        self._unread: list[_Unread] = []
+        self._steps, self._samples = (
+            deque[Step](maxlen=MAX_UNSENT),
+            deque[Sample](maxlen=MAX_PENDING),
+        )
+        self._sample: Tensor | None = None
+        self._coordinates: Coordinates | None = None
+        self._key, self._sent, self._follows = -1, 0, 0
+        self._passes = self._passes_per_step = 0
+        self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
+        self._latest: Step | None = None
+        self._has_remedy, self._recorder = is_sharing_requested(), Recorder("the job's record")
+        self._collector: Collector | None = None
+        self._directory = None
+        if worker == 0 and output is not None:
+            from .history import RunDirectory  # It imports the code of experiments.
+
+            with self._recorder:
+                self._directory = RunDirectory(
+                    output,
+                    method,
+                    optimizer,
+                    workers,
+                    recorder=self._recorder,
+                    progress=lambda: (self._totals.seconds, max(0, self._totals.steps - 1)),
+                )
+        if worker == 0:
+            unit = "rank" if job.size == workers else "worker"
+            status = Status(workers, unit, method.synchronous, has_resumed, _advice(method))
+            mailboxes = [Mailbox(job.store, each) for each in range(workers)]
+            self._collector = Collector(mailboxes, type(method).__name__, status, self._directory)
+        self.follow(optimizer)
+        hooks = self._after_backward, self._after_skip, self._parameters
+        self._losses = None if output is None else LossReader(self._recorder, *hooks)
+        device = next(p for group in optimizer.param_groups for p in group["params"]).device
+        self._clock = BusyClock[_Unread](device)
+        self._totals, self._stop = Totals(seconds=self._now), threading.Event()
+        self._has_resumed = False
+        if has_resumed:
+            self.note_resume()
+        self._thread = threading.Thread(target=self._run, name="offbeat-monitor", daemon=True)
+        self._thread.start()
+        STEP_OBSERVERS.append(self.on_step)
+
+    @property
+    def _now(self) -> float:
+        return time.monotonic() - self._start
+
+    def follow(self, optimizer: Optimizer) -> None:
+        """Record the steps of this optimizer from now on."""
+        is_new, self._follows = self._follows != id(optimizer), id(optimizer)
+        self._optimizer = weakref.ref(optimizer)
+        if is_new and self._is_sampling:
+            with self._recorder:
+                self._coordinates = Coordinates([p for p in self._parameters() if p.requires_grad])
+
+    def note_resume(self) -> None:
+        """Call this when the script loads a checkpoint. It matters only before the first step."""
+        if self._directory is not None and not (self._has_resumed or self._totals.steps):
+            self._has_resumed = True
+            self._directory.resume()
+
+    def _parameters(self) -> Iterator[Tensor]:
+        groups = [] if (optimizer := self._optimizer()) is None else optimizer.param_groups
+        return (parameter for group in groups for parameter in group["params"])
+
+    # In the training thread
+
+    def _after_skip(self, optimizers: list[int]) -> None:
+        """Count a step that a scaler has skipped without calling the optimizer, as methods do."""
+        if self._follows in optimizers and (optimizer := self._optimizer()) is not None:
+            self.on_step(optimizer, 0)
+
+    def _after_backward(self, scale: Scalar) -> None:
+        self._passes += 1
+        if self._coordinates is None or self._passes < self._passes_per_step:
+            return  # The gradient is still being accumulated.
+        if self._method.synchronous:
+            key, is_due = self._totals.steps, is_sampled(self._totals.steps)
+        else:
+            is_due = (key := tick(self._now)) > self._key or self._sample is not None
+        if is_due:
+            self._key, self._sample = key, self._coordinates.sample(scale)
+
+    def on_step(
+        self,
+        optimizer: Optimizer,
+        sent: int,
+        staleness: int = 0,
+        recorded: dict[str, float] | None = None,
+    ) -> None:
+        """Note the end of any optimizer's step, for which this rank has sent `sent` bytes."""
+        self._sent += sent
+        self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
+        if id(optimizer) != self._follows:
+            if self._losses is not None:
+                self._losses.note_other_step()
+            return
+        now, before, sent, self._sent = self._now, self._totals, self._sent, 0
+        self._totals = Totals(before.steps + 1, now, before.computing, before.bytes + sent)
+        rate, loss = 0.0, None
+        if self._losses is not None:
+            with self._recorder:
+                loss, rate = self._losses.take(), optimizer.param_groups[0].get("lr", 0.0)
+                rate = rate.clone() if isinstance(rate, Tensor) else float(rate or 0.0)
+        # Until its work is known, the whole step counts as waiting.
+        step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
+        self._clock.lap(_Unread(step, loss, rate, self._sample, self._key))
+        self._sample, self._passes, self._passes_per_step = None, 0, self._passes
+        self._count_work()
+        if not isinstance(loss, Tensor) or len(self._unread) >= READ_EVERY:
+            with self._recorder:
+                self._read()
+
+    def _count_work(self, *, wait: bool = False) -> None:
+        for unread, busy in self._clock.finished(wait=wait):
+            own = self._totals
+            self._totals = Totals(own.steps, own.seconds, own.computing + busy, own.bytes)
+            if self._losses is not None:
+                waiting = max(unread.step.waiting - busy, 0.0)
+                step = unread.step._replace(computing=busy, waiting=waiting)
+                self._unread.append(unread._replace(step=step))
+
+    def _read(self) -> None:
+        unread, self._unread = self._unread, []
+        for step, loss, rate, sample, key in unread:
+            value = None if loss is None else float(loss)
+            if value == SKIPPED:  # The sample has the gradients that overflowed.
+                step, value, sample = step._replace(is_skipped=True), None, None
+            self._latest = step._replace(loss=value, learning_rate=float(rate))
+            self._steps.append(self._latest)
+            if sample is not None:
+                self._samples.append(Sample(key, step.end, sample.cpu().numpy()))
+
+    def latest_figures(self) -> dict[str, float]:
+        figures: dict[str, float] = {}
+        if (step := self._latest) is not None:
+            figures = {"learning_rate": step.learning_rate, "staleness": step.staleness}
+            figures |= {} if step.loss is None else {"loss": step.loss}
+        if self._directory is not None:
+            figures["consensus"] = self._directory.history.consensus
+        return figures
+
+    def send_last_report(self) -> None:
+        """Call this after the last step. Rank 0 keeps collecting until `close`."""
+        if self._is_done:
+            return
+        with self._recorder, contextlib.suppress(RuntimeError):  # The device may have failed.
+            self._count_work(wait=True)
+            self._read()
+        with self._sending, self._recorder, contextlib.suppress(RuntimeError):  # Or the store.
+            self._is_done = True
+            self._send()
+
+    def close(self, error: str | None = None) -> None:
+        if self._stop.is_set():
+            return
+        if error is not None:
+            self._unread.clear()  # A collective may hold the device's stream forever.
+            self._clock.close()
+        self.send_last_report()
+        STEP_OBSERVERS.remove(self.on_step)
+        self._clock.close()
+        self._stop.set()
+        self._thread.join(5)
+        self._coordinates = None  # Releases the parameters without waiting for garbage collection.
+        if self._losses is not None:
+            self._losses.close()
+        if self._collector is not None:
+            self._collector.close(self._now, error, self._recorder)
+
+    # In the background thread
+
+    def _run(self) -> None:
+        with self._recorder, contextlib.suppress(RuntimeError):  # Training may outlast the store.
+            while not self._stop.wait(REPORT_EVERY):
+                with self._sending:
+                    if not (self._is_done or self._mailbox.is_full()):
+                        self._send()
+                if self._collector is not None:
+                    self._collector.poll(self._now)
+
+    def _send(self) -> None:
+        steps = [self._steps.popleft() for _ in range(len(self._steps))]
+        samples = [self._samples.popleft() for _ in range(len(self._samples))]
+        report = Report(
+            totals=self._totals,
+            steps=steps,
+            samples=samples,
+            is_waiting=WAITING.depth > 0,
+            is_last=self._is_done,
+            has_remedy=self._has_remedy,
+            is_incomplete=self._recorder.has_failed,
+        )
+        self._mailbox.put(report)
+
+
+def _advice(method: Method) -> str:
+    if method.can_share_batches:
+        return "balance the batches under a synchronous method (--balance-batches), or share them"
+    return "--balance-batches or optimizer.balance() would give it smaller batches"
+
+
+class Collector:
+    """Collects the workers' reports on rank 0. Thread-safe.
+
+    Args:
+        name: The name of the method, for the summary.
+    """
+
+    def __init__(
+        self,
+        mailboxes: Sequence[Mailbox],
+        name: str,
+        status: Status,
+        directory: RunDirectory | None,
+    ) -> None:
+        self._mailboxes, self._name = mailboxes, name
+        self._status, self._directory = status, directory
+        self._lock = threading.Lock()
+
+    def poll(self, now: float) -> None:
+        with self._lock:
+            self._read(now)
+            if self._directory is not None:
+                absent = self._status.finished | self._status.silent(now)
+                self._directory.update(now, absent, self._status.verdict())
+            line = self._status.line(now)
+        if line is not None:
+            say(line)
+
+    def _read(self, now: float) -> None:
+        for worker, mailbox in enumerate(self._mailboxes):
+            for report in mailbox.take() if worker not in self._status.finished else ():
+                self._status.add(worker, report, now)
+                if self._directory is not None:
+                    self._directory.add(worker, report)
+
+    def close(self, now: float, error: str | None, recorder: Recorder) -> None:
+        with self._lock:
+            deadline = time.monotonic() + LAST_REPORTS * (error is None)
+            with recorder, contextlib.suppress(RuntimeError):  # The store may have stopped.
+                self._read(now)
+                while self._status.incomplete() and time.monotonic() < deadline:
+                    time.sleep(0.01)
+                    self._read(now)
+            if error is None and any(totals.steps for totals in self._status.totals):
+                for line in self._status.summary():
+                    say(f"{self._name}: {line}")
+            if self._directory is not None:
+                self._directory.finish(error, self._status.totals, self._status.verdict())

@@ -1,0 +1,125 @@
+"""The status lines and the summary that rank 0 prints."""
+
+from __future__ import annotations
+
+import statistics
+from collections import deque
+from collections.abc import Sequence
+
+from ...util.notices import named
+from .counters import BALANCED
+from .reports import Report, Totals
+
+FIRST_STATUS, STATUS_EVERY = 10.0, 60.0
+"""Seconds until the first status line. The intervals double until they reach the second value."""
+SILENCE = 10.0
+"""Seconds without a report after which a worker counts as absent."""
+SLOW = 1.3
+"""A worker is named if its steps take this many times as long as the others' median."""
+MAX_LISTED = 16
+
+
+class Status:
+    """Follows the reports of all workers.
+
+    Args:
+        unit: "rank", or "worker" if workers have several ranks.
+        advice: What to do about a slow worker, unless batches are balanced or shared already.
+    """
+
+    def __init__(
+        self,
+        workers: int,
+        unit: str,
+        is_synchronous: bool,
+        has_resumed: bool = False,
+        advice: str = "",
+    ) -> None:
+        self._advice = advice
+        self._unit, self._is_synchronous, self._due = unit, is_synchronous, FIRST_STATUS
+        self._since = " after resuming" * has_resumed
+        self.totals = [Totals()] * workers
+        self._shown = list(self.totals)
+        self._losses = deque[float](maxlen=10 * workers)
+        self._heard = [0.0] * workers
+        self._waiting, self.finished = set[int](), set[int]()
+
+    def add(self, worker: int, report: Report, now: float) -> None:
+        self.totals[worker], self._heard[worker] = report.totals, now
+        if report.has_remedy:
+            self._advice = ""
+        (self._waiting.add if report.is_waiting else self._waiting.discard)(worker)
+        self._losses += [step.loss for step in report.steps[-10:] if step.loss is not None]
+        if report.is_last:
+            self.finished.add(worker)
+
+    def silent(self, now: float) -> set[int]:
+        return {w for w, heard in enumerate(self._heard) if now - heard > SILENCE} - self.finished
+
+    def incomplete(self) -> set[int]:
+        """Return the workers that may have taken unreported steps, once rank 0 has finished."""
+        level = self.totals[0].steps if self._is_synchronous else -1
+        return {w for w, totals in enumerate(self.totals) if totals.steps != level} - self.finished
+
+    def line(self, now: float) -> str | None:
+        """Describe the time since the last line, if another one is due."""
+        if now < self._due:
+            return None
+        self._due = now + min(now, STATUS_EVERY)
+        before, self._shown = self._shown, list(self.totals)
+        recent = [
+            Totals(b.steps - a.steps, b.seconds - a.seconds, b.computing - a.computing)
+            for a, b in zip(before, self.totals, strict=True)
+        ]
+        text = f"step {sum(totals.steps for totals in self.totals) // len(recent):,}{self._since}"
+        if self._losses:
+            text += f", training loss {sum(self._losses) / len(self._losses):.4g}"
+        if steps := sum(each.steps for each in recent):
+            pace = max(each.seconds for each in recent) * len(recent) / steps
+            text += f", {pace:.3g} s per step"
+        if silent := self.silent(now):
+            return f"{text}; {named(self._unit, silent)} stopped reporting"
+        stalled = {w for w, totals in enumerate(self.totals) if now - totals.seconds > SILENCE}
+        if self._waiting and (busy := stalled - self._waiting - self.finished):
+            return f"{text}; the others are waiting for {named(self._unit, busy)}"
+        return f"{text}; {self._balance(recent)}" if steps else text
+
+    def summary(self) -> list[str]:
+        """Describe each worker's training, then the whole job's."""
+        end = max(totals.seconds for totals in self.totals)
+        lines = [
+            f"{self._unit} {worker} took {totals.steps:,} step{'s' * (totals.steps != 1)} in "
+            f"{end:,.1f} s, sent {totals.bytes / 1e6:,.1f} MB and waited "
+            f"{end - totals.computing:,.1f} s"
+            + " (its last steps are missing)"
+            * (worker in self.incomplete())
+            for worker, totals in enumerate(self.totals[:MAX_LISTED])
+        ]
+        return [*lines, *filter(None, [self.verdict()])]
+
+    def verdict(self) -> str:
+        """Say who has been slow and how long the others have waited, if there are several."""
+        end = max(totals.seconds for totals in self.totals)
+        whole = [Totals(totals.steps, end, totals.computing) for totals in self.totals]
+        return self._balance(whole) if len(whole) > 1 and any(t.steps for t in whole) else ""
+
+    def _balance(self, spans: Sequence[Totals]) -> str:
+        times = {w: each.computing / each.steps for w, each in enumerate(spans) if each.steps}
+        slowest = max(times, key=times.__getitem__)
+
+        def waited(workers: Sequence[int]) -> str:
+            computing = sum(spans[worker].computing for worker in workers)
+            share = 1 - computing / sum(spans[worker].seconds for worker in workers)
+            return f"waited {max(share, 0):.0%} of the time"
+
+        sizes = BALANCED.sizes or ()
+        listed = ", ".join(map(str, sizes[:MAX_LISTED])) + ", ..." * (len(sizes) > MAX_LISTED)
+        text = f"batch sizes {listed}; " if sizes else ""
+        if others := [worker for worker in times if worker != slowest]:
+            ratio = times[slowest] / statistics.median(times[worker] for worker in others)
+            if ratio >= SLOW:
+                text += f"{self._unit} {slowest} was {ratio:.1f} times slower"
+                return "; ".join(filter(None, (text, f"the others {waited(others)}", self._advice)))
+        if len(set(sizes)) > 1:
+            return f"{text}the {self._unit}s {waited(list(times))}"
+        return f"{text}no {self._unit} was much slower than the others; they {waited(list(times))}"

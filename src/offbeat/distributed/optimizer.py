@@ -1,0 +1,547 @@
+"""The optimizer returned by `distribute`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable, Generator, Mapping, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, Self, TypeVar, cast
+
+import torch
+from torch import nn
+from torch.distributed import PrefixStore
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from ..core.method import Method
+from ..core.node import Node
+from ..methods.elastic import min_workers_of
+from ..runtime.host.host import Host
+from ..runtime.rendezvous.rendezvous import Rendezvous
+from ..runtime.rendezvous.separate import as_one_job
+from ..runtime.rendezvous.store import find_store
+from ..runtime.rendezvous.torchrun import Rank, is_single_rank
+from ..util.errors import RunError
+from ..util.private_names import require
+from ..util.torch_private import UNSCALES, enable_hooks, has_step_hooks, hooks_of, is_profiling
+from . import at_exit
+from .balancing.settings import Balance, require_balanceable
+from .block import Block, Phase
+from .membership import FixedMembership
+from .method_block import Membership, MethodBlock
+from .model.dtensors import worker_mesh
+from .model.trained_parameters import require_types
+from .monitoring.counters import STEP_OBSERVERS, Counters
+from .options import Options
+from .sharing.iterables import Shared
+from .sharing.job import SharingJob
+from .sharing.loop import LOOPS, require_outside_loop, stepping
+from .state_dict import Stateful
+from .worker.layout import split, with_worker_size, worker_rendezvous
+
+if TYPE_CHECKING:
+    from .balancing.balancer import Balancer
+
+Loader = TypeVar("Loader", bound=DataLoader[Any])
+
+
+class DistributedOptimizer(Optimizer):
+    """An optimizer whose `step` runs one step of a distributed training method.
+
+    Create it with `offbeat.distribute`. It finishes at the end of its `with` block, in `close` or
+    when the program exits: the rank serves the other ranks until they finish too, then loads the
+    consensus model into the module.
+
+    `param_groups` is shared with the wrapped optimizer, so a learning rate scheduler can be
+    attached to either. Other public attributes, such as a schedule-free optimizer's `eval`, are
+    forwarded to the wrapped optimizer.
+
+    Attributes:
+        rank: The index of this worker. Unless workers have several ranks, it is the process's rank.
+        world_size: The number of workers.
+        local_rank: The index of this process within its worker.
+        step_was_skipped: Whether the last `step` was skipped because gradients overflowed.
+    """
+
+    _step_supports_amp_scaling = True
+    """Makes a GradScaler call `step` even after an overflow, so that other ranks can be told."""
+
+    def __init__(
+        self, module: nn.Module, optimizer: Optimizer, method: Method, **options: Any
+    ) -> None:
+        checked = Options(method=method, **options)
+        require(UNSCALES)
+        self._user = optimizer
+        # The base class's constructor would create new groups and state.
+        self.defaults = getattr(optimizer, "defaults", {})
+        enable_hooks(self)
+        self._block, ranks = _open_block(module, optimizer, self, checked)
+        self.rank, self.world_size = self._block.rank, self._block.size
+        self._sharing = SharingJob(
+            method=method, ranks=ranks, worker=self.rank, workers=self.world_size
+        )
+        self.local_rank, self.step_was_skipped = self._block.local_rank, False
+        self._counters, self._monitor = Counters(), None
+        self._balancer: Balancer | None = None
+        if checked.output is not None and ranks is not None and self.local_rank == 0:
+            from .monitoring.monitor import Monitor
+
+            try:
+                arguments = ranks, method, optimizer, checked.output, self.rank, self.world_size
+                self._monitor = Monitor(*arguments, has_resumed=self.completed_steps > 0)
+            except BaseException:
+                self._block.end(succeeded=False)
+                raise
+        at_exit.register(self._end)
+
+    def __getattr__(self, name: str) -> Any:
+        # A GradScaler sets and deletes `found_inf` and `grad_scale` here, so never forward them.
+        if name.startswith("_") or name in ("found_inf", "grad_scale"):
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+        return getattr(self._user, name)
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return self._user.param_groups
+
+    @param_groups.setter
+    def param_groups(self, groups: list[dict[str, Any]]) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._user.param_groups = groups
+
+    @property
+    def completed_steps(self) -> int:
+        """The number of steps so far, including skipped ones.
+
+        It continues from a loaded state dict or, with `min_workers`, from the job that this rank
+        joined.
+        """
+        return self._block.completed_steps
+
+    @completed_steps.setter
+    def completed_steps(self, steps: int) -> None:
+        self._block.completed_steps = steps
+
+    @property
+    def consensus_ranks(self) -> list[int]:
+        """The workers that contributed to the latest consensus model."""
+        return self._block.consensus_ranks
+
+    @property
+    def has_final_consensus(self) -> bool:
+        """Whether the block has ended with the consensus model, rather than after an error."""
+        return self._block.phase is Phase.FINISHED
+
+    @property
+    def host(self) -> Host:
+        """The runtime of this rank's worker and servers."""
+        return self._block.host
+
+    @property
+    def node(self) -> Node:
+        """The worker node of this rank."""
+        return self._block.node
+
+    @property
+    def rendezvous(self) -> Rendezvous | None:
+        """All ranks of the job and their store, or None if the method has `min_workers`."""
+        return self._sharing.ranks
+
+    @property
+    def inner(self) -> Optimizer:
+        """The wrapped optimizer, available once distributed training has finished.
+
+        Raises:
+            ValueError: If it has not.
+        """
+        if not self._block.has_ended:
+            raise ValueError(
+                "this optimizer is already distributed; exit its with block or call close() first"
+            )
+        return self._user
+
+    # Stepping
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Pass the gradients in `.grad` to the method and block until it needs the next ones.
+
+        Args:
+            closure: An optional callable that computes the gradients and returns the loss.
+
+        Returns:
+            The result of `closure`, or None.
+
+        Raises:
+            RunError: If the method cannot continue because of a failure on this or another rank,
+                or, without `min_workers`, if a gradient is not finite.
+            ValueError: If a parameter was moved or converted, or the job cannot honor a change to
+                the parameters.
+        """
+        # Skip PyTorch's step wrapper: with cold CPU caches it doubles a small model's step time.
+        if not (has_step_hooks(self) or is_profiling()):
+            return self._step(closure)
+        return self._observed_step() if closure is None else self._observed_step(closure)
+
+    step.hooked = True  # pyright: ignore[reportFunctionMemberAccess]  # PyTorch must not wrap it.
+
+    def _step(self, closure: Callable[[], Any] | None = None) -> Any:
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        block = self._current("step()")
+        if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):
+            self.step_was_skipped = not block.step(loss)
+            return loss
+        with stepping(self._user, self._sharing) as is_surplus:
+            if is_surplus:
+                self.step_was_skipped = False
+                return loss
+            if STEP_OBSERVERS:
+                self._counters.before_step(self.host)
+            self.step_was_skipped = not block.step(loss)
+            if STEP_OBSERVERS:
+                figures = self._counters.after_step(self.host)
+                for observer in STEP_OBSERVERS:
+                    observer(self._user, *figures)
+        return loss
+
+    _observed_step = Optimizer.profile_hook_step(_step)
+
+    def _current(self, what: str) -> Block:
+        """Return the open block, after restarting it if the optimizer has new parameters."""
+        self._block.require_training(what)
+        if self._block.trained.addition() is not None:
+            require_outside_loop("step() with new parameters")
+            ended = self.host if self.local_rank == 0 else None
+            self._block = self._block.restarted()
+            if ended is not None:
+                self._counters.carry_over(ended)
+        return self._block
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        """Reset the gradients.
+
+        If the loop skips `step` because its gradients are not finite, and other ranks wait for that
+        step, this call takes the step without gradients.
+        """
+        self._block.discard_gradients()
+        if not set_to_none:
+            self._user.zero_grad(set_to_none=False)
+        elif getattr(self._user.zero_grad, "__func__", None) is Optimizer.zero_grad:
+            # Inline `Optimizer.zero_grad`, whose profiler and compiler calls dominate its time.
+            for group in self._user.param_groups:
+                for parameter in group["params"]:
+                    parameter.grad = None
+        else:
+            self._user.zero_grad()  # Some wrappers take no argument.
+
+    def add_param_group(self, param_group: dict[str, Any]) -> None:
+        """Add a parameter group and restart the method from the consensus. All ranks must call it.
+
+        Raises:
+            ValueError: If the job is recorded or has `min_workers`.
+        """
+        if self._block.phase is Phase.FINISHED:
+            self._user.add_param_group(param_group)
+            return
+        self._block.require_training("add_param_group()")
+        self._block.require_restartable("a new parameter group")
+        self._user.add_param_group(param_group)
+        self._current("add_param_group()")
+
+    def share(self, items: DataLoader[Any] | range) -> Shared:
+        """Return an iterable that gives faster workers more items, so none waits for a slow one.
+
+        All ranks must run the same shared loops in the same order, without a collective inside.
+
+        Args:
+            items: A `DataLoader` with a `DistributedSampler`, or a `range` of steps. With a loader,
+                a worker gets its own batches, then those that others have not reached, and the
+                learning rate follows the whole job's progress. With a range, each number is yielded
+                `world_size` times across all workers, so one worker may skip or repeat it.
+
+        Raises:
+            TypeError: If `items` is neither.
+            ValueError: If the loader has another sampler, or the method's workers wait for each
+                other.
+        """
+        self._block.require_training("share()")
+        return Shared(items, self._sharing)
+
+    def balance(
+        self,
+        loader: Loader,
+        *,
+        speeds: Sequence[float] | None = None,
+        max_batch_size: int | None = None,
+        loss: Literal["mean", "sum"] = "mean",
+    ) -> Loader:
+        """Divide each step's samples among the ranks in proportion to their speeds.
+
+        Every rank takes the same steps as before, and each step uses the same samples. The loader
+        is balanced until the block ends. If it cannot be, rank 0 says why and batches stay equal.
+
+        Args:
+            loader: A `DataLoader` of a map-style dataset, which must be the same on all ranks.
+            speeds: The relative speed of each rank. By default they are measured while training.
+            max_batch_size: The largest batch that a rank may get.
+            loss: Whether the loss is a mean or a sum over the batch.
+
+        Returns:
+            `loader`.
+
+        Raises:
+            TypeError: If `loader` is not a `DataLoader`.
+            ValueError: If the method is asynchronous or has `min_workers`, the model is sharded, or
+                the settings are invalid or differ from those of an earlier call.
+        """
+        from .balancing.balancer import Balancer
+
+        self._block.require_training("balance()")
+        if not isinstance(cast(object, loader), DataLoader):
+            raise TypeError(f"balance() takes a DataLoader, got {type(loader).__name__}")
+        fixed = None if speeds is None else tuple(speeds)
+        settings = Balance(speeds=fixed, max_batch_size=max_batch_size, loss=loss)
+        options, trained, job = self._block.options, self._block.trained, self.rendezvous
+        require_balanceable(options.method)
+        if job is None or options.mesh is not None or trained.mesh is not None:
+            raise ValueError("balance() does not support min_workers or a sharded model; omit it")
+        if self._balancer is None:
+            store, size = PrefixStore("balance", job.store), job.size // self.world_size
+            ranks = Rank(rank=job.rank, size=job.size, store=store)
+            self._balancer = Balancer(ranks, settings, options.method, size)
+            self._balancer.add_model(trained.module)
+        self._balancer.add_loader(loader, settings)
+        return loader
+
+    def stats(self) -> dict[str, float]:
+        """Return this worker's current statistics, without communicating.
+
+        Returns:
+            A dict in which `steps` is `completed_steps`, and `seconds`, `wait_seconds` and `bytes`
+            are totals since training started. `learning_rate` is that of the latest step. With
+            `out`, so are `loss` and `staleness`, and rank 0 has the latest `consensus` distance.
+            Unknown values are NaN. Values of `node.record` are included.
+        """
+        figures = self._counters.totals(self.host if self.local_rank == 0 else None)
+        rate = float(self.param_groups[0].get("lr") or 0)
+        latest = {} if self._monitor is None else self._monitor.latest_figures()
+        return {"steps": self.completed_steps, **figures, "learning_rate": rate} | latest
+
+    def average_gradients(self) -> None:
+        """Replace `.grad` with the mean of all ranks now, for example to clip it.
+
+        This is a collective under `AllReduceSGD`, whose next `step()` then does not communicate.
+        Under other methods it does nothing, so that clipping acts on the local gradient.
+
+        Raises:
+            ValueError: If `clip_norm` or `record` was passed to `distribute`.
+        """
+        block = self._current("average_gradients()")
+        block.options.require_averageable()
+        block.average_gradients()
+
+    def no_sync(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which backward accumulates locally despite `sync_gradients`."""
+        return self._block.no_sync()
+
+    def join(self) -> contextlib.AbstractContextManager[None]:
+        """On exit, take steps without gradients until all ranks have run out of data.
+
+        Wrap an epoch in this if loaders are uneven and a collective or a checkpoint follows.
+        `consensus()` and the end of the block do not need it. Asynchronous methods ignore it.
+        """
+        self._block.require_joinable()
+        return self._joining()
+
+    @contextlib.contextmanager
+    def _joining(self) -> Generator[None]:
+        yield
+        self._block.require_training("join()")
+        if self._balancer is not None:
+            self._balancer.leave()
+        self._block.join()
+
+    @contextlib.contextmanager
+    def consensus(self) -> Generator[nn.Module]:
+        """Temporarily load the consensus model into the module, for evaluation or export.
+
+        This is a collective: every rank must enter it. All ranks get rank 0's buffers. The local
+        parameters and buffers are restored on exit.
+
+        Yields:
+            The module passed to `distribute`.
+        """
+        require_outside_loop("consensus()")
+        self._block.require_training("consensus()")
+        with self._block.consensus() as module:
+            yield module
+
+    # Saving
+
+    @property
+    def state(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The optimizer state of each parameter."""
+        block = self._block
+        return self._user.state if block.has_ended else block.live_state()
+
+    def state_dict(self, *, exact: bool | None = None) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Return a copy of the training state, for `torch.save`. Any rank may call this.
+
+        It contains the trainable parameters, optimizer state and method state. Save
+        `model.state_dict()` too for buffers and frozen parameters. If all ranks call this after
+        the same number of steps, their results together allow an exact resume. After the `with`
+        block, this returns the state dict of the wrapped optimizer.
+
+        It also works in a signal handler, and after an error or an interrupt has stopped training.
+
+        Args:
+            exact: True requires all ranks to call and returns only the data for an exact resume.
+                False omits that data and does not wait for slower ranks. By default it is
+                included unless another rank has continued without saving, or is gone.
+
+        Raises:
+            RunError: If a rank has timed out or, with `exact=True`, has failed. Training can
+                continue after a failure if the method tolerates node failure.
+        """
+        if self._block.phase is Phase.FINISHED:
+            return self._user.state_dict()
+        if exact:
+            require_outside_loop("state_dict(exact=True)")
+        for before in hooks_of(self, "state_dict", "pre"):
+            before(self)
+        saved = self._block.state_dict(exact=exact)
+        for after in hooks_of(self, "state_dict", "post"):
+            saved = after(self, saved) or saved
+        return saved
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        """Resume from a saved state and load its parameters into the module.
+
+        This is a collective. If every rank passes its own state dict from one save at this world
+        size, training resumes exactly. Otherwise all ranks continue from the one that rank 0
+        passes, which may also come from a plain optimizer or `torch.distributed.checkpoint`.
+
+        Raises:
+            ValueError: If the state dict is corrupt, or its checkpoint, method, model or optimizer
+                does not match. This rank is left unchanged.
+            RunError: If a rank has exited its loop or timed out.
+        """
+        if self._block.phase is Phase.FINISHED:
+            self._user.load_state_dict(dict(state_dict))
+            return
+        require_outside_loop("load_state_dict()")
+        block = self._current("load_state_dict()")
+        for before in hooks_of(self, "load_state_dict", "pre"):
+            state_dict = dict(state_dict)
+            state_dict = before(self, state_dict) or state_dict
+        block.load_state_dict(state_dict)
+        if self._monitor is not None:
+            self._monitor.note_resume()
+        for after in hooks_of(self, "load_state_dict", "post"):
+            after(self)
+
+    def register_state(self, name: str, stateful: Stateful) -> None:
+        """Include a scheduler, data loader or other object in the state that a joining rank gets.
+
+        Call this on all ranks before the first step. On a rank that has joined a job with
+        `min_workers`, it loads the peer's state into the object. Otherwise it changes nothing.
+        `state_dict()` does not include registered objects.
+
+        Args:
+            name: Identifies the object across ranks.
+            stateful: Has `state_dict` and `load_state_dict`. The state of an iterable, such as a
+                data loader, is copied during a step, and that of other objects before the next one.
+
+        Raises:
+            TypeError: If the object lacks one of these methods.
+            ValueError: If the name is in use or unknown to the peer, or the state dict holds more
+                than tensors, arrays, numbers, strings, containers and dataclasses.
+        """
+        if not isinstance(cast(object, stateful), Stateful):
+            raise TypeError(
+                f"{name!r} is a {type(stateful).__name__}, which lacks state_dict() or "
+                "load_state_dict(); for a data loader, use torchdata's StatefulDataLoader"
+            )
+        self._block.require_training("register_state()")
+        self._block.register_state(name, stateful)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a distributed optimizer is connected to other ranks and cannot be copied or "
+            "pickled; save its state_dict() instead"
+        )
+
+    # Finishing
+
+    def close(self) -> None:
+        """Finish distributed training, as the end of a `with` block does. All ranks must call it.
+
+        It is called when the program exits. Call it earlier to use the consensus model.
+        """
+        self._end(True)
+
+    def __enter__(self) -> Self:
+        at_exit.unregister(self._end)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._end(error is None)
+
+    def _end(self, succeeded: bool) -> None:
+        at_exit.unregister(self._end)
+        error = str(e) if isinstance(e := sys.exception(), RunError) else "the script failed"
+        try:
+            if self._balancer is not None:
+                self._balancer.leave()
+            if self._monitor is not None and succeeded:
+                self._monitor.send_last_report()
+            self._sharing.finish(self._block, succeeded=succeeded)
+            if self.has_final_consensus:
+                error = None
+        finally:
+            if self._monitor is not None:
+                self._monitor.close(error)
+            if (balancer := self._balancer) is not None:
+                self._balancer = None
+                balancer.close(succeeded=succeeded)
+
+
+def _open_block(
+    module: nn.Module, optimizer: Optimizer, proxy: Optimizer, options: Options
+) -> tuple[Block, Rendezvous | None]:
+    """Connect to the other ranks and start the method. This is a collective.
+
+    Returns:
+        The block, and the `Rendezvous` of all ranks, which is None in an elastic job.
+    """
+    require_types(module, optimizer)
+    arguments, has_minimum = (module, optimizer, proxy), min_workers_of(options.method) is not None
+    with as_one_job(is_elastic=has_minimum) as launched:
+        options = with_worker_size(options, worker_mesh(module.parameters()), launched)
+        membership: Membership = FixedMembership()
+        if has_minimum and not is_single_rank():
+            from .elastic.membership import ElasticMembership
+
+            membership = ElasticMembership()
+        if (ranks := options.ranks_per_worker or 1) == 1:
+            return MethodBlock(*arguments, options, membership), membership.all_ranks
+        from .replicas.block import ReplicaBlock
+
+        job = None
+        if membership.is_elastic:
+            connect = find_store(options.timeout, options.access)
+            worker, within = worker_rendezvous(connect, ranks, options.timeout)
+        else:
+            job = Rendezvous.of_job(options.timeout, options.access)
+            within, across = split(job, ranks)
+            worker, membership = across.rank, FixedMembership(across)
+        leader = functools.partial(MethodBlock, *arguments, options, membership)
+        return ReplicaBlock(*arguments, options, job=within, worker=worker, open_block=leader), job

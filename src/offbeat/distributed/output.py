@@ -1,0 +1,112 @@
+"""What a job records, and the values that it reads from the script's own output."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ..util.callers import marked
+from ..util.notices import say
+from ..util.patches import wrap
+
+LOGS = ("tensorboard", "wandb", "wandb-online")
+_NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|nan|inf)", re.IGNORECASE)
+_TERMINAL_CODE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
+_TAKEN = (
+    *("seconds", "samples", "steps", "loss", "consensus", "bytes", "excess", "worker_loss"),
+    *("learning_rate", "compute_seconds", "wait_seconds", "staleness"),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Output:
+    """Where rank 0 records a job.
+
+    Args:
+        log: One of `LOGS`.
+        metrics: For each name, a regular expression whose group matches a number.
+    """
+
+    folder: Path
+    log: str | None = None
+    metrics: Mapping[str, str] = field(default_factory=dict[str, str])
+
+    def __post_init__(self) -> None:
+        if self.log is not None and self.log not in LOGS:
+            raise ValueError(f"log is {self.log!r}; choose from {', '.join(LOGS)}")
+        for name, pattern in self.metrics.items():
+            if not name.isidentifier() or name in _TAKEN:
+                raise ValueError(f"a metric cannot be called {name!r}; use a name like val_loss")
+            try:
+                groups = re.compile(pattern).groups
+            except re.error as error:
+                raise ValueError(f"the pattern of metric {name} is invalid: {error}") from None
+            if groups != 1:
+                raise ValueError(
+                    f"the pattern of metric {name}, {pattern!r}, has {groups} groups; put one pair "
+                    f"of parentheses around the number, as in '{name}=loss (\\S+)'"
+                )
+
+
+class Recorder:
+    """A context in which errors become one warning, since recording must never end a job."""
+
+    def __init__(self, name: str) -> None:
+        self._name, self.has_failed = name, False
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        if not isinstance(error, Exception):
+            return False
+        had_failed, self.has_failed = self.has_failed, True
+        if not had_failed:
+            reason = str(error).partition("\n")[0] or type(error).__name__
+            say(f"{self._name} is incomplete, but the job continues: {reason}")
+        return True
+
+
+def parse_metrics(options: list[str]) -> dict[str, str]:
+    """Parse the values of `--metric NAME=REGEX`."""
+    return {name: pattern for name, _, pattern in (each.partition("=") for each in options)}
+
+
+def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | None], None]) -> None:
+    """From now on, search each line that Python code writes to standard output or error."""
+    compiled = {name: re.compile(pattern) for name, pattern in patterns.items()}
+
+    is_writing, process = ContextVar("is_writing", default=False), os.getpid()
+
+    def watch(stream: Any) -> None:
+        unfinished = ""
+
+        def write(original: Callable[[str], int], text: Any) -> int:
+            nonlocal unfinished
+            # One watched stream may pass its text to another, and a loader's workers inherit both.
+            if is_writing.get() or os.getpid() != process or not isinstance(text, str):
+                return original(text)
+            *lines, unfinished = re.split(r"[\r\n]", unfinished[-10_000:] + text)
+            for line in (_TERMINAL_CODE.sub("", line) for line in lines):
+                for name, pattern in compiled.items() if not line.startswith("offbeat: ") else ():
+                    if found := pattern.search(line):
+                        number = _NUMBER.search(found[1] or "")
+                        on_value(name, float(number[0]) if number else None)
+            with marked(is_writing):
+                return original(text)
+
+        # Logging handlers already hold the stream, so it cannot be replaced as a whole.
+        with suppress(AttributeError):  # It may be None, or not allow new attributes.
+            wrap(stream, "write", write, "Find the values of `--metric` in the script's output")
+
+    # A progress bar may have replaced the first two for the moment.
+    streams = sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__
+    for stream in {id(stream): stream for stream in streams}.values():
+        watch(stream)

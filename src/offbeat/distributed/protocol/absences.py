@@ -1,0 +1,57 @@
+"""Ranks that are silent or gone: what to tell the user, and how AD-PSGD continues meanwhile."""
+
+from __future__ import annotations
+
+from ... import methods
+from ...util.notices import say
+from .channel import Channel
+
+SILENCE = 3.0
+"""Seconds for which AD-PSGD waits for the answer of a neighbor that may be frozen."""
+UNUSED = "its part of the data is no longer used"
+TAKEN_OVER = "the others take over its batches, except those that are reserved for it"
+UNFINISHED = "its remaining steps are lost"
+
+
+def skip_silent_neighbor(channel: Channel) -> None:
+    """End an AD-PSGD worker's wait for an answer. Call this after `SILENCE` seconds in a step.
+
+    A neighbor on this machine sends no heartbeats, but would have answered by now. One on another
+    machine may just be behind a slow link, and is awaited as long as anything arrives from it.
+    """
+    host = channel.host
+    with host.lock:
+        for task in host.scheduler.waiting():
+            kind = getattr(task.waiting, "message_type", None)
+            if kind is not methods.ad_psgd.Difference:
+                continue
+            peer, overdue = task.waiting.source, task.node.states.get(methods.ad_psgd.Overdue)
+            if overdue is not None and peer in overdue.peers:
+                continue
+            is_local = host.machines[peer] == host.machines[channel.rank]
+            if is_local or peer in host.transport.silent(SILENCE):
+                host.limits_outbox = False  # It holds at most one offer for each neighbor.
+                host.scheduler.give_up(task)
+        host.drain()
+
+
+class LossReporter:
+    """Says, on the lowest remaining rank, that the job continues without a rank."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._known = channel, set[int]()
+
+    def report(self, consequence: str) -> None:
+        channel, host = self._channel, self._channel.host
+        with host.lock:
+            gone = {rank for rank in host.router.departed if rank < channel.size}
+            new = [rank for rank in sorted(gone - self._known) if not channel.has_left(rank)]
+            self._known = gone
+            is_first = all(rank > channel.rank for rank in channel.others)
+        if not is_first or not gone.isdisjoint(host.placement[channel.size :]):
+            return  # Without one of its servers, the job is about to fail.
+        for rank in new:
+            say(
+                f"{channel.unit} {rank} {host.executor.absence(rank)}; "
+                f"{type(host.scheduler.method).__name__} continues without it, and {consequence}"
+            )

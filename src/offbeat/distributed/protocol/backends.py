@@ -1,0 +1,167 @@
+"""Collectives over torch.distributed's backends, for the training thread.
+
+The backends belong to no registered process group, so they outlive `destroy_process_group()`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Collection, Generator, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed import PrefixStore
+
+from ...core.suspensions import Group
+from ...runtime.host.process_groups import BACKEND_FACTORIES
+from ...runtime.host.streams import synchronize
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...util.errors import RunError
+from .wait import Wait
+
+_POLL = timedelta(seconds=0.1)
+_DEVICE_POLL = 1e-4
+"""Seconds between two queries of an operation on an accelerator."""
+
+
+class Backends:
+    """Gloo for the "host" side, and the backend `name` for tensors on `device`.
+
+    Args:
+        ip: The address on which Gloo listens.
+        timeouts: The seconds after which an operation fails, by side. None means a day.
+        label: Names this rank in messages.
+    """
+
+    _waits_on_host = False
+    """Whether to wait until an operation on an accelerator ends, and so notice failed ranks."""
+
+    def __init__(
+        self,
+        job: Rendezvous,
+        name: str,
+        device: torch.device,
+        *,
+        ip: str,
+        timeouts: dict[str, float | None],
+        label: str,
+    ) -> None:
+        self.rank, self.size = job.rank, job.size
+        self._store, self._everyone = job.store, range(job.size)
+        self._name, self._device, self._ip = name, device, ip
+        self._timeouts, self._label = timeouts, label
+        self._backends: dict[tuple[str, Group], Any] = {}
+        self._unfinished = 0
+
+    def start_mean(self, values: Tensor, group: Group | None = None) -> Callable[[], None]:
+        """Start averaging `values` in place, and return a function that waits for the result."""
+        group = self._everyone if group is None else group
+        values.div_(len(group))  # Divide first, as DDP does, so that 16-bit sums do not overflow.
+        return self._start("device", group, "a mean", lambda b: b.allreduce([values]))
+
+    def broadcast(self, values: Tensor) -> None:
+        """Overwrite `values` with rank 0's."""
+        self._start("device", self._everyone, "a broadcast", lambda b: b.broadcast([values]))()
+
+    def total(
+        self, numbers: Sequence[int], what: str = "all ranks", timeout: float = math.inf
+    ) -> list[int]:
+        """Sum numbers over all ranks without touching the device."""
+        values = torch.tensor(numbers, dtype=torch.int64)
+        self._start("host", self._everyone, what, lambda b: b.allreduce([values]), timeout)()
+        return values.tolist()
+
+    def unused_everywhere(self, own: Collection[int], count: int) -> list[int]:
+        """Return the indices below `count` that are in `own` on all ranks."""
+        used = [1] * count
+        for index in own:
+            used[index] = 0
+        return [index for index, ranks in enumerate(self.total(used)) if not ranks]
+
+    def close(self, *, succeeded: bool) -> None:
+        """Release the backends. If `succeeded`, this is a collective; otherwise it never waits."""
+        if succeeded:
+            synchronize(self._device)  # Without `shutdown`, torch 2.6 aborts pending operations.
+        for side, group in reversed([*self._backends]):
+            # NCCL's shutdown and abort wait for the other ranks, and destroying a Gloo backend
+            # waits for operations that may never finish.
+            if self._unfinished or not (succeeded or self._is_gloo(side)):
+                threading.Thread(
+                    target=_abort, args=(self._backends.pop((side, group)),), daemon=True
+                ).start()
+            else:
+                getattr(self._backends.pop((side, group)), "shutdown", lambda: None)()
+
+    def _is_gloo(self, side: str) -> bool:
+        return side == "host" or self._name == "gloo"
+
+    def _before_blocking(self) -> None:
+        """Called before this thread may wait for other ranks."""
+
+    def _require_peers(self, what: str) -> None:
+        """Raise RunError if a rank is known to have failed."""
+
+    def _backend(self, side: str, group: Group) -> Any:
+        if (side, group) not in self._backends:
+            make = BACKEND_FACTORIES["gloo" if side == "host" else self._name]
+            store, index = PrefixStore(f"{side} {group}", self._store), group.index(self.rank)
+            seconds = self._timeouts[side]
+            timeout = None if seconds is None else timedelta(seconds=seconds)
+            with self._reporting(f"connecting {self._name}"):
+                backend = make(store, index, len(group), self._ip, self._device, timeout)
+            self._backends[side, group] = backend
+        return self._backends[side, group]
+
+    def _start(
+        self,
+        side: str,
+        group: Group,
+        what: str,
+        call: Callable[[Any], Any],
+        timeout: float = math.inf,
+    ) -> Callable[[], None]:
+        self._before_blocking()
+        backend = self._backend(side, group)
+        self._unfinished += 1
+        with self._reporting(f"starting to wait for {what}"):
+            work = call(backend)
+
+        def wait() -> None:
+            self._before_blocking()
+            if self._is_gloo(side) or self._waits_on_host:
+                self._poll(work, side, what, timeout)
+            with self._reporting(f"waiting for {what}"):
+                work.wait()
+            self._unfinished -= 1
+
+        return wait
+
+    def _poll(self, work: Any, side: str, what: str, timeout: float) -> None:
+        """Wait in short intervals, to notice signals and failed ranks."""
+        wait = Wait(self._label, timeout)
+        while not work.is_completed():
+            if self._is_gloo(side):
+                with contextlib.suppress(RuntimeError):  # A failure is raised again afterwards.
+                    work.wait(_POLL)
+                    return
+            else:
+                time.sleep(_DEVICE_POLL)  # NCCL's wait only orders streams, or aborts on a timeout.
+            self._require_peers(what)
+            wait.check(what)
+
+    @contextlib.contextmanager
+    def _reporting(self, doing: str) -> Generator[None]:
+        try:
+            yield
+        except RuntimeError as error:
+            reason = " ".join(str(error).split())
+            raise RunError(f"{self._label} failed while {doing}: {reason}") from error
+
+
+def _abort(backend: Any) -> None:
+    getattr(backend, "abort", lambda: None)()  # Gloo has no `abort` in torch 2.6.

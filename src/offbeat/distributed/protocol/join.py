@@ -1,0 +1,113 @@
+"""Uneven inputs: ranks that run out of data keep taking part in the others' communication.
+
+While no rank has joined, this costs no message. Afterwards, ranks that still train announce each
+operation to those that have joined, which perform it without a gradient.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from ...core.messages import message
+from .channel import Channel
+from .control_messages import Joined, Overflow
+
+
+@message
+class Progress:
+    """The operations that the sender has begun, and its current hyperparameters."""
+
+    steps: int
+    reductions: int
+    settings: Tensor  # uint8: encoded
+
+
+class Join:
+    """Counts the steps and gradient reductions of a synchronous method, and who has joined.
+
+    Args:
+        settings: Returns this rank's encoded hyperparameters.
+    """
+
+    def __init__(self, channel: Channel, settings: Callable[[], Tensor]) -> None:
+        self._channel, self._settings = channel, settings
+        self.steps = self.reductions = 0
+        self._own = Joined(0, 0)
+        self._latest: Progress | None = None
+        self._waiting: set[int] = set()
+        channel.subscribe(Joined, self._on_joined, queue=True)
+        channel.subscribe(Progress, self._on_progress)
+
+    def _on_joined(self, rank: int, joined: Joined) -> None:
+        self._waiting.add(rank)
+        if _total(joined) < _total(self):
+            self._report(rank)
+
+    def _on_progress(self, rank: int, progress: Progress) -> None:
+        if self._latest is None or _total(progress) > _total(self._latest):
+            self._latest = progress
+
+    def announce(self, *, steps: int = 0, reductions: int = 0) -> None:
+        """Count an operation that this rank is about to perform."""
+        self.steps += steps
+        self.reductions += reductions
+        if self._waiting:
+            with self._channel.host.lock:
+                for rank in self._waiting:
+                    self._report(rank)
+
+    def begin(self) -> None:
+        """Tell the other ranks that this one has no more data."""
+        self._own = Joined(self.steps, self.reductions)
+        self._channel.send_to_others(self._own)
+
+    def ahead(self) -> Progress | None:
+        """Return the progress of a rank that has begun more operations than this one."""
+        latest = self._latest
+        return latest if latest is not None and _total(latest) > _total(self) else None
+
+    def is_complete(self) -> bool:
+        """Return whether no rank is still training and this one has caught up."""
+        channel, joined = self._channel, self._joined()
+        return all(
+            _total(joined[rank]) <= _total(self) if rank in joined else channel.has_left(rank)
+            for rank in channel.others
+        )
+
+    def end(self) -> tuple[int | None, bool]:
+        """Finish a complete join.
+
+        Returns:
+            The last rank to run out of data (None if inputs were even), and whether any rank
+            missed a reduction, and thus the step that followed it.
+        """
+        channel = self._channel
+        with channel.host.lock:
+            joined = self._joined()
+            for rank, received in joined.items():
+                unread = channel.unread[rank]
+                for earlier in list(unread)[: unread.index(received) + 1]:
+                    if isinstance(earlier, Joined | Overflow):
+                        unread.remove(earlier)
+            self._waiting = set(self._joined())
+        joined[channel.rank] = self._own
+        if len({_total(received) for received in joined.values()}) == 1:
+            return None, False
+        last = max(joined, key=lambda rank: (_total(joined[rank]), rank))
+        return last, len({received.reductions for received in joined.values()}) > 1
+
+    def _joined(self) -> dict[int, Joined]:
+        """Return each rank's oldest message. A fast rank may be in the next join already."""
+        with self._channel.host.lock:
+            unread = self._channel.unread
+            return {r: each for r in unread for each in reversed(unread[r]) if type(each) is Joined}
+
+    def _report(self, rank: int) -> None:
+        progress = Progress(self.steps, self.reductions, self._settings())
+        self._channel.host.router.send_control(rank, progress)
+
+
+def _total(counts: Join | Joined | Progress) -> int:
+    return counts.steps + counts.reductions

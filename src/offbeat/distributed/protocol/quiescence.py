@@ -1,0 +1,172 @@
+"""Collective pauses in which no rank steps and no message is in flight."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import time
+from collections.abc import Callable, Generator
+
+import torch
+
+from ...core.messages import message
+from ...util.errors import RunError
+from .channel import POLL_INTERVAL, Channel, RankGone, RankLeft
+from .control_messages import Copy, Counts, Paused
+
+_LAST_PAUSE = 1 << 62
+"""The base number of the final pause, which is higher than that of any earlier pause."""
+_BALLOTS = 1 << 30
+"""Collective calls pause at multiples of this number. The ballots of `saves` use those between."""
+
+
+@message
+class Probe:
+    """Asks whether the receiver is still training."""
+
+
+@message
+class StepCount:
+    """The answer to a `Probe`."""
+
+    steps: int
+
+
+class Quiescence:
+    """Detects quiescence by comparing the message counts at both ends of every connection."""
+
+    def __init__(self, channel: Channel, secret: bytes) -> None:
+        self._channel, self._host = channel, channel.host
+        self._secret = secret
+        self.before_draining: Callable[[], None] = lambda: None
+        """Completes transfers that the message counts do not wait for."""
+        self._pauses = 0
+        self._known: dict[int, Counts] = {}
+        """The latest counts of each rank, including this one. A peer's may be for a later pause."""
+        self._steps: dict[int, int] = {}
+        self._progress_at = 0.0
+        """When another rank last reported a new step."""
+        channel.subscribe(Probe, self._on_probe)
+        channel.subscribe(StepCount, self._on_step_count)
+
+    def _on_probe(self, rank: int, _: Probe) -> None:
+        self._host.router.send_control(rank, StepCount(self._host.records.computed))
+
+    def _on_step_count(self, rank: int, count: StepCount) -> None:
+        if self._steps.get(rank) != count.steps:
+            self._steps[rank], self._progress_at = count.steps, time.monotonic()
+
+    def wait_for_ranks(self, find: Callable[[], bool | None], what: str) -> bool:
+        """Like `Channel.wait`, but the timeout restarts whenever another rank takes a step."""
+        channel = self._channel
+        began = probed_at = time.monotonic()
+
+        def found() -> bool | None:
+            nonlocal probed_at
+            if (result := find()) is not None:
+                return result
+            now = time.monotonic()
+            if now - max(began, self._progress_at) > channel.timeout:
+                raise RunError(
+                    f"no rank has taken a step for {channel.timeout:g} s while rank {channel.rank} "
+                    f"was waiting for {what}; make this call on all ranks, or pass a longer "
+                    "timeout to distribute()"
+                )
+            if now - probed_at > channel.timeout / 8:
+                probed_at = now
+                channel.send_to_others(Probe())
+            return None
+
+        return channel.wait(found, what, interval=POLL_INTERVAL, timeout=math.inf)
+
+    @contextlib.contextmanager
+    def paused(self, what: str, ballot: int | None = None) -> Generator[None]:
+        """Pause the job, so that no rank steps and no message is in flight. This is a collective.
+
+        No rank continues until all have reached the end of the `with` block.
+
+        Raises:
+            RankGone, RankLeft: If a rank has disconnected or exited its loop. The other ranks raise
+                too.
+        """
+        try:
+            self.drain(what, needs_all=True, ballot=ballot)
+            yield
+        except (RankGone, RankLeft):
+            # Ranks that have not noticed the missing rank would wait for this one.
+            self._channel.send_to_others(Paused())
+            raise
+        self._channel.exchange(Paused(), what)
+
+    def pause_number(self) -> int:
+        """Return an ID of the current pause that is unique across jobs and equal on all ranks."""
+        digest = hashlib.sha256(self._secret + self._pauses.to_bytes(8)).digest()
+        return int.from_bytes(digest[:7])
+
+    def drain(self, what: str, *, needs_all: bool = False, ballot: int | None = None) -> None:
+        """Wait until no message between nodes is in flight. Nodes may still answer requests.
+
+        No rank steps, so nodes act only on messages. Once the counts at both ends of every
+        connection are equal, no message is in flight and no more will be sent. The slowest rank may
+        arrive much later, so each rank sends its counts only once until all have arrived.
+
+        Raises:
+            RankLeft: If a rank has stopped training and this rank has not.
+            RankGone: If a rank has disconnected and `needs_all` is set.
+        """
+        self.before_draining()
+        # Round down: after a failure, only some ranks may have paused for a ballot.
+        self._pauses -= self._pauses % _BALLOTS
+        self._pauses += _BALLOTS if ballot is None else ballot + 1
+        channel, known = self._channel, self._known
+
+        def report(counts: Counts) -> None:
+            known[channel.rank] = counts
+            channel.send_to_others(counts)
+
+        def all_arrived() -> bool | None:
+            if needs_all:
+                channel.require_all(what)
+            for rank in channel.others:
+                while (counts := channel.take(Counts, rank)) is not None:
+                    known[rank] = counts
+                if rank not in known or known[rank].pause < self._pauses:
+                    channel.require_in_loop(rank, what)
+                    return None
+            return True
+
+        def is_quiescent() -> bool | None:
+            if not all_arrived():
+                return None
+            own, last = self._counts(), known[channel.rank]
+            is_same = own.sent.equal(last.sent) and own.received.equal(last.received)
+            if not is_same or own.busy != last.busy:
+                report(own)
+            # Skip ranks that have sent a `Copy`. They observed quiescence and no longer update
+            # their counts, although a failure detected since may make other ranks send messages.
+            live = [channel.rank, *(r for r in channel.others if not channel.has_unread(Copy, r))]
+            if any(known[rank].pause != self._pauses for rank in live):
+                return None
+            equal = all(known[a].sent[b] == known[b].received[a] for a in live for b in live)
+            return True if equal and not any(known[rank].busy for rank in live) else None
+
+        with self._host.lock:
+            report(self._counts())
+        self.wait_for_ranks(all_arrived, f"the other ranks in {what}")
+        in_flight = f"in-flight messages from the other ranks in {what}"
+        channel.wait(is_quiescent, in_flight, POLL_INTERVAL)
+
+    def drain_last(self, what: str) -> None:
+        """Drain after all loops have ended. Ranks that exited early may have paused less often."""
+        self._pauses = _LAST_PAUSE
+        self.drain(what)
+
+    def _counts(self) -> Counts:
+        """Return how many node messages this rank has sent to and received from each rank."""
+        counts = torch.zeros(2, self._channel.size, dtype=torch.int64)
+        for (_, to), count in self._host.records.sent.items():
+            counts[0, self._host.placement[to]] += count
+        for (source, _), count in self._host.records.received.items():
+            counts[1, self._host.placement[source]] += count
+        return Counts(self._pauses, counts[0], counts[1], self._host.reductions.busy)

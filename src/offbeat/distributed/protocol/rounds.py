@@ -1,0 +1,208 @@
+"""Rewind a worker that is waiting for a gradient to the start of its round, to save it.
+
+Between two steps of the user's loop, a worker is inside a round. It has requested a gradient, and
+may have sent messages before that, as D-PSGD does. A restored worker restarts the round and sends
+them again, so these unread messages are omitted from their receivers' saved states.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from collections.abc import Collection, Generator, Mapping, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from ...core.messages import message
+from ...core.node import Node
+from ...encoding import EncodingError
+from ...runtime.engine.mailbox import Mailbox
+from ...runtime.engine.node_state import CaptureError, NodeState, capture, read_state, restore
+from ...runtime.engine.scheduler import Scheduler
+from ...util.errors import RunError
+from ...util.torch_private import ORIGINAL_MODULE
+from .channel import Channel
+
+MessageCounts = Mapping[tuple[int, int], int]
+"""Message counts, by sender and receiver."""
+
+Counters = tuple[MessageCounts, int, int, int]
+"""A worker's counters at one point in its round.
+
+Messages sent come first, followed by the actions that cannot be rewound: messages read, mixing
+operations and coroutines started.
+"""
+
+
+@message
+class Sent:
+    """The messages that the sender's worker sent this round before it requested a gradient."""
+
+    numbers: Tensor  # (k, 3) int64: the receiver and the range of sequence numbers
+
+    def to(self, rank: int) -> range:
+        rows = self.numbers.tolist()
+        return next((range(start, stop) for to, start, stop in rows if to == rank), range(0))
+
+
+class Checkpointer:
+    """Captures and restores this rank's nodes. It observes a synchronous worker's rounds."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._host = channel, channel.host
+        self._began: Counters | None = None
+        self._requested: Counters | None = None
+
+    def round_began(self, node: Node) -> None:
+        node.rng.keep()
+        self._began, self._requested = self._counters(), None
+
+    def gradient_requested(self) -> None:
+        self._requested = self._counters()
+
+    def _counters(self) -> Counters:
+        scheduler, rank = self._host.scheduler, self._channel.rank
+        read, started = scheduler.mailboxes[rank].taken, scheduler._next_id[rank]
+        return dict(self._host.records.sent), read, scheduler.nodes[rank]._mixes, started
+
+    @property
+    def is_in_round(self) -> bool:
+        """Whether the worker has begun a round that must be rewound to save it."""
+        return self._began is not None
+
+    @property
+    def is_supported(self) -> bool:
+        """Whether the worker did nothing before its gradient request that cannot be rewound."""
+        began, requested = self._began, self._requested
+        return began is None or (requested is not None and requested[1:] == began[1:])
+
+    def require_supported(self) -> None:
+        if not self.is_supported:
+            raise RunError(
+                "this method does not support state_dict(): it receives messages or changes its "
+                "parameters before requesting a round's gradient; use state_dict(exact=False)"
+            )
+
+    def sent_before_request(self) -> Sent:
+        """Return the messages that a rewound worker sends again, or raise RunError."""
+        self.require_supported()
+        assert self._began is not None
+        assert self._requested is not None
+        rows = [
+            (to, self._began[0].get((source, to), 0), count)
+            for (source, to), count in self._requested[0].items()
+            if source == self._channel.rank
+        ]
+        return Sent(torch.tensor(rows, dtype=torch.int64))
+
+    @contextlib.contextmanager
+    def rewound(self, rank: int, sent: Mapping[int, Sent]) -> Generator[None]:
+        """Temporarily rewind a node to the start of its round. Requires the lock.
+
+        Args:
+            sent: The messages to omit, by sender.
+
+        Raises:
+            CaptureError: If the node has already read one of those messages.
+        """
+        scheduler = self._host.scheduler
+        mailbox, earlier = scheduler.mailboxes[rank], Mailbox()
+        earlier.counts = dict(mailbox.counts)
+        omitted = {source: messages.to(rank) for source, messages in sent.items()}
+        for kind, queue in mailbox.by_type.items():
+            earlier.by_type[kind] = deque(m for m in queue if m[2] not in omitted.get(m[0], ()))
+        if len(mailbox.unread()) - len(earlier.unread()) != sum(map(len, omitted.values())):
+            raise CaptureError(
+                f"this method does not support state_dict(): node {rank} has read messages that "
+                "other workers sent before requesting their gradients"
+            )
+        with contextlib.ExitStack() as undo:
+            undo.callback(scheduler.mailboxes.__setitem__, rank, mailbox)
+            scheduler.mailboxes[rank] = earlier
+            if rank == self._channel.rank and self.is_in_round:
+                rng = scheduler.nodes[rank].rng
+                role = next(task for task in scheduler.tasks[rank] if task.id == 0)
+                undo.callback(rng.setstate, rng.getstate())
+                undo.callback(setattr, role, "fresh", role.fresh)
+                rng.setstate(rng.kept)
+                role.fresh = True
+            yield
+
+    def capture(self) -> dict[int, bytes]:
+        """Serialize each local node at the start of its round. Call it on all ranks during a pause.
+
+        Raises:
+            RunError: If the method's actions before its gradient request cannot be rewound.
+        """
+        if not self._host.scheduler.method.synchronous:
+            # Rounds are independent, so messages from an abandoned round can stay in mailboxes.
+            return self._host.capture()
+        own = self.sent_before_request()
+        sent = {self._channel.rank: own} | self._channel.exchange(own, "state_dict()")
+        captured: dict[int, bytes] = {}
+        with self._host.lock:
+            for rank in self._host.scheduler.nodes:
+                with self.rewound(rank, sent):
+                    captured[rank] = capture(self._host.scheduler, rank)
+        return captured
+
+    def restored(self, nodes: Sequence[Node], saved: Mapping[int, bytes]) -> Scheduler:
+        """Return a scheduler for `replace` that holds `nodes`, each restored if it is in `saved`.
+
+        Raises:
+            CaptureError: If a state cannot be read or is from another model.
+        """
+        scheduler = Scheduler(self._host.executor, self._host.scheduler.method)
+        for node in nodes:
+            scheduler.add(node)
+            if node.rank in saved:
+                restore(scheduler, self.read(saved[node.rank]))
+        return scheduler
+
+    def read(self, data: bytes) -> NodeState:
+        """Decode a node's state onto this rank's device. Raises CaptureError if it is corrupt."""
+        scheduler = self._host.scheduler
+        with self._host.lock:
+            kinds = {kind for node in scheduler.nodes.values() for kind in node.states}
+        device = scheduler.nodes[self._channel.rank].parameters.device
+        try:
+            state = read_state(data, (*kinds, *scheduler.method.messages), device)
+        except EncodingError as error:
+            raise CaptureError(f"the state dict is corrupt: {error}") from error
+        node = scheduler.nodes.get(state.rank, scheduler.nodes[self._channel.rank])
+        return replace(state, parameters=match_prefix(state.parameters, node.layout.names))
+
+    def replace(self, scheduler: Scheduler) -> None:
+        """Switch to the restored nodes during a pause. Incoming messages wait until `begin`."""
+        for rank, mailbox in scheduler.mailboxes.items():
+            renumber(mailbox, rank, self._host.records.received)
+        with self._host.lock:
+            self._host.replace(scheduler)
+            self._began = self._requested = None
+
+
+def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
+    """Renumber the messages of a restored mailbox to match this job's message counts."""
+    ahead = {source: received.get((source, rank), 0) for source in mailbox.counts}
+    for kind, queue in mailbox.by_type.items():
+        mailbox.by_type[kind] = deque(
+            (source, unread, number + ahead[source] - mailbox.counts[source])
+            for source, unread, number in queue
+        )
+    mailbox.counts = {source: count for (source, to), count in received.items() if to == rank}
+
+
+def match_prefix(saved: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
+    """Return `saved` with the wrapper prefix of `names` in place of its own."""
+    here, there = _wrapper_prefix(names), _wrapper_prefix(saved)
+    return {here + name.removeprefix(there): tensor for name, tensor in saved.items()}
+
+
+def _wrapper_prefix(names: Collection[str]) -> str:
+    """Return what DDP and `torch.compile` have put in front of all of these parameter names."""
+    for prefix in ("module.", f"{ORIGINAL_MODULE.name}."):
+        if names and all(name.startswith(prefix) for name in names):
+            return prefix + _wrapper_prefix([name.removeprefix(prefix) for name in names])
+    return ""

@@ -1,0 +1,144 @@
+"""Send values of any size to other ranks, with bounded memory on both sides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...core.messages import message
+from ...encoding import decode_apart, encode_apart
+from ...encoding.slices import read_slice, slices, write_slice
+from .channel import Channel
+
+SLICE_BYTES = 4 << 20
+WINDOW = 8
+"""The slices after which the sender waits for the receivers. A collective waits after each one."""
+COLLECTIVE = -1
+"""The tag of transfers between training threads, which all ranks make in the same order."""
+CHECKPOINT = -2
+"""The tag of transfers for checkpoints, which a background thread may send at any time."""
+
+
+@message
+class Part:
+    tag: int
+    data: Tensor  # uint8: the result of `encode_apart` or one of its slices; empty at the end
+    needs_receipt: bool
+
+
+@message
+class Receipt:
+    """The sender has received all parts with this tag so far."""
+
+    tag: int
+
+
+def shareable(channel: Channel, values: Tensor) -> Tensor:
+    """Copy a vector to a CPU buffer that all receivers can read without a copy of their own."""
+    return channel.host.buffer(values[:0].cpu(), len(values)).copy_(values)
+
+
+def send_values(
+    channel: Channel,
+    values: Iterable[Any],
+    what: str,
+    *,
+    to: Collection[int] | None = None,
+    tag: int = COLLECTIVE,
+    replace: Callable[[Any], Any] = lambda value: value,
+) -> None:
+    """Send values to ranks that call `receive_values`. Ranks that disconnect are skipped.
+
+    Args:
+        to: The receivers, by default all other ranks. A holder of the lock may remove some.
+        tag: Separates transfers between the same ranks that can overlap in time.
+        replace: See `encode`.
+
+    Raises:
+        EncodingError: If a value is unsupported. Another call can then complete the transfer.
+    """
+    host, unconfirmed = channel.host, 0
+
+    def receivers() -> list[int]:
+        ranks = channel.all_others if to is None else to
+        return [] if host.monitor.finished else [r for r in ranks if r not in host.router.departed]
+
+    def send(part: Part) -> None:
+        with host.lock:
+            for rank in receivers():
+                host.router.send_control(rank, part)
+
+    def await_receipt(rank: int) -> None:
+        def find() -> bool | None:
+            if channel.take(Receipt, rank, lambda r: r.tag == tag) or rank not in receivers():
+                return True
+            return channel.require_in_loop(rank, what) if tag == COLLECTIVE else None
+
+        channel.wait(find, f"rank {rank} to receive {what}")
+
+    for value in values if receivers() else ():
+        header, tensors = encode_apart(value, 0, replace)
+        first = [torch.frombuffer(bytearray(header), dtype=torch.uint8)]
+        for data in map(read_slice, [first, *slices(tensors, SLICE_BYTES)]):
+            unconfirmed += len(data)
+            is_full = unconfirmed >= SLICE_BYTES * (1 if tag == COLLECTIVE else WINDOW)
+            send(Part(tag, shareable(channel, data), is_full))
+            if is_full:
+                unconfirmed = 0
+                for rank in receivers():
+                    await_receipt(rank)
+    send(Part(tag, torch.empty(0, dtype=torch.uint8), False))
+
+
+def receive_values(
+    channel: Channel,
+    source: int,
+    what: str,
+    *,
+    tag: int = COLLECTIVE,
+    device: torch.device | str = "cpu",
+) -> Iterator[Any]:
+    """Yield the values that `source` sends, with an accelerator's tensors on `device`.
+
+    Except in a collective, `source` may have exited its training loop.
+    """
+
+    def receive() -> Tensor:
+        needs_loop = tag == COLLECTIVE
+        part = channel.receive(Part, source, what, lambda p: p.tag == tag, needs_loop=needs_loop)
+        if part.needs_receipt:
+            channel.host.router.send_control(source, Receipt(tag))
+        return part.data
+
+    while header := receive().numpy().tobytes():
+        value, tensors = decode_apart(header, device)
+        for pieces in slices(tensors, SLICE_BYTES):
+            write_slice(pieces, receive())
+        yield value
+
+
+def broadcast(channel: Channel, source: int, tensors: Iterable[Tensor], what: str) -> None:
+    """Overwrite tensors with those of rank `source`, which must have the same shapes."""
+    pieces = [piece for tensor in tensors for piece in _pieces(tensor)]
+    if channel.rank == source:
+        send_values(channel, pieces, what)
+        return
+    for piece, value in zip(pieces, receive_values(channel, source, what), strict=True):
+        overwrite(piece, value)
+
+
+def _pieces(tensor: Tensor) -> Iterable[Tensor]:
+    """Split a tensor, so that its receiver never holds a second copy of all of it."""
+    if tensor.layout != torch.strided or tensor.nbytes <= SLICE_BYTES:
+        return [tensor]
+    return tensor.split(max(1, len(tensor) * SLICE_BYTES // tensor.nbytes))
+
+
+def overwrite(tensor: Tensor, value: Tensor) -> None:
+    """Copy a value into a tensor, which may be expanded or an inference tensor."""
+    once = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in tensor.stride())
+    with torch.inference_mode(tensor.is_inference()):
+        tensor[once].copy_(value[once])

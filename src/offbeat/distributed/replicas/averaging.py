@@ -1,0 +1,59 @@
+"""Average `.grad` over the ranks of one worker."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+
+from torch import Tensor
+
+from ...runtime.host.devices import without_autocast
+from ..model.trained_parameters import TrainedParameters
+from ..step.averaging import BackwardAverager
+from ..step.reducer import Reducer
+from ..worker.siblings import Siblings, checksums
+
+
+class WorkerAverager(BackwardAverager):
+    """Averages in each backward pass, as DDP does.
+
+    Args:
+        after_backward: Called when a backward pass has averaged the gradients.
+    """
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        siblings: Siblings,
+        *,
+        communicating: Callable[[], contextlib.AbstractContextManager[None]],
+        after_backward: Callable[[], None],
+    ) -> None:
+        trained.marks_missing = False
+        self._buckets = Reducer(trained, None, siblings)
+        super().__init__(trained, self._buckets, applies=True, communicating=communicating)
+        self._siblings, self._on_averaged = siblings, after_backward
+        siblings.width = 2 + 3 * len(trained.parameters)
+        self.average_after_backward()
+
+    def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        self._has_begun, self._deferred = False, None
+        buffers, siblings = self.shared_buffers(), self._siblings
+        sums = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
+
+        def total(numbers: list[int]) -> list[int]:
+            sums[:] = siblings.sum_in_call("backward()", sums + numbers)
+            return sums[2:]
+
+        with without_autocast(self._trained.device):
+            unused = self._buckets.finish(tensors, has_data=has_data, total=total)
+            if siblings.are_equal(*sums[:2]):
+                siblings.share_tensors([b for b in buffers if b.device == self._trained.device])
+            else:
+                siblings.share_buffers(buffers)
+        return unused
+
+    def _finish_backward(self) -> None:
+        if not self.is_averaged:
+            self.average()
+            self._on_averaged()

@@ -1,0 +1,417 @@
+"""A worker whose ranks each hold the whole model, as under DDP.
+
+They average their gradients. The first rank, the leader, runs the method on that mean in a
+`MethodBlock`, and broadcasts the parameters whenever they may have changed. The worker is thus
+the same as a single rank with a larger batch, whatever the method and the optimizer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ...encoding import decode, encode
+from ...runtime.host.host import Host
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...tensors.batch_norm import set_synchronizer
+from ...tensors.parameters import Layout
+from ...util.errors import Diverged, RunError, TrainingFinished
+from ...util.torch_private import FOUND_INF
+from ..block import Block, Phase
+from ..checkpointing import dcp
+from ..checkpointing.checkpoints import STATELESS_RANK
+from ..checkpointing.optimizer_state import OptimizerStates, load_states
+from ..checkpointing.portable import standard_state_dict
+from ..method_block import MethodBlock
+from ..model.buffers import SharedStatistics, restoring_buffers
+from ..model.trained_parameters import EMBEDDED, TrainedParameters, settings_of
+from ..monitoring.counters import WAITING
+from ..options import Options
+from ..startup import JobSettings
+from ..state_dict import Stateful, encodable, is_loader
+from ..step.nodes import applies_mean_gradient
+from ..worker.siblings import Siblings
+from .averaging import WorkerAverager
+
+_ERRORS = (TrainingFinished, Diverged, RunError, ValueError)
+"""Leader exceptions that followers also raise. Followers see any other one as a disconnect."""
+_OPEN: list[ReplicaBlock] = []
+
+
+class ReplicaBlock(Block):
+    """The block of each rank of such a worker. Its methods run the leader's.
+
+    Args:
+        job: The ranks of this worker.
+        worker: The index of this worker.
+        open_block: Creates the leader's block.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizer: Optimizer,
+        proxy: Optimizer,
+        options: Options,
+        *,
+        job: Rendezvous,
+        worker: int,
+        open_block: Callable[[], MethodBlock],
+    ) -> None:
+        super().__init__(TrainedParameters(module, optimizer), optimizer, proxy, options)
+        self.rank, self.local_rank, self.size = worker, job.rank, 0
+        self._job, self._steps, self._has_wrapper = job, 0, False
+        self._require_same_settings()
+        self._block: MethodBlock | None = None
+        self._objects: list[Stateful] = []
+        self._restorations = 0
+        self._shared_steps = 0
+        """The last step count common to all ranks. The script may set `completed_steps` on one."""
+        self._numbers = itertools.count()
+        self._siblings = Siblings(job, worker, self.trained.device, options.timeout)
+        _OPEN.append(self)
+        try:
+            self._lead(lambda: setattr(self, "_block", open_block()))
+            self._begin()
+        except BaseException:
+            self._abort()
+            raise
+
+    def _require_same_settings(self) -> None:
+        job, options = self._job, self.options
+        if callable(getattr(self.optimizer, "eval", None)):
+            raise ValueError(
+                f"{type(self.optimizer).__name__}.eval() would change the model of one rank only, "
+                "because the first rank of a worker holds its optimizer state; use another "
+                "optimizer, or ranks_per_worker=1"
+            )
+        settings = JobSettings.of(self.trained, self.optimizer, options.method, options.seed, "")
+        try:
+            settings.require_equal(
+                decode(job.share("terms", encode(settings)), (JobSettings, Layout)), job.rank
+            )
+        except RunError as error:
+            job.refuse("machine", text := f"within worker {self.rank}, {error}")
+            raise RunError(text) from None
+
+    def _begin(self) -> None:
+        trained = self.trained
+        if self._block is None:
+            self.optimizer.param_groups[0].pop(EMBEDDED, None)
+            for parameter in trained.parameters:
+                self.optimizer.state.pop(parameter, None)
+        self._share_model([p for p in trained.module.parameters() if p.device == trained.device])
+        self._share_settings()
+        set_synchronizer(trained.module, None)
+        self._has_global_mean = False
+        averager = WorkerAverager(
+            trained, self._siblings, communicating=self._together, after_backward=self._on_backward
+        )
+        self._install_hooks(averager, has_peers=True)
+        self._disable_ddp(self._on_wrapper)
+        if self._steps:
+            self.mark_stepped()
+
+    def _on_wrapper(self, ranks: int, is_new: bool) -> None:
+        self._has_wrapper = True
+        if is_new and self._block is not None:
+            self._block.guard.expects_write = True  # DDP's constructor broadcasts the parameters.
+
+    # Following the leader
+
+    @property
+    def _leader(self) -> MethodBlock:
+        if self._block is None:
+            raise RunError("only the first rank of a worker runs the method; check local_rank")
+        return self._block
+
+    def _lead(
+        self, action: Callable[[], Any], call: str | None = None, expected: Any = None
+    ) -> Any:
+        """Run `action` on the leader. All ranks return its result or raise its error.
+
+        Args:
+            call: The name of a call that is made in every step. Such a call needs only one
+                collective if the result is `expected`, which must be the same on all ranks.
+        """
+        result = failure = status = None
+        try:
+            if self.local_rank == 0:
+                result = action()
+        except _ERRORS as error:
+            failure = error
+        except BaseException:
+            self._abort()
+            raise
+        if (block := self._block) is not None:
+            status = block.size, block.completed_steps, block.consensus_ranks, block.phase.name
+        kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(failure, kind)), None)
+        outcome: Any = result, status, kind, str(failure)
+        steps, leads = self._shared_steps + (call == "step()"), self.local_rank == 0
+        usual = expected, (self.size, steps, self.consensus_ranks, self.phase.name), None, "None"
+        with self._together():
+            is_usual = call is not None and not self._siblings.barrier(
+                call, leads and outcome != usual, None if leads else math.inf
+            )
+            result, status, kind, text = usual if is_usual else self._siblings.share(outcome)
+        if status is not None:
+            self.size, self._steps, self.consensus_ranks, phase = status
+            self.phase, self._shared_steps = Phase[phase], self._steps
+        if kind is not None:
+            raise failure or _ERRORS[kind](text)
+        return result
+
+    def _call(
+        self, name: str, action: Callable[[MethodBlock], Any], timeout: float | None = None
+    ) -> Any:
+        """Wait until all ranks have made the call `name`, then run `action` as `_lead` does."""
+        with self._together():
+            self._siblings.barrier(name, timeout=timeout)
+        return self._lead(lambda: action(self._leader))
+
+    @contextlib.contextmanager
+    def _together(self) -> Generator[None]:
+        """Take the whole worker out of the job if its ranks fail to communicate."""
+        try:
+            with WAITING:
+                yield
+        except BaseException:
+            self._abort()
+            raise
+
+    def _share_parameters(self, parameters: Sequence[Tensor] | None = None) -> None:
+        with self._together():
+            self._siblings.share_tensors([p.data for p in parameters or self.trained.parameters])
+
+    def _share_model(self, parameters: Sequence[Tensor] | None = None) -> None:
+        module = self.trained.module
+        self._share_parameters(parameters)
+        with self._together():
+            self._siblings.share_buffers([b for b in module.buffers() if b.layout == torch.strided])
+
+    def _share_settings(self) -> None:
+        settings = self._lead(lambda: settings_of(self.optimizer))
+        for group, values in zip(self.optimizer.param_groups, settings, strict=True):
+            group.update({k: v for k, v in values.items() if not isinstance(group.get(k), Tensor)})
+
+    def _share_nested(self) -> None:
+        """Broadcast the parameters of all open blocks, since a leader without data steps in all."""
+        for other in _OPEN:
+            if other.phase is Phase.TRAINING:
+                other._share_parameters()
+
+    # The attributes of a block
+
+    @property
+    def completed_steps(self) -> int:
+        return self._steps
+
+    @completed_steps.setter
+    def completed_steps(self, steps: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self._steps = steps
+        if self._block is not None:
+            self._block.completed_steps = steps
+
+    @property
+    def host(self) -> Host:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return self._leader.host
+
+    # Training
+
+    def _on_backward(self) -> None:
+        self._has_global_mean, options = False, self.options
+        if options.sync_gradients or (options.follows_wrapper and self._has_wrapper):
+            self.average_gradients()
+
+    def _average_within(self) -> None:
+        if not self.averager.is_averaged:
+            self._has_global_mean = False
+            self.averager.average()
+
+    def average_gradients(self) -> None:
+        self._average_within()
+        if self._has_global_mean or not applies_mean_gradient(self.options.method):
+            return
+        trained = self.trained
+
+        def average() -> list[int]:
+            self._leader.average_gradients()
+            return trained.missing(has_data=True)
+
+        missing = self._lead(average, "average_gradients()", [])
+        with self._together():
+            self._siblings.share_tensors(tensors := trained.gradients())
+        trained.set_gradients(tensors, missing)
+        self._has_global_mean = True
+
+    def step(self, loss: Any) -> bool:
+        self.mark_stepped()
+        self._average_within()
+        found: Tensor | None = getattr(self._proxy, "found_inf", None)
+        if found is not None:
+            with self._together():
+                if self._siblings.barrier("step() with a GradScaler", bool(found)):
+                    vars(self._proxy)["found_inf"] = 1.0
+        is_taken, restorations = self._lead(
+            lambda: (self._leader.step(loss), self._leader.membership.restorations),
+            "step()",
+            (True, self._restorations),
+        )
+        # This follows the leader's step, because the loop may discard a step that raised an error.
+        self._discarded.begin_step()
+        self.averager.consume()
+        self._share_parameters()
+        if restorations != self._restorations:
+            self._restorations = restorations
+            self._share_model()
+            self._share_objects(self._objects)
+        if not is_taken and found is not None and (scaler := self.options.scaler) is not None:
+            for flag in FOUND_INF.of(scaler)(self._proxy).values():
+                flag.fill_(1.0)
+        return is_taken
+
+    def discard_gradients(self) -> None:
+        if self.phase is not Phase.TRAINING:
+            return
+        # Averaged gradients are non-finite on all ranks or on none.
+        is_averaged, self.averager.is_averaged = self.averager.is_averaged, False
+        if self._discarded.is_due() and is_averaged:
+            self._call("zero_grad()", lambda block: block.discard_gradients())
+            self._share_parameters()
+        elif self._block is not None:
+            self._block.discard_gradients(may_step=False)
+
+    def require_joinable(self) -> None:
+        if not self.has_ended:
+            self._lead(lambda: self._leader.require_joinable())
+
+    def join(self) -> None:
+        self._call("join()", lambda block: block.join())
+        self._share_nested()
+
+    # Changing the set of trained parameters
+
+    def require_restartable(self, change: str) -> None:
+        self._call("add_param_group()", lambda block: block.require_restartable(change))
+
+    def restarted(self) -> ReplicaBlock:
+        self._call("a restart", lambda block: setattr(self, "_block", block.restarted()))
+        self.cleanup.close()
+        self.trained = TrainedParameters(
+            self.trained.module, self.optimizer, kept=self.trained.parameters
+        )
+        self._begin()
+        return self
+
+    # Saving
+
+    def live_state(self) -> Mapping[Tensor, Any]:
+        if not dcp.is_calling():
+            return {} if self._block is None else self._block.live_state()
+        parameters = self.trained.parameters
+        states = self._call("DCP", lambda block: [*map(block.live_state().get, parameters)])
+        return dict(zip(parameters, states, strict=True))
+
+    def state_dict(self, *, exact: bool | None) -> dict[str, Any]:
+        if dcp.is_calling():  # DCP needs the same state dict on all ranks.
+            return self._call("DCP", lambda block: block.state_dict(exact=exact))
+        if self._block is not None:
+            return self._block.state_dict(exact=exact)
+        return standard_state_dict(self.optimizer) | {STATELESS_RANK: True}
+
+    def register_state(self, name: str, stateful: Stateful) -> bool:
+        if is_loaded := self._lead(lambda: self._leader.register_state(name, stateful)):
+            self._share_objects([stateful])
+        if not is_loader(stateful):
+            self._objects.append(stateful)
+        return is_loaded
+
+    def _share_objects(self, objects: Sequence[Stateful]) -> None:
+        states = self._lead(lambda: encode([each.state_dict() for each in objects], encodable))
+        if self._block is None:
+            for each, state in zip(objects, decode(states, device="cpu"), strict=True):
+                each.load_state_dict(state)
+        self._share_settings()
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        self._call("load_state_dict()", lambda block: block.load_state_dict(state_dict))
+        self._share_parameters()
+        self._share_settings()
+
+    # The consensus model
+
+    @contextlib.contextmanager
+    def consensus(self) -> Generator[nn.Module]:
+        module, parameters = self.trained.module, self.trained.parameters
+        self._call("consensus()", lambda block: block.join())
+        self._share_nested()
+        with contextlib.ExitStack() as stack:
+            if self._block is None:  # Ranks exit at different times, so each keeps a copy.
+                stack.enter_context(restoring_buffers(module))
+                for parameter in parameters:
+                    stack.callback(parameter.data.copy_, parameter.data.clone())
+
+            def enter() -> None:
+                stack.enter_context(self._leader.consensus())
+
+            self._lead(enter)
+            stack.enter_context(self.averager.paused())
+            try:
+                self._share_consensus()
+                yield module
+            finally:
+                set_synchronizer(module, None)
+                if not self.has_ended:
+                    self.phase = Phase.TRAINING
+
+    def _share_consensus(self) -> None:
+        self._share_model()
+        within = SharedStatistics(self._job, str(next(self._numbers)))
+        across = None if self._block is None else self._block.statistics
+
+        @contextlib.contextmanager
+        def synchronize(statistics: Sequence[Tensor]) -> Generator[None]:
+            with within(statistics), (across or contextlib.nullcontext)(statistics):
+                yield
+
+        set_synchronizer(self.trained.module, synchronize)
+
+    # Finishing
+
+    def end(self, *, succeeded: bool) -> None:
+        try:
+            if succeeded and not self.has_ended:
+                self._call("close()", lambda block: block.end(succeeded=True), math.inf)
+                self._share_consensus()
+                self._share_optimizer()
+                self._siblings.close(succeeded=True)
+        finally:
+            self._abort()
+            for name in ("trained", "averager", "_discarded", "_proxy", "_unstepped", "_objects"):
+                vars(self).pop(name, None)
+
+    def _share_optimizer(self) -> None:
+        """Give the followers the trained optimizer state, one parameter at a time."""
+        self._share_settings()
+        named, state = self.trained.named, self.optimizer.state
+        parts = OptimizerStates({name: state[p] for name, p in named if p in state}).split([])
+        while (part := self._lead(lambda: next(parts, None))) is not None:
+            if self._block is None:
+                load_states(self.optimizer, named, part)
+
+    def _abort(self) -> None:
+        if self.phase is not Phase.FINISHED:
+            self.phase = Phase.STOPPED
+        if self in _OPEN:
+            _OPEN.remove(self)
+            self.cleanup.close()
+            self._siblings.close(succeeded=False)
+            if self._block is not None:
+                self._block.end(succeeded=False)

@@ -1,0 +1,337 @@
+"""A shared pass over the batches of a data loader."""
+
+from __future__ import annotations
+
+import functools
+import json
+import multiprocessing
+import statistics
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from itertools import pairwise
+from typing import Any
+
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from ...util.callers import user_line
+from ...util.errors import place_of
+from ...util.notices import say
+from ...util.patches import wrap
+from .claims import Reserve, Search, Shard
+from .job import SharingJob
+from .loading import Prefetcher, Shards
+from .loop import OBSERVED_STEPS, Failure, SharedLoop
+from .schedule import CannotShare, LoopSchedule, applying, assign, current_settings
+
+_FINISH_LOOP = "ranks take different numbers of batches, so iterate until the loader ends"
+
+
+class BatchLoop(SharedLoop[Any]):
+    """Yields this rank's batches, then those that other workers have not reached.
+
+    Workers claim whole *windows*, the batches between two optimizer steps, whose size they observe.
+    A shard's *tail*, an incomplete last window, stays with its owner and comes after all others.
+
+    No rank has an empty epoch, so a shard's first window stays with its owner too, unless that is
+    still in an earlier loop. Then it draws a *surplus* window, whose steps are left out.
+    """
+
+    def __init__(self, shards: Shards, prefetcher: Prefetcher, balancing: str) -> None:
+        super().__init__(balancing)
+        self._shards, self._prefetcher = shards, prefetcher
+        self._batches = shards.batches(shards.index)
+        self._drawn = self._claimed = self._failed = 0
+        self._undrawn = 0
+        """The number of claimed batches that no other worker will use, once sharing has begun."""
+        self._tail = len(self._batches)
+        self._is_surplus = self._is_in_tail = self._has_finished_own = False
+        self._steps: dict[Optimizer, list[int]] = {}
+        """The number of batches that had been drawn at each step."""
+        self._schedules: dict[Optimizer, LoopSchedule] = {}
+        self._scheduler_steps = Counter[LRScheduler]()
+        self._scheduler_lines: list[str] = []
+        self._window = 1
+        self.position = 0
+        """The step of DDP's pass to which this rank's latest step corresponds."""
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    # Joining
+
+    def join(self, job: SharingJob) -> None:
+        shards = self._shards
+        if shards.count % job.workers or shards.index * job.workers // shards.count != job.worker:
+            raise ValueError(
+                f"the sampler of {self.location} has rank={shards.index} and num_replicas="
+                f"{shards.count}, but this is worker {job.worker} of {job.workers}; to share "
+                "batches, partition one dataset over all ranks of the job"
+            )
+        self.is_declined = not self._is_shareable(job)
+        if self.is_declined:
+            return
+        super().join(job)
+        self._start, job.batches = job.batches, job.batches + len(self)
+        job.advice = (  # Until the loop finishes.
+            f"sharing may have saved no time, because rank 0 left the loop of {self.location} "
+            f"early; {_FINISH_LOOP}{self.alternative}"
+        )
+        self.store.submit(self._require_same_partition)
+        self._own = Shard(self.store, self.number, job.worker, self._batches)
+        self._reserve = Reserve(self.store, lambda count: [*self._own.claim_front(count)])
+        self._claimed = len(self._reserve.take(self._drawn))
+        self._is_surplus = self._claimed == 0
+        if self._is_surplus:
+            self._claimed = json.loads(self.store.get(f"{self.number}/end"))["window"]
+        elif self._claimed < self._drawn:
+            say(f"worker {job.worker} skipped its first step, so some batches are used twice")
+
+    def _is_shareable(self, job: SharingJob) -> bool:
+        if (kind := self._shards.subclass) is not None and kind not in job.samplers:
+            assert job.ranks is not None
+            reason = self._shards.obstacle(self._batches, job.ranks, f"sampler {len(job.samplers)}")
+            job.samplers[kind] = reason is None
+            if reason is not None:
+                job.say_once(
+                    f"the loop of {self.location} shares nothing because of its sampler, "
+                    f"{kind.__name__}: {reason}; use a plain DistributedSampler{self.alternative}"
+                )
+        return kind is None or job.samplers[kind]
+
+    def _require_same_partition(self) -> None:
+        own = f"{len(self)} batches{self._shards.partition}"
+        if (first := self.store.compare_set(f"{self.number}/partition", "", own)) != own:
+            self.was_refused = True
+            raise CannotShare(
+                f"in the shared loop of {self.location}, one rank has {first}, but another has "
+                f"{own}; give all ranks the same dataset, batch size and sampler seed, and call "
+                "set_epoch on all of them"
+            )
+
+    def _names(self) -> list[str]:
+        shards = [f"shard/{worker}" for worker in range(self.store.workers)]
+        settings = [name for each in self._schedules.values() for name in each.names(len(self))]
+        return ["partition", "end", *shards, *settings]
+
+    # Batches
+
+    def _items(self) -> Iterator[Any]:
+        self._prefetcher.cancel()
+        self._prefetcher.request(self._batches)
+        try:
+            while self._has_own_batch():
+                yield from self._draw(1)
+            if self.has_joined:
+                yield from self._finish()
+        except GeneratorExit:
+            if self.has_joined and not self.was_refused:
+                self._note_early_exit()
+            raise
+        finally:
+            del self._prefetcher  # The garbage collector would take seconds to stop its workers.
+
+    def _note_early_exit(self) -> None:
+        if not self._is_in_tail:
+            self.store.note(self.number, f"broke {self.job.worker}")
+        if self._undrawn:
+            say(
+                f"worker {self.job.worker} left the shared loop of {self.location} after "
+                f"{self._drawn} batches, so {self._undrawn} were not used; {_FINISH_LOOP}"
+                f"{self.alternative}"
+            )
+        elif self._drawn > len(self) and multiprocessing.parent_process() is not None:
+            # Such a process prints its errors without `sys.excepthook`.
+            say(f"if an index is out of range, that may be because {self._overrun()}")
+
+    def _draw(self, count: int) -> Iterator[Any]:
+        for _ in range(count):
+            self._drawn, self._undrawn = self._drawn + 1, max(0, self._undrawn - 1)
+            if self._drawn == len(self) + 1 and self.job.overrun is None:
+                hook = functools.partial(_explain_index, self._overrun())
+                reason = "Explain an `IndexError` after more than `len(loader)` batches"
+                self.job.overrun = wrap(sys, "excepthook", hook, reason)
+            yield self._load()
+
+    def _load(self) -> Any:
+        try:
+            return self._prefetcher.take()
+        except Exception as error:
+            self._failed += 1
+            return Failure(error)
+
+    def _overrun(self) -> str:
+        return (
+            f"worker {self.job.worker} got more than len(loader) = {len(self)} batches in the "
+            f"shared loop of {self.location}; do not look up values by the number of the batch"
+            f"{self.alternative}"
+        )
+
+    def _has_own_batch(self) -> bool:
+        if not self.has_joined:
+            return self._drawn < len(self)
+        if self._claimed <= self._drawn < len(self) and not self._is_surplus:
+            self._claimed += len(self._reserve.take(self._window))
+            if self._claimed == len(self) and len(self) - self._drawn < self._window:
+                self._tail = self._drawn
+                return False
+        return self._drawn < self._claimed
+
+    def _finish(self) -> Iterator[Any]:
+        store, key, self._has_finished_own = self.store, f"{self.number}/end", True
+        self._tail = min(self._tail, self._own.unclaimed.tail)
+        self._undrawn = len(self) - self._tail
+        self._prefetcher.cancel()
+        steps = min(self._steps.values(), key=len)
+        # If another worker took some of this rank's batches, "end" is already set: a worker
+        # publishes or reads it before it takes over any.
+        if self._drawn >= self._tail:
+            end = self._end(len(steps))
+            store.submit(functools.partial(store.compare_set, key, "", end))
+        else:
+            end = store.get(key)
+        self.job.could_share |= len(steps) > 1 or self._drawn < self._tail
+        if len(steps) > 1:
+            yield from self._take_over(range(steps[0], self._tail))
+        if broke := [event for event in store.events(self.number) if event.startswith("broke")]:
+            raise self.refusal(
+                f"worker {broke[0].split()[1]} left the shared loop of {self.location} through a "
+                f"break or an error, but worker {self.job.worker} did not; {_FINISH_LOOP}"
+            )
+        for schedule in self._schedules.values():
+            store.submit(schedule.exchange)
+        self._catch_up(end)
+        missed = (self._tail - self._drawn) // json.loads(end)["window"]
+        self._is_in_tail, self._is_surplus, self.job.advice = True, False, None
+        self._prefetcher.request(self._batches[self._tail :])
+        yield from self._draw(len(self) - self._tail)
+        if not self._scheduler_steps.total():
+            self._catch_up(end)  # Correct a schedule computed from a wrong batch index.
+        self.count_steps(len(steps), len(steps) + missed, has_ended=True)
+        self.job.end_overrun()
+        for optimizer, job in self.optimizers.items():
+            job.schedule = functools.partial(self.job_schedule(optimizer).after, self.job.loops)
+
+    def _take_over(self, shareable: range) -> Iterator[Any]:
+        search = Search(self.store, self.number, self._shards, self._window, shareable)
+
+        def load(batches: list[Any]) -> None:
+            self._prefetcher.request(batches)
+            self._undrawn += len(batches)
+
+        def spare() -> int:
+            """Claim ahead to keep the loader's workers busy, but not the last few batches."""
+            return min(self._prefetcher.depth, search.left // self.store.workers)
+
+        reserve = Reserve(self.store, search.claim, load)
+        while batches := reserve.take(self._window, spare):
+            yield from self._draw(len(batches))
+
+    def collective_refusal(self, collective: str, location: str) -> CannotShare:
+        if self._drawn != len(self) or self._has_finished_own or len(self) == 1:
+            return super().collective_refusal(collective, location)
+        return self.refusal(
+            f"{location} calls {collective} after exactly len(loader) batches of {self.location}, "
+            "but a shared loop lasts until its iterator is exhausted; do not count batches or "
+            "calls of next(), and call the collective after the loop"
+        )
+
+    # Hyperparameters
+
+    def stepping(self, optimizer: Optimizer) -> AbstractContextManager[bool | None]:
+        self._count_step(optimizer)
+        job, own, loops = self.job_schedule(optimizer), current_settings(optimizer), self.job.loops
+        if self._is_surplus:
+            return nullcontext(True)
+        if self._is_in_tail:
+            return applying(optimizer, job.after(loops), own)
+        if optimizer not in self._schedules:
+            index = len(self._schedules)
+            self._schedules[optimizer] = LoopSchedule(self.store, job, self.number, index)
+        schedule, is_own = self._schedules[optimizer], self._drawn <= self._tail
+        if is_own:
+            schedule.add(own, is_checked=not self._failed)
+        try:
+            job.check_change(own, self._start + self._drawn, self._window, is_own=is_own)
+            self.position = schedule.next_position()
+        except CannotShare:
+            self.was_refused = True
+            raise
+        self.count_steps(len(self._steps[optimizer]), self.position + 1)
+        due = job.overriding(self.number, self.position, loops) or schedule.at(self.position)
+        return applying(optimizer, due, own)
+
+    def _count_step(self, optimizer: Optimizer) -> None:
+        steps = self._steps.setdefault(optimizer, [])
+        is_short = bool(steps) and 0 < self._drawn - steps[-1] < self._window
+        is_rarest = len(steps) == min(map(len, self._steps.values()))
+        if is_short and is_rarest and self._drawn == len(self) and not self._is_in_tail:
+            raise self.refusal(
+                f"{user_line()} steps after batch {len(self)}, in the middle of a window of "
+                f"{self._window} batches; with shared batches, len(loader) is not a rank's last "
+                "batch, so take the step for an incomplete window after the loop"
+            )
+        steps.append(self._drawn)
+        rarest = min(self._steps.values(), key=len)
+        if self._drawn <= self._tail and len(rarest) <= OBSERVED_STEPS:
+            gaps = [b - a for a, b in pairwise(rarest) if b > a]
+            # A batch that has failed to load lengthens a gap.
+            self._window = min(statistics.multimode(gaps), default=1)
+
+    def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
+        is_allowed = self._is_in_tail or self._drawn <= self._tail
+        if scheduler not in self._scheduler_steps:
+            self._scheduler_lines.append(user_line())
+            if not is_allowed:
+                raise self._rare_scheduler(user_line())
+        self._scheduler_steps[scheduler] += is_allowed and not has_arguments
+        return is_allowed
+
+    def _rare_scheduler(self, line: str) -> CannotShare:
+        return self.refusal(
+            f"{line} steps a scheduler at a batch that not every rank reaches; step it after the "
+            "loop, or after every optimizer step"
+        )
+
+    def _end(self, steps: int) -> str:
+        """Describe how far the schedule advances before the tail, which this rank has reached."""
+        lost = self._tail // self._window - steps if self._failed else 0
+        # All ranks' schedulers must end alike, however many batches each has failed to load.
+        counts = [
+            count + (self._failed if count % steps else count // steps * max(0, lost))
+            for count in self._scheduler_steps.values()
+        ]
+        self._step_schedulers(counts if self._failed else [])
+        return json.dumps(
+            {
+                "counts": [*self._scheduler_steps.values()],
+                "lines": self._scheduler_lines,
+                "settings": [*map(current_settings, self._steps)],
+                "window": self._window,
+            }
+        )
+
+    def _step_schedulers(self, counts: list[int]) -> None:
+        with self.stepping_schedulers():
+            for scheduler, count in zip([*self._scheduler_steps], counts, strict=False):
+                while self._scheduler_steps[scheduler] < count:
+                    scheduler.step()
+                    self._scheduler_steps[scheduler] += 1
+
+    def _catch_up(self, text: str) -> None:
+        """Advance schedulers and hyperparameters to where DDP has them before the tail."""
+        end = json.loads(text)
+        if missed := end["lines"][len(self._scheduler_steps) :]:
+            raise self._rare_scheduler(missed[0])
+        self._step_schedulers(end["counts"])
+        for optimizer, values in zip(self._steps, end["settings"], strict=False):
+            assign(optimizer, values)
+
+
+def _explain_index(cause: str, original: Any, kind: type, error: BaseException, trace: Any) -> None:
+    if isinstance(error, IndexError):
+        say(f"error: {error}{place_of(error)}, after {cause}")
+    else:
+        original(kind, error, trace)

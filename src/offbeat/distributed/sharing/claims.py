@@ -1,0 +1,171 @@
+"""Decide which worker gets each batch of an epoch, so that each is used exactly once.
+
+A shard's owner claims its batches from the front, and other workers claim them from the back. Each
+claim is one compare-and-set of the shard's key in the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any, Generic, NamedTuple, TypeVar
+
+from ...util.errors import RunError
+from .loading import Shards, checksum
+from .store import JobStore
+
+T = TypeVar("T")
+
+
+class Unclaimed(NamedTuple):
+    """The batches `front:back` of a shard. Those from `tail` on stay with its owner."""
+
+    front: int
+    back: int
+    tail: int
+
+
+class Shard:
+    """One worker's batches, and their state in the store."""
+
+    def __init__(
+        self, store: JobStore, loop: int, owner: int, batches: list[Any], value: str = ""
+    ) -> None:
+        self.batches, self.owner = batches, owner
+        self._store, self._loop, self._value = store, loop, value
+        self._checksum = checksum(batches)
+
+    @property
+    def unclaimed(self) -> Unclaimed:
+        """The unclaimed batches, as of this worker's last claim."""
+        if not self._value:
+            return Unclaimed(0, len(self.batches), len(self.batches))
+        front, back, tail, _, theirs = map(int, self._value.split())
+        # Only the first ranks of workers publish checksums, so only they compare them.
+        if theirs != self._checksum and self._store.is_first_rank:
+            raise RunError(
+                f"the ranks disagree on the batches of worker {self.owner}; the sampler's order "
+                "must follow from its seed, epoch and rank alone, or see --balance-batches"
+            )
+        return Unclaimed(front, back, tail)
+
+    def claim_front(self, count: int) -> range:
+        """Claim up to `count` batches as the owner."""
+        before, after = self._change(lambda u: u._replace(front=min(u.front + count, u.back)))
+        if before.front < after.front == after.back:
+            self._store.note(self._loop, f"empty {self.owner}")
+        return range(before.front, after.front)
+
+    def claim_back(self, count: int, window: int, shareable: range) -> range:
+        """Claim up to `count` batches, in whole windows, from the end of `shareable`."""
+
+        def claimed(now: Unclaimed) -> Unclaimed:
+            tail = shareable.stop if now.back == len(self.batches) else now.tail
+            back = min(now.back, tail)
+            taken = min(count, back - max(now.front, shareable.start)) // window * window
+            return Unclaimed(now.front, back - taken, tail) if taken > 0 else now
+
+        before, after = self._change(claimed)
+        return range(after.back, min(before.back, after.tail)) if after != before else range(0)
+
+    def _change(self, change: Callable[[Unclaimed], Unclaimed]) -> tuple[Unclaimed, Unclaimed]:
+        while (after := change(before := self.unclaimed)) != before:
+            # The worker's index distinguishes its claim from an identical one by another worker.
+            claim = f"{after.front} {after.back} {after.tail} {self._store.worker} "
+            key, desired = f"{self._loop}/shard/{self.owner}", f"{claim}{self._checksum}"
+            self._value = self._store.compare_set(key, self._value, desired)
+            if self._value.startswith(claim):
+                break
+        return before, after
+
+
+class Search:
+    """Claims the batches of other workers. One request tells which of them have none left.
+
+    Args:
+        shareable: The batches after a shard's first window and before its tail.
+    """
+
+    def __init__(
+        self, store: JobStore, loop: int, shards: Shards, window: int, shareable: range
+    ) -> None:
+        self._store, self._loop, self._shards = store, loop, shards
+        self._window, self._shareable = window, shareable
+        self._owners = [(store.worker + n) % store.workers for n in range(1, store.workers)]
+        self._shard: Shard | None = None
+        self._allowed = shareable
+        self.left = 0
+        """How many batches the last claim has left in its shard."""
+
+    def claim(self, count: int) -> list[Any]:
+        """Return up to `count` batches, or none if no worker has a window left."""
+        while (shard := self._shard or self._next_shard()) is not None:
+            if claimed := shard.claim_back(count, self._window, self._allowed):
+                self._shard = shard
+                self.left = claimed.start - max(shard.unclaimed.front, self._allowed.start)
+                return shard.batches[claimed.start : claimed.stop]
+            self._shard = None
+            self._store.note(self._loop, f"empty {shard.owner}")
+        return []
+
+    def _next_shard(self) -> Shard | None:
+        store, shards = self._store, self._shards
+        while self._owners:
+            events = store.events(self._loop)
+            self._owners = [owner for owner in self._owners if f"empty {owner}" not in events]
+            if not self._owners:
+                break
+            owner = self._owners.pop(0)
+            value = store.get(f"{self._loop}/shard/{owner}")
+            front, back = map(int, value.split()[:2]) if value else (0, self._window)
+            if back - front < self._window:
+                store.note(self._loop, f"empty {owner}")
+                continue
+            # A worker that has yet to leave the previous loop does not keep its first window.
+            earlier = store.events(self._loop - 1) if front == 0 else ()
+            is_late = f"left {store.worker}" in earlier and f"left {owner}" not in earlier
+            is_whole = is_late and self._shareable.start == self._window
+            self._allowed = range(self._shareable.stop) if is_whole else self._shareable
+            per_worker = shards.count // store.workers
+            batches = shards.batches(owner * per_worker + shards.index % per_worker)
+            return Shard(store, self._loop, owner, batches, value)
+        return None
+
+
+class Reserve(Generic[T]):
+    """Items that this rank has claimed but not used. It claims ahead if the store is far away.
+
+    Args:
+        claim: Returns up to that many items, and none only if there will be no more.
+        on_claim: Called with each result, in the training thread.
+    """
+
+    def __init__(
+        self,
+        store: JobStore,
+        claim: Callable[[int], list[T]],
+        on_claim: Callable[[list[T]], None] = lambda items: None,
+    ) -> None:
+        self._store, self._claim, self._on_claim = store, claim, on_claim
+        self._pending: Future[list[T]] | None = None
+        self._is_over = False
+        self.items: list[T] = []
+
+    def take(self, window: int, spare: Callable[[], int] = int) -> list[T]:
+        """Return the items of one step, or fewer if there are no more.
+
+        Args:
+            spare: Returns how many items to hold besides, even if the store is near.
+        """
+        self._store.begin_step()
+        ahead = window * self._store.ahead
+        while not self._is_over and len(self.items) < max(window + ahead, spare() + 1):
+            count = max(window, ahead)
+            self._pending = self._pending or self._store.submit(lambda n=count: self._claim(n))
+            if len(self.items) >= window and not self._pending.done():
+                break
+            claimed, self._pending = self._pending.result(), None
+            self.items, self._is_over = self.items + claimed, not claimed
+            self._on_claim(claimed)
+        taken, self.items = self.items[:window], self.items[window:]
+        return taken

@@ -1,0 +1,121 @@
+"""The ranks that share loops."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ...core.method import Method
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...util.notices import say
+from ...util.patches import Patch
+from .schedule import JobSchedule
+from .store import JobStore
+
+if TYPE_CHECKING:
+    from ..block import Block
+
+_DRIFTS = (
+    "checkpoints, moving averages, learning rates and limits that go by the script's own count"
+)
+
+
+def require_shareable(method: Method) -> None:
+    if not method.can_share_batches:
+        raise ValueError(
+            f"{type(method).__name__} cannot share batches, because its workers wait for each "
+            "other; use an asynchronous method such as AsyncSGD or ADPSGD, or see --balance-batches"
+        )
+
+
+@dataclass(kw_only=True, eq=False)
+class SharingJob:
+    """One rank's view of a job whose loops may be shared.
+
+    Args:
+        ranks: All ranks of the job, or None if the method has `min_workers`.
+    """
+
+    method: Method
+    ranks: Rendezvous | None
+    worker: int
+    workers: int
+    loops: int = 0
+    """The number of shared loops that have begun."""
+    batches: int = 0
+    """The sum of their loaders' lengths."""
+    steps: tuple[int, int] = (0, 0)
+    """How many steps this rank has taken in those that have ended, and how many DDP would."""
+    has_drifted: bool = False
+    could_share: bool = False
+    """Whether any of them was long enough to share, and ran to its end."""
+    advice: str | None = None
+    """Why a loop was not shared, for the end of training."""
+    samplers: dict[type, bool] = field(default_factory=dict[type, bool])
+    """Whether each class of samplers can be shared."""
+    schedules: list[JobSchedule] = field(default_factory=list[JobSchedule])
+    """One for each optimizer that steps in the loops."""
+    schedule: Callable[[], str | None] | None = None
+    """Until the first step after a loop, returns the hyperparameters that replace its own."""
+    overrun: Patch | None = None
+    """Explains an `IndexError` while this rank is beyond the length of its loader."""
+
+    @functools.cached_property
+    def store(self) -> JobStore:
+        assert self.ranks is not None
+        if self.ranks.rank // (self.ranks.size // self.workers) != self.worker:
+            raise ValueError(
+                f"rank {self.ranks.rank} belongs to worker {self.worker}, but sharing batches "
+                "needs workers of consecutive ranks; shard over the last dimension of the mesh"
+            )
+        return JobStore(self.ranks, self.workers)
+
+    def say_once(self, text: str) -> None:
+        """Print a line on rank 0 only."""
+        if self.ranks is not None and self.ranks.rank == 0:
+            say(text)
+
+    def note_drift(self, own: int, ddp: int, advice: str) -> None:
+        """Warn once if the steps so far, with these of the current loop, differ from DDP's."""
+        own, ddp = self.steps[0] + own, self.steps[1] + ddp
+        if own != ddp and not self.has_drifted:
+            self.has_drifted = True
+            self.say_once(
+                f"rank 0 is at its step {own:,}, while the job is at DDP's step {ddp:,}, so "
+                f"{_DRIFTS} drift too; {advice}"
+            )
+
+    def end_overrun(self) -> None:
+        if self.overrun is not None:
+            self.overrun.remove()
+            self.overrun = None
+
+    def finish(self, block: Block, *, succeeded: bool) -> None:
+        """End the block, and tell the user how sharing went.
+
+        Raises:
+            CannotShare: If another rank has begun more loops.
+        """
+        loops, self.loops, is_fine = self.loops, 0, succeeded and not self.loops
+        try:
+            if succeeded and loops:
+                self.end_overrun()
+                self.store.wait()
+                for schedule in self.schedules[:1]:
+                    schedule.finish(loops)
+                is_fine = True
+        finally:
+            if loops:
+                self.store.close()
+            block.end(succeeded=is_fine)
+        if not (succeeded and loops):
+            return
+        if self.advice is not None:
+            self.say_once(self.advice)
+        elif not self.could_share:
+            self.say_once("no batches were shared, because each loop had at most one step per rank")
+        elif self.has_drifted:
+            own, ddp = self.steps
+            self.say_once(f"rank 0 took {own:,} steps in shared loops, where DDP takes {ddp:,}")

@@ -1,0 +1,207 @@
+"""The base class of shared loops. They track optimizers and schedulers, and reject collectives."""
+
+from __future__ import annotations
+
+import functools
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from ...util.callers import is_called_from, user_line
+from ...util.patches import definers, wrap
+from ..collective_calls import CollectiveCall, observe_collectives
+from .job import SharingJob, require_shareable
+from .schedule import CannotShare as CannotShare
+from .schedule import JobSchedule, applying, current_settings
+from .store import JobStore
+
+T = TypeVar("T")
+OBSERVED_STEPS = 8
+"""The number of steps from which a loop's pattern of accumulation is inferred."""
+LOOPS: list[SharedLoop[Any]] = []
+"""The unfinished loops of this process, in the order of their latest items."""
+DRIFT = 10
+"""The difference from DDP's number of steps that is reported before a loop has ended."""
+_BALANCEABLE = ("barrier", "monitored_barrier", "all_reduce", "reduce", "broadcast")
+"""Collectives that scripts use for logging and saving, rather than to gather samples."""
+
+
+@dataclass
+class Failure:
+    """The error of loading an item. Raising it inside a generator would end the loop."""
+
+    error: Exception
+
+
+class SharedLoop(ABC, Generic[T]):
+    """One pass over items, of which fast ranks take more.
+
+    A loop joins the job when an optimizer steps in it, so a validation loop never does.
+
+    Args:
+        balancing: How the script would balance its batches instead, if it could.
+    """
+
+    job: SharingJob
+    store: JobStore
+    number: int
+    """Counts the job's loops from 1. All ranks must run the same loops in order."""
+
+    def __init__(self, balancing: str = "") -> None:
+        self.location, self.alternative = user_line(), balancing and f", or {balancing}"
+        self.has_joined = self.is_declined = False
+        self.has_new_item = False
+        """Whether an item was drawn since the last optimizer step."""
+        self.in_scheduler = self.was_refused = False
+        self.optimizers: dict[Optimizer, SharingJob] = {}
+        """Those that have stepped in this loop, each with the job of its own block."""
+        self._cleanup = ExitStack()
+
+    def __iter__(self) -> LoopIterator[T]:
+        return LoopIterator(self._run(), len(self))
+
+    def _run(self) -> Generator[T | Failure]:
+        LOOPS.append(self)
+        try:
+            with self._cleanup:
+                for item in self._items():
+                    if torch.is_grad_enabled():
+                        self.has_new_item = True
+                        LOOPS.append(LOOPS.pop(LOOPS.index(self)))
+                    yield item
+        finally:
+            LOOPS.remove(self)
+
+    def join(self, job: SharingJob) -> None:
+        self.job, self.store, self.has_joined = job, job.store, True
+        self.number = job.loops = job.loops + 1
+        job.end_overrun()
+        self._cleanup.callback(self._leave)
+        self._cleanup.enter_context(observe_collectives(self._on_collective))
+        reason = "Advance schedules by the job's progress instead of this rank's steps"
+        for kind in definers(LRScheduler, "step"):
+            self._cleanup.enter_context(wrap(kind, "step", _step_scheduler, reason))
+
+    def _leave(self) -> None:
+        self.store.tidy(functools.partial(self.store.leave, self.number, self._names()))
+
+    def job_schedule(self, optimizer: Optimizer) -> JobSchedule:
+        if (index := [*self.optimizers].index(optimizer)) == len(self.job.schedules):
+            self.job.schedules.append(JobSchedule(self.store, index, self.alternative))
+        return self.job.schedules[index]
+
+    def count_steps(self, own: int, ddp: int, *, has_ended: bool = False) -> None:
+        """Compare this rank's steps in the loop with DDP's."""
+        if has_ended or abs(own - ddp) >= DRIFT:
+            self.job.note_drift(own, ddp, f"do such things between shared loops{self.alternative}")
+        if has_ended:
+            self.job.steps = self.job.steps[0] + own, self.job.steps[1] + ddp
+
+    def _on_collective(self, call: CollectiveCall) -> None:
+        ranks, size = dist.get_process_group_ranks(call.group), self.store.worker_size
+        if self.job.loops and len({rank // size for rank in ranks}) > 1:  # Until training ends.
+            raise self.collective_refusal(call.operation, call.location)
+
+    def refusal(self, text: str) -> CannotShare:
+        self.was_refused = True
+        return CannotShare(text + self.alternative)
+
+    def collective_refusal(self, collective: str, location: str) -> CannotShare:
+        self.was_refused, advice = True, "move the call after that loop"
+        if is_called_from("torch.nn.modules._functions"):
+            collective, advice = "SyncBatchNorm", f"use plain batch norm{self.alternative}"
+        elif collective in _BALANCEABLE or collective.endswith(("_object", "_object_list", "()")):
+            advice += self.alternative
+        else:
+            advice += ", or do not share if the loss needs it"
+        return CannotShare(
+            f"{location} calls {collective} inside the shared loop of {self.location}, where ranks "
+            f"take different numbers of steps; {advice}"
+        )
+
+    @contextmanager
+    def stepping_schedulers(self) -> Generator[None]:
+        """Do not intercept `scheduler.step` calls, such as a scheduler's calls to nested ones."""
+        self.in_scheduler = True
+        try:
+            yield
+        finally:
+            self.in_scheduler = False
+
+    @abstractmethod
+    def __len__(self) -> int: ...
+
+    @abstractmethod
+    def _items(self) -> Iterator[T | Failure]: ...
+
+    @abstractmethod
+    def _names(self) -> list[str]:
+        """Return the names of the keys that any worker may have created for this loop."""
+
+    @abstractmethod
+    def stepping(self, optimizer: Optimizer) -> AbstractContextManager[bool | None]:
+        """Return the context of a step. It gives True if the step must be left out."""
+
+    @abstractmethod
+    def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
+        """Note a call of `scheduler.step`, and return whether to carry it out."""
+
+
+class LoopIterator(Iterator[T]):
+    """Like a loader's own iterator, it has a length and continues after a dataset's error."""
+
+    def __init__(self, items: Generator[T | Failure], length: int) -> None:
+        self._items, self._length, self.close = items, length, items.close
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __next__(self) -> T:
+        if not isinstance(item := next(self._items), Failure):
+            return item
+        try:
+            raise item.error
+        finally:
+            del self, item  # The traceback must not keep the loop open after the script leaves it.
+
+
+def current_loop() -> SharedLoop[Any] | None:
+    return next((loop for loop in reversed(LOOPS) if loop.has_joined), None)
+
+
+def stepping(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bool | None]:
+    """Return the shared loop's context for a step. If several loops feed it, only one is shared."""
+    feeding = [loop for loop in LOOPS if loop.has_new_item]
+    for loop in feeding:
+        loop.has_new_item = False
+    if feeding or current_loop() is not None:
+        require_shareable(job.method)
+    if feeding and not any(loop.has_joined for loop in feeding):
+        feeding[-1].join(job)
+    trailing, job.schedule = job.schedule, None
+    if (loop := current_loop()) is not None:
+        loop.optimizers[optimizer] = job
+        return loop.stepping(optimizer)
+    if trailing is None:
+        return nullcontext()
+    return applying(optimizer, trailing(), current_settings(optimizer))
+
+
+def require_outside_loop(collective: str) -> None:
+    if (loop := current_loop()) is not None and loop.store.workers > 1:
+        raise loop.collective_refusal(collective, user_line())
+
+
+def _step_scheduler(original: Any, scheduler: LRScheduler, /, *args: Any, **kwargs: Any) -> None:
+    if (loop := current_loop()) is None or loop.in_scheduler:
+        original(scheduler, *args, **kwargs)
+    elif loop.allows_scheduler(scheduler, has_arguments=bool(args or kwargs)):
+        with loop.stepping_schedulers():
+            original(scheduler, *args, **kwargs)

@@ -1,0 +1,241 @@
+"""Give each step the hyperparameters that DDP would use at the job's progress."""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...util.callers import user_line
+from ...util.errors import RunError
+from ..model.trained_parameters import from_json, settings_of, to_json
+from .store import JobStore
+
+MAX_LAG = 16
+"""A step that the job has passed by more than this many steps takes the job's latest settings."""
+STEPS_PER_KEY = 16
+_UNCHECKED = " "
+"""Precedes the settings of a worker that has lost a batch, which may make them differ."""
+
+
+class CannotShare(RunError):
+    """The script must change before it can share batches. The message names the line."""
+
+
+class Latest(NamedTuple):
+    """The most advanced step of any worker."""
+
+    loop: int = 0
+    position: int = 0
+    settings: str = ""
+    last_loop: int = 0
+    """The loop after which a worker has finished training, or zero."""
+
+
+class JobSchedule:
+    """Follows one optimizer's hyperparameters across the loops of a job.
+
+    Args:
+        alternative: Ends a message with another way to train the script.
+    """
+
+    def __init__(self, store: JobStore, index: int, alternative: str) -> None:
+        self._store, self._key, self._alternative = store, f"latest/{index}", alternative
+        self._value, self._latest, self._read_at = "", Latest(), -math.inf
+        self._pending: Future[None] | None = None
+        self._line = user_line()
+        self._rates, self._was_constant = list[float](), False
+        self._change_at: int | None = None
+
+    def refresh(self, task: Callable[[], None]) -> None:
+        """Start a task that calls `advance`. Wait for it only if this rank has paused."""
+        is_outdated = self._store.is_outdated(self._read_at)
+        if is_outdated or not self._store.ahead or self._pending is None or self._pending.done():
+            self._pending = self._store.submit(task)
+        if is_outdated:
+            self._pending.result()
+
+    def advance(self, loop: int, position: int, settings: str) -> None:
+        """Publish a step, unless the job has passed it, and learn of the latest one."""
+        own = Latest(loop, position, settings)
+        self._change(
+            lambda now: own._replace(last_loop=now.last_loop) if own[:2] > now[:2] else now
+        )
+        if 0 < self._latest.last_loop < loop:
+            raise self._uneven(self._latest.last_loop)
+
+    def finish(self, loops: int) -> None:
+        self._change(lambda now: now._replace(last_loop=now.last_loop or loops))
+        if self._latest.loop > loops or self._latest.last_loop != loops:
+            raise self._uneven(min(loops, self._latest.last_loop))
+
+    def _change(self, change: Callable[[Latest], Latest]) -> None:
+        while True:
+            after, start = change(self._latest), time.monotonic()
+            if after == self._latest:
+                self._value = self._store.get(self._key)
+            else:
+                self._value = self._store.compare_set(self._key, self._value, json.dumps(after))
+            self._latest, self._read_at = Latest(*json.loads(self._value or "[]")), start
+            after = change(self._latest)
+            # Far from the store, a race within one loop is not worth another round trip.
+            is_minor = (after.loop, after.last_loop) == (self._latest.loop, self._latest.last_loop)
+            if after == self._latest or (is_minor and self._store.ahead):
+                return
+
+    def overriding(self, loop: int, position: float, loops: int) -> str | None:
+        """Return the latest settings if the job is far beyond this step, as of the last reply.
+
+        Args:
+            loops: The number of loops that this rank has begun, of which several may be open.
+        """
+        latest = self._latest
+        is_behind = latest.loop == loop and latest.position > position + MAX_LAG
+        return latest.settings if is_behind or latest.loop > loops else None
+
+    def after(self, loops: int) -> str | None:
+        """Return `overriding` for a step after the loop, such as an incomplete window's."""
+        self.refresh(lambda: self._change(lambda now: now))
+        return self.overriding(loops, math.inf, loops)
+
+    def check_change(self, settings: str, batch: int, window: int, *, is_own: bool) -> None:
+        """Find a change of the learning rate that follows the script's own step counter.
+
+        What the script sets during other workers' batches is undone. If it computes the value from
+        its place in the data, it makes the change again when its own batches get there.
+
+        Args:
+            batch: The lengths of the earlier loops, plus the batches drawn in this one.
+        """
+        rates = _rates(settings)
+        has_changed = rates != self._rates
+        if not is_own:
+            if has_changed and self._was_constant and self._change_at is None:
+                self._change_at = batch
+            return
+        self._rates, self._was_constant = rates, not has_changed
+        if self._change_at is not None and batch > self._change_at - window:
+            if has_changed:
+                self._change_at = None
+            elif batch >= self._change_at + window:
+                raise self.disagreement(f"only worker {self._store.worker} has changed it")
+
+    def disagreement(self, values: str) -> CannotShare:
+        return CannotShare(
+            f"ranks disagree on the learning rate for the same step at {self._line}: {values}. "
+            "Each rank counts different steps, so step a torch LRScheduler unconditionally, or "
+            f"compute the rate with a formula of the loop's own indices{self._alternative}"
+        )
+
+    def _uneven(self, loops: int) -> CannotShare:
+        return CannotShare(
+            f"one rank has left training after {loops} shared epoch{'s' * (loops > 1)}, but "
+            "another has continued; each rank counts different steps, so stop after a fixed number "
+            f"of epochs, or let all ranks decide together between epochs{self._alternative}"
+        )
+
+
+class LoopSchedule:
+    """One optimizer's hyperparameters at each of DDP's steps in a pass over a loader.
+
+    The first worker to take its n-th step publishes its hyperparameters as those of DDP's n-th
+    step. Each step uses the published values for the job's progress instead of its own.
+    """
+
+    def __init__(self, store: JobStore, job: JobSchedule, loop: int, index: int) -> None:
+        self._store, self.job, self._loop, self._name = store, job, loop, f"settings{index}"
+        self._own: list[str] = []
+        self._steps = self._published = 0
+        self._tables: dict[int, str] = {}
+        """The last known value of each key, which has a line for each of `STEPS_PER_KEY` steps."""
+        self._counted = 0, -1
+        """How many of this rank's steps the store has counted, and the position of the last."""
+
+    def names(self, batches: int) -> list[str]:
+        """Return the keys that a loop of this length may have created."""
+        return [self._name, *(f"{self._name}/{n}" for n in range(batches // STEPS_PER_KEY + 1))]
+
+    def add(self, settings: str, *, is_checked: bool) -> None:
+        """Note what the script has set for a step on this worker's own batches."""
+        self._own.append(settings if is_checked else _UNCHECKED + settings)
+
+    def next_position(self) -> int:
+        """Count a step, and return which of DDP's it is. Uncounted steps make that an estimate."""
+        self._steps += 1
+        self.job.refresh(self.exchange)
+        counted, position = self._counted
+        return position + self._steps - counted
+
+    def at(self, position: int) -> str | None:
+        """Return the settings of a step, or else of the last one that is known before it."""
+        if position >= len(self._own):
+            for number in range(position // STEPS_PER_KEY, len(self._own) // STEPS_PER_KEY - 1, -1):
+                lines = self._tables.get(number, "").splitlines()
+                if lines and number * STEPS_PER_KEY + len(lines) > len(self._own):
+                    return lines[: position - number * STEPS_PER_KEY + 1][-1]
+        return self._own[min(position, len(self._own) - 1)] if self._own else None
+
+    def exchange(self) -> None:
+        """Publish and count this rank's steps, and read the settings that it lacks."""
+        store, steps, key = self._store, self._steps, f"{self._loop}/{self._name}"
+        if steps == self._counted[0]:
+            return
+        known = len(self._own)  # The training thread may add more meanwhile.
+        while self._published < known:
+            self._publish(key, self._published // STEPS_PER_KEY)
+        position = (store.add(key, steps - self._counted[0]) - 1) // store.workers
+        number, line = divmod(position, STEPS_PER_KEY)
+        if position >= len(self._own) and line >= len(self._tables.get(number, "").splitlines()):
+            self._tables[number] = store.get(f"{key}/{number}")
+        self._counted = steps, position
+        self.job.advance(self._loop, position, self.at(position) or "")
+
+    def _publish(self, key: str, number: int) -> None:
+        start, table = number * STEPS_PER_KEY, self._tables.get(number, "")
+        own = self._own[start : start + STEPS_PER_KEY]
+        while len(lines := table.splitlines()) < len(own):
+            longer = "\n".join(lines + own[len(lines) :])
+            table = self._tables[number] = self._store.compare_set(f"{key}/{number}", table, longer)
+        for pair in [*zip(lines, own, strict=False)][self._published - start :]:
+            if pair[0] != pair[1] and not any(each.startswith(_UNCHECKED) for each in pair):
+                for one, other in zip(*map(_rates, pair), strict=True):
+                    if not math.isclose(one, other, rel_tol=1e-6):
+                        raise self.job.disagreement(f"{one:g} and {other:g}")
+        self._published = start + len(own)
+
+
+def _rates(settings: str) -> list[float]:
+    return [group.get("lr", 0) for group in from_json(settings)]
+
+
+def current_settings(optimizer: Optimizer) -> str:
+    return to_json(settings_of(optimizer))
+
+
+def assign(optimizer: Optimizer, settings: str) -> None:
+    for group, values in zip(optimizer.param_groups, from_json(settings), strict=False):
+        for key, value in values.items():
+            if isinstance(group[key], Tensor):
+                group[key].fill_(value)
+            else:
+                group[key] = value
+
+
+@contextmanager
+def applying(optimizer: Optimizer, settings: str | None, own: str) -> Generator[None]:
+    """Replace the optimizer's settings, which are `own`, for one step."""
+    if not settings or settings == own:
+        yield
+        return
+    assign(optimizer, settings)
+    try:
+        yield
+    finally:
+        assign(optimizer, own)

@@ -1,0 +1,68 @@
+"""Tell the user of an asynchronous job how much time sharing batches would save."""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from collections import deque
+
+from ...core.messages import message
+from ...util.notices import say
+from ..protocol.channel import Channel
+
+FIRST_REPORT = 8
+"""Workers report their speed after this many steps, and whenever that number has doubled."""
+MIN_GAIN, MIN_SECONDS = 0.2, 1.0
+"""The minimum savings that justify a notice: as a fraction of the time, and in seconds so far."""
+
+
+def is_sharing_requested() -> bool:
+    """Return whether the job has `--share-batches`, which says itself why it shares nothing."""
+    return bool(os.environ.get("OFFBEAT_LAUNCH_SHARES_BATCHES"))
+
+
+@message
+class Speed:
+    steps: int
+    seconds_per_step: float
+
+
+class Speeds:
+    """Collects the step times of all workers on rank 0. No rank waits for this."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel, self._steps, self._previous = channel, 0, time.monotonic()
+        self._recent = deque[float](maxlen=32)
+        self._speeds: dict[int, Speed] = {}
+        self._was_reported = is_sharing_requested()
+        channel.subscribe(Speed, self._record)
+
+    def count_step(self) -> None:
+        now, self._steps = time.monotonic(), self._steps + 1
+        self._recent.append(now - self._previous)
+        self._previous = now
+        if self._steps >= FIRST_REPORT and self._steps.bit_count() == 1:
+            # The median leaves out validation and the barrier after an epoch.
+            speed = Speed(self._steps, statistics.median(self._recent))
+            if self._channel.rank == 0:
+                with self._channel.host.lock:
+                    self._record(0, speed)
+            else:
+                self._channel.host.router.send_control(0, speed)
+
+    def _record(self, rank: int, speed: Speed) -> None:
+        self._speeds[rank] = speed
+        if self._was_reported or len(self._speeds) < self._channel.size:
+            return
+        seconds = {worker: each.seconds_per_step for worker, each in self._speeds.items()}
+        slowest = max(seconds, key=seconds.__getitem__)
+        saved = seconds[slowest] - statistics.harmonic_mean(seconds.values())
+        gain = saved / seconds[slowest]
+        if gain >= MIN_GAIN and saved * self._speeds[slowest].steps >= MIN_SECONDS:
+            self._was_reported = True
+            say(
+                f"worker {slowest} takes {seconds[slowest] / min(seconds.values()):.1f} times as "
+                f"long per step as the fastest; sharing batches would save about {gain:.0%} of the "
+                "time; see --share-batches of offbeat launch, and optimizer.share()"
+            )

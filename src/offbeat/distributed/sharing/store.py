@@ -1,0 +1,169 @@
+"""Requests to the job's store. If it is far away, they run ahead in a background thread."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import statistics
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from torch.distributed import PrefixStore
+
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...util.errors import RunError
+
+T = TypeVar("T")
+NEAR, NEGLIGIBLE = 0.001, 0.01
+"""Requests block if a round trip is below this many seconds, or this fraction of a step."""
+LEAD = 8
+"""The number of round trips that a request may take, including its time in the queue."""
+_MISSING = "?"
+
+
+class JobStore:
+    """Atomic operations on the keys of a job. No worker waits for another.
+
+    The first rank of a worker performs each operation and passes the result to the worker's other
+    ranks, so that they all take the same decisions. Their requests therefore always block.
+
+    Raises:
+        RunError: If the store lacks an operation.
+    """
+
+    def __init__(self, ranks: Rendezvous, workers: int) -> None:
+        self.workers, self.worker_size = workers, ranks.size // workers
+        self.worker, place = divmod(ranks.rank, self.worker_size)
+        self.is_first_rank = place == 0
+        self._store: Any = PrefixStore("share", ranks.store)  # Its stubs lack `append`.
+        self._rank = ranks.rank
+        self._operations, self._round_trip = itertools.count(), self._probe()
+        self._thread, self._pending = ThreadPoolExecutor(1, "offbeat-sharing"), deque[Future[Any]]()
+        self._steps = deque[float](maxlen=6)
+        """When the latest steps began."""
+
+    def _probe(self) -> float:
+        store, key, times = self._store, f"probe/{self._rank}", list[float]()
+        try:
+            store.append(key, "0")
+            store.add(key, 1)
+            for _ in range(3):
+                start = time.monotonic()
+                store.compare_set(key, _MISSING, _MISSING)
+                times.append(time.monotonic() - start)
+            store.delete_key(key)
+        except RuntimeError as error:
+            raise RunError(
+                "sharing batches needs a store with add, append, compare_set and delete_key, but "
+                f"the job's failed ({str(error).partition(chr(10))[0]}); use the default TCPStore"
+            ) from None
+        return min(times)
+
+    # Running ahead
+
+    def begin_step(self) -> None:
+        self._steps.append(time.monotonic())
+
+    @property
+    def _step_seconds(self) -> float:
+        gaps = [b - a for a, b in itertools.pairwise(self._steps)]
+        return statistics.median(gaps) + 1e-4 if gaps else math.inf
+
+    @property
+    def ahead(self) -> int:
+        """By how many steps a request must precede its use. Zero means that it should block."""
+        if self._round_trip < NEAR or self.worker_size > 1:
+            return 0
+        ratio = self._round_trip / self._step_seconds
+        return math.ceil(LEAD * ratio) if ratio >= NEGLIGIBLE else 0
+
+    def is_outdated(self, read_at: float) -> bool:
+        """Return whether this rank has paused since a reply, rather than just taken a step."""
+        return time.monotonic() - read_at > 2 * (LEAD * self._round_trip + self._step_seconds)
+
+    def submit(self, task: Callable[[], T]) -> Future[T]:
+        """Run a task after all earlier ones, and raise their errors."""
+        if self.ahead:
+            while self._pending and self._pending[0].done():
+                self._pending.popleft().result()
+            self._pending.append(future := self._thread.submit(task))
+            return future
+        self.wait()
+        (done := Future[T]()).set_result(task())
+        return done
+
+    def wait(self) -> None:
+        while self._pending:
+            self._pending.popleft().result()
+
+    def tidy(self, task: Callable[[], object]) -> None:
+        """Run a task that nothing waits for. It may fail, since the store may end with the job."""
+        with contextlib.suppress(RuntimeError, RunError):
+            if self._round_trip >= NEAR:
+                self._thread.submit(task)
+            else:
+                task()
+
+    def close(self) -> None:
+        self._thread.shutdown(wait=False, cancel_futures=True)
+
+    # Operations
+
+    def add(self, key: str, amount: int) -> int:
+        return int(self._perform(lambda: str(self._store.add(key, amount))))
+
+    def compare_set(self, key: str, expected: str, desired: str) -> str:
+        """Set a key if it holds `expected`, or is missing and that is empty. Returns its value."""
+        return self._perform(lambda: self._store.compare_set(key, expected, desired).decode())
+
+    def get(self, key: str) -> str:
+        """Return a key's value, or an empty string if it is missing."""
+        value = self.compare_set(key, _MISSING, _MISSING)
+        return "" if value == _MISSING else value
+
+    def note(self, loop: int, event: str) -> None:
+        """Add to the events of a loop, which `events` returns in one request."""
+        with contextlib.suppress(RuntimeError):  # After an error, the store may be gone.
+            if self.is_first_rank:
+                self._store.append(f"{loop}/events", f"{event}\n")
+
+    def events(self, loop: int) -> set[str]:
+        return set(self.get(f"{loop}/events").splitlines())
+
+    def leave(self, loop: int, names: Sequence[str]) -> None:
+        """Leave a loop. The last worker to do so deletes its keys, which have these names."""
+        self.note(loop, f"left {self.worker}")
+        if self.is_first_rank and self._store.add(f"{loop}/left", 1) == self.workers:
+            keys = [f"{loop}/{name}" for name in (*names, "left", "events")]
+            if self._round_trip < NEAR:
+                for key in keys:
+                    self._store.delete_key(key)
+            else:
+                self._delete_in_turns(keys)
+
+    def _delete_in_turns(self, keys: list[str]) -> None:
+        """Let the requests of the next loop pass between two deletions."""
+        self._store.delete_key(keys.pop())
+        if keys:
+            self.tidy(lambda: self._delete_in_turns(keys))
+
+    def _perform(self, operation: Callable[[], str]) -> str:
+        number, store = next(self._operations), self._store
+        try:
+            if not self.is_first_rank:
+                result = store.get(key := f"result/{self._rank}/{number}").decode()
+                store.delete_key(key)
+                return result
+            result = operation()
+            for sibling in range(self._rank + 1, self._rank + self.worker_size):
+                store.set(f"result/{sibling}/{number}", result)
+            return result
+        except RuntimeError as error:
+            raise RunError(
+                f"rank {self._rank} cannot claim batches, because the job's store at MASTER_ADDR "
+                "does not answer; check for an error on rank 0's machine"
+            ) from error

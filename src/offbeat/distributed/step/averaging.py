@@ -1,0 +1,230 @@
+"""Average `.grad` across ranks before `step()`, so that the loop can read and clip the mean."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Generator, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from ...runtime.host.devices import without_autocast
+from ...tensors.missing import missing_tensors
+from ...tensors.parameters import PiecewiseVector
+from ...util.notices import say
+from ...util.torch_private import ACCUMULATION_HOOKS, after_backward, current_autograd_node
+from ..model.buffers import BufferBroadcast, SharedBuffers
+from ..model.trained_parameters import TrainedParameters
+from ..protocol.channel import Channel
+from ..protocol.join import Join
+from ..protocol.native import Native
+from .reducer import Reducer, start_mean, wait_for_mean
+
+
+class BackwardAverager(ABC):
+    """Averages `.grad` on request or in each backward pass.
+
+    Args:
+        applies: Whether the method and the job allow it. If not, all methods do nothing.
+        communicating: Returns the context in which to communicate.
+    """
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        reducer: Reducer | None,
+        *,
+        applies: bool,
+        communicating: Callable[[], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        self._trained, self._reducer = trained, reducer
+        self._applies, self._communicating = applies, communicating
+        self.is_averaged = False
+        """Whether `.grad` holds the mean."""
+        self.sample: Tensor | None = None
+        """The sum of the last parameter's gradient before it was averaged."""
+        self._automatic = self._paused = self._wrapper_paused = False
+        self._hooks: list[RemovableHandle] = []
+        self._versions: dict[Tensor, int] | None = None
+        """The version of each gradient after backward, while watching for edits."""
+        self.shared_buffers = SharedBuffers()
+        """Returns the buffers that DDP would broadcast from rank 0."""
+        self._has_begun = False
+        self._deferred: int | None = None
+        """The index of a parameter that is marked ready later, after its other hooks have run."""
+
+    def average(self) -> None:
+        """Replace `.grad` with the mean of all ranks, unless it is the mean already."""
+        if not self._applies or self.is_averaged:
+            return
+        self._versions = None
+        self._register_hooks()
+        tensors = self._trained.gradients()
+        self.sample = tensors[-1].sum()
+        self._begin()
+        with self._communicating():
+            missing = self.reduce(tensors, has_data=True)
+        self._trained.set_gradients(tensors, missing)
+        self.is_averaged = True
+
+    @abstractmethod
+    def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        """Average one tensor per parameter in place. With `has_data`, they hold `.grad`.
+
+        Returns:
+            The indices of the parameters for which no rank has a gradient.
+        """
+
+    def average_after_backward(self) -> None:
+        """From now on, average at the end of each backward pass."""
+        self._automatic, self._versions = True, None
+        self._register_hooks()
+
+    def follow_wrapper(self, syncs: bool) -> None:
+        """Honor `no_sync` of a disabled DDP wrapper."""
+        self._wrapper_paused = not syncs
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        before, self._paused = self._paused, True
+        try:
+            yield
+        finally:
+            self._paused = before
+
+    def consume(self) -> bool:
+        """Return whether this step's gradients are already averaged, and reset the flag."""
+        averaged, self.is_averaged = self.is_averaged, False
+        return averaged
+
+    def discard(self) -> bool:
+        """Note that `.grad` is being cleared, and return whether only `step()` communicates."""
+        is_local, self.is_averaged = not (self.is_averaged or self._automatic), False
+        return is_local or not self._applies
+
+    def remove_hooks(self) -> None:
+        while self._hooks:
+            self._hooks.pop().remove()
+
+    def _register_hooks(self) -> None:
+        if self._applies and not self._hooks:
+            for index, parameter in enumerate(self._trained.parameters):
+                hook = functools.partial(self._on_gradient, index)
+                required = parameter.requires_grad  # The parameter may be frozen temporarily.
+                parameter.requires_grad_(True)
+                self._hooks.append(parameter.register_post_accumulate_grad_hook(hook))
+                parameter.requires_grad_(required)
+
+    def _on_gradient(self, index: int, parameter: Tensor) -> None:
+        self.is_averaged = False
+        if self._versions is not None and parameter.grad is not None:
+            self._versions[parameter] = parameter.grad._version
+        if self._automatic and not (self._paused or self._wrapper_paused):
+            after_backward(self._after_backward)
+            if self._reducer is not None and self._reducer.overlaps:
+                self._overlap(self._reducer, index, parameter)
+
+    def _overlap(self, reducer: Reducer, index: int, parameter: Tensor) -> None:
+        self._begin()
+        if self._deferred is not None:
+            reducer.mark_ready(self._deferred)
+        has_other_hooks = len(ACCUMULATION_HOOKS.of(parameter) or ()) > 1
+        self._deferred = index if has_other_hooks else None
+        if not has_other_hooks:
+            reducer.mark_ready(index)
+
+    def _begin(self) -> None:
+        """Begin communicating, so that another rank's `state_dict()` cannot snapshot this rank."""
+        if self._reducer is not None and not self._has_begun:
+            with self._communicating():
+                self._has_begun = True
+
+    def _after_backward(self) -> None:
+        """Average, unless this pass is nested in another, as in reentrant checkpointing."""
+        outer: Any = current_autograd_node()
+        edges = () if outer is None else outer.next_functions
+        following = next((node for node, _ in edges if node is not None), None)
+        if following is None:
+            self._finish_backward()
+            return
+
+        def queue_in_outer_pass(_: object) -> None:
+            handle.remove()
+            after_backward(self._after_backward)
+
+        handle = following.register_prehook(queue_in_outer_pass)
+
+    def _finish_backward(self) -> None:
+        self.average()  # All but the first call return immediately.
+
+
+class GradientAverager(BackwardAverager):
+    """Performs the all-reduce of `AllReduceSGD` early."""
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        channel: Channel,
+        join: Join,
+        native: Native | None,
+        *,
+        applies: bool,
+        communicating: Callable[[], contextlib.AbstractContextManager[None]],
+    ) -> None:
+        reducer = Reducer.if_useful(trained, channel, native) if applies else None
+        super().__init__(trained, reducer, applies=applies, communicating=communicating)
+        self._channel, self._join, self._native = channel, join, native
+        self._may_overlap = False
+
+    def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
+        self._has_begun, self._deferred = False, None
+        # Announce here rather than with the first bucket. A rank without data serves one nested
+        # block at a time, and must do so in the order in which this rank waits for the blocks.
+        self._join.announce(reductions=1)
+        with without_autocast(self._trained.device):
+            buffers = BufferBroadcast(
+                self._channel, self._native, self.shared_buffers, has_data=has_data
+            )
+            total, unused = self._native and self._native.total, list[int]()
+            if self._reducer is not None:
+                unused = self._reducer.finish(tensors, has_data=has_data, total=total)
+            else:
+                self._reduce_at_once(tensors)
+            buffers.finish()
+        return missing_tensors(tensors) if self._native is None else unused
+
+    def _reduce_at_once(self, tensors: Sequence[Tensor]) -> None:
+        channel, host = self._channel, self._channel.host
+        node, layout = host.scheduler.nodes[channel.rank], self._trained.layout
+        values = PiecewiseVector(
+            layout=layout, tensors=tensors, new=lambda: host.buffer(node.parameters)
+        )
+        wait_for_mean(channel, start_mean(channel, values))
+
+    def advise(self, *, may_overlap: bool) -> None:
+        """Tell the user in the first step if `sync_gradients=True` would be right or faster."""
+        self._may_overlap = may_overlap and self._reducer is not None and self._reducer.overlaps
+        if self._applies and self._channel.rank == 0:
+            self._versions = {}
+            self._register_hooks()
+
+    def consume(self) -> bool:
+        if self._versions is not None:
+            versions, self._versions = self._versions, None
+            self.remove_hooks()
+            if any(p.grad is not None and p.grad._version != v for p, v in versions.items()):
+                say(
+                    "gradients were modified before they were averaged, so clipping acts on each "
+                    "rank's own gradient; pass sync_gradients=True to distribute() to clip the "
+                    "mean as DDP does, or sync_gradients=False to hide this message"
+                )
+            elif self._may_overlap:
+                say(
+                    "gradients are averaged in step(), after backward; sync_gradients=True in "
+                    "distribute() overlaps the two as DDP does (accumulate under no_sync()), and "
+                    "sync_gradients=False hides this message"
+                )
+        return super().consume()

@@ -1,0 +1,128 @@
+"""Record and replay the gradients of a `distribute` job."""
+
+from __future__ import annotations
+
+import functools
+import json
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ...cluster import AllReduce
+from ...core.method import Method
+from ...core.node import Node
+from ...core.suspensions import GradientRequest
+from ...methods.elastic import min_workers_of
+from ...runtime.recording.elastic_replay import executor_type
+from ...runtime.recording.journal import journal_name
+from ...runtime.recording.replay_executor import ReplayExecutor
+from ...tensors.missing import missing_parameters
+from ..model.inner_optimizer import InnerOptimizer
+from ..model.trained_parameters import TrainedParameters
+from ..protocol.unused import compresses_gradients
+from .nodes import LoopNode, NodeFactory
+
+
+class GradientLog:
+    """Writes a rank's initial parameters, raw gradients and hyperparameter changes."""
+
+    def __init__(self, folder: Path, rank: int, incarnation: int = 0) -> None:
+        self._folder = folder
+        self._rank = rank
+        self._file = gradients_path(folder, rank, incarnation).open("wb")
+        self._settings = settings_path(folder, rank, incarnation).open("w", buffering=1)
+
+    def begin(self, start: Tensor) -> None:
+        if self._rank == 0:
+            torch.save(start, self._folder / "start.pt")
+
+    def write(self, step: int, vector: Tensor) -> None:
+        """Record the gradient of a request. A cancelled request may have none."""
+        content = vector.detach().cpu().contiguous().view(torch.uint8).numpy().tobytes()
+        self._file.seek(step * len(content))
+        self._file.write(content)
+        self._file.flush()  # The process may be killed.
+
+    def retuned(self, changed: list[dict[str, Any]], attached: bytes) -> None:
+        line = {"changed": changed, "attached": attached.decode()} if attached else changed
+        self._settings.write(json.dumps(line) + "\n")
+
+    def close(self) -> None:
+        self._file.close()
+        self._settings.close()
+
+
+def settings_path(folder: Path, rank: int, incarnation: int = 0) -> Path:
+    return (folder / journal_name(rank, incarnation)).with_suffix(".settings")
+
+
+def gradients_path(folder: Path, rank: int, incarnation: int = 0) -> Path:
+    return (folder / journal_name(rank, incarnation)).with_suffix(".gradients")
+
+
+def replay_loop(
+    directory: str | Path,
+    model: nn.Module,
+    optimizer: Optimizer,
+    *,
+    method: Method,
+    workers: int,
+    seed: int = 0,
+    all_reduce: AllReduce = "ring",
+) -> Tensor:
+    """Replay a job recorded by `distribute(..., record=directory)` in this process.
+
+    Construct `model` and `optimizer` as the job did, and pass the job's `method`, `workers`,
+    `seed` and `all_reduce`.
+
+    Returns:
+        The consensus parameters as a flat tensor, bitwise identical to the job's.
+
+    Raises:
+        JournalError: If a journal is missing, corrupt or from another job.
+    """
+    folder = Path(directory)
+    trained = TrainedParameters(model, optimizer)
+    start = torch.load(folder / "start.pt", weights_only=True)
+    team = NodeFactory(trained, optimizer, method, workers, seed, is_recorded=True)
+
+    @functools.cache
+    def gradients(journal: Path) -> Tensor:
+        path = journal.with_suffix(".gradients")
+        size = path.stat().st_size // start.nbytes * len(start)
+        return torch.from_file(str(path), size=size, dtype=start.dtype).view(-1, len(start))
+
+    def recorded(node: Node, request: GradientRequest) -> tuple[Tensor, float]:
+        def of(rank: int) -> Tensor:
+            return gradients(executor.paths[rank])[request.step]
+
+        if compresses_gradients(method):
+            first, *others = (missing_parameters(of(rank), node.layout) for rank in range(workers))
+            cast(InnerOptimizer, node.optimizer).skipped = set(first).intersection(*others)
+        return of(node.rank).to(node.parameters.device), float("nan")
+
+    @functools.cache
+    def changes(journal: Path) -> list[str]:
+        return journal.with_suffix(".settings").read_text().splitlines()
+
+    def settings(node: Node, change: int) -> list[dict[str, Any]]:
+        # In recordings without attached hyperparameters, server i uses those of worker i.
+        rank = node.rank - workers if node.is_server else node.rank
+        if isinstance(line := json.loads(changes(executor.paths[rank])[change]), list):
+            return line
+        cast(LoopNode, node).settings = line["attached"].encode()
+        return line["changed"]
+
+    # A single rank trains without a quorum.
+    kind = executor_type(method) if workers > 1 else ReplayExecutor
+    executor = kind(method, folder, recorded, settings, all_reduce)
+    executor.add_all(
+        range(workers + method.server_count),
+        lambda rank: team.node(rank, executor, start.to(trained.device, copy=True)),
+    )
+    executor.run()
+    nodes = executor.survivors if min_workers_of(method) else executor.scheduler.nodes.values()
+    return method.model([executor.snapshot(node) for node in nodes]).to(trained.dtype)

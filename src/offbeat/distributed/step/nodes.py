@@ -1,0 +1,248 @@
+"""Build worker and server nodes from the user's model and optimizer."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, cast
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ...collectives.bucketed import LARGE, reduce_in_buckets
+from ...core.messages import ATTACHMENT
+from ...core.method import Method
+from ...core.node import M, Node, Runtime, Shard
+from ...core.suspensions import Gradient, Group, Meet, Receive
+from ...methods import AllReduceSGD
+from ...runtime.host.host import Host
+from ...schedule import Constant
+from ...system.allocator import release_freed_memory
+from ...tensors.flat_optimizer import OuterOptimizer, ParameterOptimizer
+from ...tensors.parameters import Dense
+from ...topology import Neighbors, Topology
+from ..model.guard import Guard
+from ..model.inner_optimizer import InnerOptimizer, rebind, require_copyable
+from ..model.trained_parameters import TrainedParameters, from_json, settings_of
+from ..protocol.native import Native
+from .own_optimizer import OwnOptimizer
+
+
+def is_large(trained: TrainedParameters) -> bool:
+    return trained.nbytes >= LARGE
+
+
+def applies_mean_gradient(method: Method) -> bool:
+    """Return whether a round does nothing but apply the mean gradient, as a DDP step does."""
+    return type(method).step is AllReduceSGD.step and not method.background
+
+
+@dataclass(kw_only=True, eq=False)
+class LoopNode(Node):
+    """A node whose gradients come from the user's training loop.
+
+    It attaches its hyperparameters to each message for a server.
+    """
+
+    in_buckets: bool
+    """Whether to all-reduce in buckets."""
+    overwrites_gradient: bool
+    """Whether `apply_mean` may overwrite the gradient. It never does if a retry is possible."""
+    is_averaged: bool = False
+    """Whether the current gradient is already the mean of all workers."""
+    offloads_outer: bool = False
+    """Whether outer optimizers keep their state in host memory."""
+    native: Native | None = None
+    make_own: Callable[[Tensor], OwnOptimizer] | None = None
+    """Set on a worker whose steps the user's own optimizer takes."""
+    settings: bytes = b""
+    """The hyperparameters that a worker attaches, or that a server has last read, as JSON."""
+
+    @property
+    def own(self) -> OwnOptimizer | None:
+        return self._optimizer if isinstance(self._optimizer, OwnOptimizer) else None
+
+    def make_optimizer(self) -> ParameterOptimizer:
+        return (self.make_own or self.copy_optimizer)(self.parameters)
+
+    def copy_optimizer(self, x: Tensor) -> InnerOptimizer:
+        """Return a copy of the user's optimizer that updates `x`."""
+        return InnerOptimizer(x, self.layout, self.optimizer_factory, self.dtypes)
+
+    def outer(
+        self, name: str, start: Tensor, factory: Callable[..., Optimizer], **settings: Any
+    ) -> OuterOptimizer:
+        if self.offloads_outer and name not in self._outer:
+            start = start.cpu()
+        return super().outer(name, start, factory, **settings)
+
+    def free_memory(self) -> None:
+        """Drop all tensors now. A finished node is in reference cycles, so it is collected late."""
+        self.parameters.data = self.parameters.new_empty(0)
+        self._optimizer, self._outer, self.saved_outer, self.states = None, {}, {}, {}
+
+    def peers(self, topology: Topology) -> Neighbors:
+        found = super().peers(topology)
+        if self.native is not None:
+            self.native.begin_round(found)
+        return found
+
+    def send(self, to: int, message: Any) -> None:
+        if self.settings and to in self.servers and hasattr(message, "__codec__"):
+            message = copy.copy(message)
+            vars(message)[ATTACHMENT] = self.settings
+        if self.native is None or not self.native.takes(to, message):
+            self.runtime.send(self, to, message)
+
+    async def apply_mean(self, gradient: Gradient) -> None:
+        mean = gradient.dense
+        if self.is_averaged:
+            pass
+        elif self.in_buckets and self.overwrites_gradient and self.elastic is None:
+            await self._reduce(mean, self.workers, self._next_tag(self.workers, None))
+        elif self.native is not None:
+            mean = await self.all_reduce(gradient)
+        else:
+            return await super().apply_mean(gradient)
+        return self._step(mean, (gradient.version,))
+
+    def _mean(self, values: Dense, group: Group, tag: tuple[int, int]) -> Awaitable[Tensor]:
+        if not self.in_buckets and self.native is None:
+            return super()._mean(values, group, tag)
+
+        async def reduced(copy: Tensor) -> Tensor:
+            if self.native is not None:
+                return await Meet(copy, group, tag)
+            await self._reduce(copy, group, tag)
+            return copy
+
+        if values.nbytes >= LARGE:
+            release_freed_memory()
+        if isinstance(values, Tensor):
+            return reduced(values.detach().clone(memory_format=torch.contiguous_format))
+        return reduced(self.layout.flatten(values.tensors))
+
+    async def _reduce(self, values: Dense, group: Group, tag: tuple[int, int]) -> None:
+        def bucket_mean(x: Tensor) -> Awaitable[Tensor]:
+            if self.native is not None:
+                return Meet(x, group, tag)
+            # Buckets can share a tag, because messages between two nodes arrive in order.
+            return self.runtime.all_reduce(self, x, group, tag)
+
+        host = self.runtime
+        streams = host.streams if isinstance(host, Host) and self.native is None else 1
+        if isinstance(host, Host) and self.elastic is not None:
+            # Membership can change, so agree on the stream count, which sets the bucket size.
+            own = self.parameters.new_full((len(group),), host.transport.most_streams)
+            streams = round(float((await bucket_mean(own))[0]))
+        await reduce_in_buckets(self, values, len(group), bucket_mean, streams)
+
+
+class LoopServer(LoopNode):
+    """A server that steps with the hyperparameters of the last message that it has read."""
+
+    def make_optimizer(self) -> ParameterOptimizer:
+        optimizer = super().make_optimizer()
+        if self.settings:
+            optimizer.retune(from_json(self.settings))
+        return optimizer
+
+    def recv(
+        self,
+        message_type: type[M],
+        source: int | None = None,
+        tag: tuple[int, int] | None = None,
+        departures: bool = False,
+    ) -> Receive[M]:
+        return cast(Receive[M], self._receive(Receive(message_type, source, tag, departures)))
+
+    async def _receive(self, request: Receive[M]) -> tuple[int, M]:
+        return self._follow_sender(await request)
+
+    def poll(self, message_type: type[M], source: int | None = None) -> tuple[int, M] | None:
+        found = super().poll(message_type, source)
+        return found and self._follow_sender(found)
+
+    def _follow_sender(self, received: tuple[int, M]) -> tuple[int, M]:
+        settings: bytes = vars(received[1]).pop(ATTACHMENT, self.settings)
+        if settings != self.settings:
+            self.settings = settings
+            if self._optimizer is not None:  # A server that only averages has no optimizer.
+                self._optimizer.retune(from_json(settings))
+        return received
+
+
+class NodeFactory:
+    """Creates the nodes of a job.
+
+    Args:
+        is_recorded: Whether the job is recorded or replayed.
+        guard: If given, workers step the user's own optimizer, which it watches.
+    """
+
+    def __init__(
+        self,
+        trained: TrainedParameters,
+        optimizer: Optimizer,
+        method: Method,
+        workers: int,
+        seed: int,
+        *,
+        is_recorded: bool,
+        guard: Guard | None = None,
+        native: Native | None = None,
+        offloads_outer: bool = False,
+    ) -> None:
+        self._offloads_outer = offloads_outer
+        self._trained, self._named = trained, dict(trained.named)
+        self._optimizer, self._method, self._seed = optimizer, method, seed
+        self._is_recorded, self._guard, self._native = is_recorded, guard, native
+        self._workers = range(workers)
+        self._servers = range(workers, workers + method.server_count)
+        servers, layout = method.server_count, trained.layout
+        self._layouts = layout.split(servers) if servers else ()
+        spans = layout.split_spans(servers) if servers else ()
+        self._shards = tuple(Shard(i, workers + i, span) for i, span in enumerate(spans))
+
+    def node(self, rank: int, runtime: Runtime, start: Tensor) -> LoopNode:
+        """Create a node with the parameters `start` (d,). A worker takes ownership of them."""
+        layout = self._trained.layout
+        if rank in self._servers:
+            index = rank - self._servers.start
+            layout, start = self._layouts[index], start[self._shards[index].span].clone()
+        node = (LoopServer if rank in self._servers else LoopNode)(
+            rank=rank,
+            workers=self._workers,
+            servers=self._servers,
+            parameters=start,
+            layout=layout,
+            runtime=runtime,
+            optimizer_factory=self._optimizer_on,
+            schedule=Constant(),
+            batch_size=1,
+            seed=self._seed,
+            shards=self._shards,
+            replicated=self._method.replicated,
+            survives_loss=self._method.survives_loss,
+            dtypes=[self._named[name].dtype for name in layout.names],
+            # A journal's messages must not depend on the bucket size.
+            in_buckets=is_large(self._trained) and not self._is_recorded,
+            native=self._native,
+            offloads_outer=self._offloads_outer,
+            overwrites_gradient=applies_mean_gradient(self._method),
+        )
+        if self._guard is not None and not node.is_server:
+            node.make_own = self._own_optimizer
+            node.take_optimizer(node.make_optimizer())
+        return node
+
+    def _own_optimizer(self, x: Tensor) -> OwnOptimizer:
+        assert self._guard is not None
+        return OwnOptimizer(x, self._trained, self._optimizer, self._guard)
+
+    def _optimizer_on(self, named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
+        counterparts: dict[Tensor, nn.Parameter] = {self._named[name]: p for name, p in named}
+        require_copyable(self._optimizer, "a server or torch.distributed.checkpoint")
+        return rebind(self._optimizer, counterparts, settings_of(self._optimizer))

@@ -1,0 +1,338 @@
+"""Take a worker's steps with the user's own optimizer object."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import operator
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ...tensors.fast_paths import functional_step, has_original_step, is_simple_sgd, sgd_step_in_c
+from ...tensors.flat_optimizer import _only_reads
+from ...tensors.missing import missing_parameters
+from ...tensors.optimizer_state import ExternalOptimizer, OptimizerState
+from ...tensors.parameters import COPIED, Dense, PiecewiseVector, joined
+from ...tensors.vectors import LARGE
+from ...util.errors import CaptureError
+from ...util.torch_private import has_step_hooks
+from ..model.dtensors import state_like
+from ..model.guard import Guard
+from ..model.inner_optimizer import has_replaced_step, local_state, members, nested
+from ..model.trained_parameters import (
+    IMPLEMENTATION_FLAGS,
+    TrainedParameters,
+    hyperparameters,
+    plain,
+)
+
+_POSITION, _COUNTED = "original", "counted"
+"""Keys of a saved group: its index in the user's optimizer, and the values that steps change."""
+
+
+class ModuleGradients(PiecewiseVector):
+    """The module's `.grad`, converted only if a method reads it."""
+
+    def __init__(self, trained: TrainedParameters, new: Callable[[], Tensor]) -> None:
+        self.layout, self.new, self._trained = trained.layout, new, trained
+
+    @functools.cached_property
+    def tensors(self) -> Sequence[Tensor]:  # pyright: ignore[reportIncompatibleVariableOverride]
+        return self._trained.gradients()
+
+    @property
+    def is_unread(self) -> bool:
+        return "tensors" not in vars(self)
+
+
+def has_standard_state(optimizer: Optimizer) -> bool:
+    """Return whether an optimizer's state dict holds only `state` and `param_groups`."""
+    return all(
+        type(member).state_dict is Optimizer.state_dict
+        and all(isinstance(key, Tensor) for key in list[object](member.state))
+        for member in members(optimizer)
+    )
+
+
+def modes(optimizer: Optimizer) -> list[dict[str, bool]]:
+    """Return each group's boolean flags, such as a schedule-free optimizer's train or eval mode."""
+    return [
+        {
+            key: value
+            for key, value in group.items()
+            if type(value) is bool and key not in IMPLEMENTATION_FLAGS
+        }
+        for group in optimizer.param_groups
+    ]
+
+
+def _is_intercepted(optimizer: Optimizer) -> bool:
+    """Return whether a hook other than the guard's, or a replacement of `step`, sees the steps."""
+    is_replaced = has_replaced_step(optimizer) or not has_original_step(type(optimizer))
+    return is_replaced or has_step_hooks(optimizer, ignored=1)
+
+
+class OwnOptimizer(ExternalOptimizer):
+    """Presents the user's optimizer to a method as the inner optimizer of the vector `x`."""
+
+    def __init__(
+        self, x: Tensor, trained: TrainedParameters, optimizer: Optimizer, guard: Guard
+    ) -> None:
+        self.inner, self.part, self.has_stepped = optimizer, None, True
+        self._vector, self._layout, self._trained, self._guard = x, trained.layout, trained, guard
+        self.skipped: Collection[int] | None = None
+        """The parameters without a gradient, if the next gradient does not mark them."""
+        self.hidden_modes: list[dict[str, bool]] | None = None
+        """The worker's own `modes`, saved while the module holds the consensus model."""
+        self._counted = set[str]()
+        self._adopted: dict[tuple[int, str], Any] = {}
+        """Another rank's hyperparameters, for steps that this rank takes without data."""
+        self._restored: OptimizerState | None = None
+        self._scale = 1.0
+        # Shortcuts gain nothing for a large model, and were measured to fragment the heap more.
+        self._is_small = self._vector.nbytes < LARGE
+        self._is_simple_sgd = is_simple_sgd(optimizer)
+
+    # Stepping
+
+    def step(self, gradient: Dense, scale: float = 1.0) -> None:
+        if self._trained.binding.is_in_use:
+            raise RuntimeError(
+                "node.apply() was called while the training loop was computing a gradient; call "
+                "it from step() or from a coroutine listed in `background`"
+            )
+        self.commit()
+        self._scale = scale
+        if isinstance(gradient, ModuleGradients) and gradient.is_unread:
+            self._step_inner(scale)
+            return
+        parameters, missing = self._trained.parameters, self.skipped
+        if missing is None:
+            missing = missing_parameters(gradient, self._layout)
+        if len(missing) == len(parameters):
+            return
+        before = [parameter.grad for parameter in parameters]
+        try:
+            self._trained.set_gradients(self._tensors_of(gradient), missing)
+            self._step_inner(scale)
+        finally:
+            for parameter, own in zip(parameters, before, strict=True):
+                parameter.grad = own
+
+    def _tensors_of(self, gradient: Dense) -> Sequence[Tensor]:
+        """Return one tensor per parameter, copied if the optimizer may write to it."""
+        if gradient.nbytes <= COPIED:
+            buffer, views = self._small_gradient  # Copying costs less than creating views.
+            buffer.copy_(joined(gradient))
+            return views
+        tensors = self._layout.views(gradient) if isinstance(gradient, Tensor) else gradient.tensors
+        return tensors if self.only_reads else [tensor.clone() for tensor in tensors]
+
+    @functools.cached_property
+    def _small_gradient(self) -> tuple[Tensor, list[Tensor]]:
+        buffer = torch.empty_like(self._vector)
+        return buffer, self._layout.views(buffer)
+
+    def _step_inner(self, scale: float) -> None:
+        inner, binding = self.inner, self._trained.binding
+        is_plain = scale == 1.0 and not (self._adopted or binding.copied or _is_intercepted(inner))
+        if self._is_small and is_plain:
+            binding.alias(self._vector)
+            if (self._is_simple_sgd and self._step_in_c()) or functional_step(inner):
+                return
+        with binding.updating(self._vector), self._settings(scale), self._guard:
+            inner.step()
+
+    def _step_in_c(self) -> bool:
+        """Take a step of SGD on small tensors in C, if possible."""
+        group = self.inner.param_groups[0]
+        if not sgd_step_in_c(self.inner, [p.grad for p in group["params"]]):
+            return False
+        if not group["fused"]:  # As PyTorch does, so that backward refuses an outdated graph.
+            torch.autograd.graph.increment_version(group["params"])
+        return True
+
+    @contextlib.contextmanager
+    def _settings(self, scale: float) -> Generator[None]:
+        """Override hyperparameters temporarily, and note which values the step itself changes."""
+        groups = self.inner.param_groups
+        temporary = dict(self._adopted)
+        if scale != 1.0:
+            temporary |= {(i, "lr"): self._rate(i) * scale for i in range(len(groups))}
+        own = {(i, key): groups[i].get(key) for i, key in temporary}
+        for (i, key), value in temporary.items():
+            groups[i][key] = value
+        before = [dict(group) for group in groups]
+        try:
+            yield
+        finally:
+            for old, group in zip(before, groups, strict=False):
+                if len(old) != len(group) or any(
+                    map(operator.is_not, old.values(), group.values())
+                ):
+                    self._counted.update(key for key in group if group[key] is not old.get(key))
+            for (i, key), value in temporary.items():
+                if groups[i][key] is value:
+                    groups[i][key] = own[i, key]
+                else:
+                    self._adopted.pop((i, key), None)
+
+    @property
+    def only_reads(self) -> bool:
+        if self._vector.nbytes <= COPIED:
+            return True  # The optimizer gets a copy of the gradient.
+        stepped = (self.inner, *members(self.inner))
+        return _only_reads(self.inner) and not any(map(_is_intercepted, stepped))
+
+    def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
+        for index, (changed, group) in enumerate(
+            zip(settings, self.inner.param_groups, strict=False)
+        ):
+            own = plain(group) if changed else {}
+            for key, value in changed.items():
+                if own.get(key) == value:
+                    self._adopted.pop((index, key), None)
+                else:
+                    self._adopted[index, key] = value
+
+    def _rate(self, index: int) -> Any:
+        return self._adopted.get((index, "lr"), self.inner.param_groups[index]["lr"])
+
+    @property
+    def lr(self) -> float:
+        return self._scale * max(float(self._rate(index)) for index, _ in self._trained_groups())
+
+    @property
+    def rates(self) -> float | Tensor:
+        found = {
+            p: float(self._rate(i)) * self._scale for i, g in self._trained_groups() for p in g
+        }
+        if len(set(found.values())) == 1:
+            return self.lr
+        rates = torch.zeros_like(self._vector)
+        for parameter, span in zip(self._trained.parameters, self._layout.spans, strict=True):
+            rates[span] = found[parameter]
+        return rates
+
+    def reset(self) -> None:
+        for member in nested(self.inner):
+            for parameter in self._trained.parameters:
+                getattr(member, "state", {}).pop(parameter, None)
+
+    def repeat_mode_switch(self) -> None:
+        """If `eval()` or `train()` was called on the consensus model, repeat it on the worker."""
+        before, self.hidden_modes, wanted = self.hidden_modes, None, modes(self.inner)
+        if before is None or before == wanted or not hasattr(self.inner, "eval"):
+            return
+        for group, flags in zip(self.inner.param_groups, before, strict=False):
+            group.update(flags)
+        for switch in ("eval", "train"):
+            if modes(self.inner) != wanted:
+                getattr(self.inner, switch)()
+
+    # Saving and loading
+
+    def _trained_groups(self) -> list[tuple[int, list[Tensor]]]:
+        """Return the index and the trained parameters of each group that has any."""
+        trained = set[Tensor](self._trained.parameters)
+        groups = ([p for p in g["params"] if p in trained] for g in self.inner.param_groups)
+        return [(index, parameters) for index, parameters in enumerate(groups) if parameters]
+
+    def _order(self) -> list[Tensor]:
+        return [parameter for _, parameters in self._trained_groups() for parameter in parameters]
+
+    def remembered(self) -> tuple[dict[str, Any] | None, ...]:
+        if self._restored is not None:
+            return self._restored.buffers
+        state: Mapping[Tensor, Any] = getattr(self.inner, "state", {})
+        return tuple(local_state(state[p]) if p in state else None for p in self._order())
+
+    def remembered_by_name(self) -> dict[str, dict[str, Any]]:
+        names: dict[Tensor, str] = {parameter: name for name, parameter in self._trained.named}
+        pairs = zip(self._order(), self.remembered(), strict=True)
+        return {names[parameter]: state for parameter, state in pairs if state is not None}
+
+    def counted(self) -> dict[int, dict[str, Any]]:
+        groups = self._groups_to_save() if self._restored is None else self._restored.groups
+        return {g[_POSITION]: {k: g[k] for k in g.get(_COUNTED, ()) if k in g} for g in groups}
+
+    def _groups_to_save(self) -> list[dict[str, Any]]:
+        flags, groups = self.hidden_modes or modes(self.inner), self.inner.param_groups
+        return [
+            hyperparameters(groups[index])
+            | flags[index]
+            | {_POSITION: index, _COUNTED: sorted(self._counted - {"params"})}
+            for index, _ in self._trained_groups()
+        ]
+
+    def custom_state(self) -> dict[str, Any] | None:
+        """Return the optimizer's state dict if it has a format of its own. Nothing is copied."""
+        if self._trained.mesh is not None or has_standard_state(self.inner):
+            return None
+        with self._guard:
+            return dict(self.inner.state_dict())
+
+    def capture(self) -> OptimizerState:
+        if self._restored is not None:
+            return self._restored
+        groups = self._groups_to_save()
+        return OptimizerState(
+            groups=tuple(groups),
+            buffers=self.remembered(),
+            own=self.custom_state(),
+            base_rates=tuple(group.get("lr") for group in groups),
+            scale=1.0,
+        )
+
+    def restore(self, state: OptimizerState) -> None:
+        """Check a state and keep it for `commit`, so that a failed load changes nothing."""
+        expected = len(self._trained_groups()), len(self._trained.parameters)
+        if expected != (len(state.groups), len(state.buffers)):
+            raise CaptureError(
+                f"the saved optimizer state has {len(state.groups)} groups and "
+                f"{len(state.buffers)} parameters; expected {expected[0]} and {expected[1]}"
+            )
+        self._restored = state
+
+    def restored_custom_state(self) -> dict[str, Any] | None:
+        """Return the `custom_state` of the restored state, if the optimizer can load it."""
+        state = self._restored
+        if state is None or self._trained.mesh is not None:
+            return None
+        # Up to 0.2.0, the state came from an optimizer copy with only the trained parameters.
+        size = sum(len(group["params"]) for group in self.inner.param_groups)
+        return state.own if _COUNTED in state.groups[0] or size == len(state.buffers) else None
+
+    def commit(self, *, with_settings: bool = False) -> None:
+        """Load the restored state, if there is one, into the user's optimizer.
+
+        Args:
+            with_settings: Whether to load all hyperparameters but the learning rate. Otherwise
+                they stay as this rank's scheduler set them.
+        """
+        if (state := self._restored) is None:
+            return
+        custom, self._restored = self.restored_custom_state(), None
+        if custom is None:
+            for parameter, held in zip(self._order(), state.buffers, strict=True):
+                self.inner.state.pop(parameter, None)
+                if held:
+                    self.inner.state[parameter] = state_like(self.inner, parameter, held)
+        else:
+            settings = [*map(hyperparameters, self.inner.param_groups)]
+            with self._guard:
+                self.inner.load_state_dict(custom)
+            for group, own in zip(self.inner.param_groups, settings, strict=True):
+                group.update(own)
+        for saved in state.groups:
+            self._counted.update(counted := saved.get(_COUNTED, ()))
+            self.inner.param_groups[saved[_POSITION]].update(
+                (key, value)
+                for key, value in saved.items()
+                if key not in (_POSITION, _COUNTED, *IMPLEMENTATION_FLAGS)
+                and (key in counted or type(value) is bool or (with_settings and key != "lr"))
+            )

@@ -1,0 +1,237 @@
+"""Pass gradients to this rank's worker and load the parameters that it asks for next."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+import weakref
+from typing import Any, cast
+
+import torch
+
+from ... import methods
+from ...core.suspensions import GradientRequest
+from ...methods.capabilities import PLAIN_LOCAL_STEPS, is_built_in, is_one_of
+from ...runtime.engine.tasks import Task
+from ...runtime.host.devices import without_autocast
+from ...system.signals import DeferredSignals
+from ...tensors.parameters import COPIED, PiecewiseVector
+from ...util.notices import NOTICE, say
+from ..model.guard import Guard
+from ..model.trained_parameters import TrainedParameters
+from ..protocol.absences import SILENCE, skip_silent_neighbor
+from ..protocol.join import Join
+from ..protocol.rank_host import RankHost
+from ..protocol.wait import Wait
+from .gradients import UserGradients
+from .nodes import LoopNode, applies_mean_gradient
+from .own_optimizer import OwnOptimizer
+
+_NOTHING = contextlib.nullcontext()
+
+
+class Stepper:
+    """Holds the worker's pending gradient request between two steps of the training loop."""
+
+    def __init__(
+        self,
+        local: RankHost,
+        trained: TrainedParameters,
+        gradients: UserGradients,
+        guard: Guard,
+        join: Join,
+    ) -> None:
+        self._local, self._host, self._channel = local, local.host, local.channel
+        self._trained, self._gradients, self._guard, self._join = trained, gradients, guard, join
+        method = self._host.scheduler.method
+        self._skips_silent = bool(method.background) and isinstance(method, methods.ADPSGD)
+        self.notice = min(SILENCE if self._skips_silent else NOTICE, self._channel.timeout)
+        """Seconds that a step waits before it checks whether to report the wait or time out."""
+        self._is_synchronous = method.synchronous
+        self._depends_on_timing = not method.synchronous or bool(method.absorbs)
+        self._is_periodic = is_one_of(method, PLAIN_LOCAL_STEPS)
+        self._reads_loss = trained.device.type == "cpu" or not is_built_in(method)
+        self._running_roles: contextlib.AbstractContextManager[None] = _NOTHING
+        self._versions: list[int] | None = None
+        """The parameters' version counters, from the start until the first step."""
+        self.pending: tuple[Task, GradientRequest] | None = None
+
+    @property
+    def own(self) -> OwnOptimizer | None:
+        return self.node.own
+
+    def use_this_thread(self) -> None:
+        """During a step, run the method's code, and thus the optimizer, only in `step`'s thread."""
+        self._running_roles = self._host.exclusive
+
+    def release_roles(self) -> None:
+        """Let the method continue with a step that an exception has interrupted."""
+        self._running_roles.__exit__(None, None, None)
+
+    def start(self, elapsed: int = 0) -> None:
+        """Start the nodes, with `elapsed` nanoseconds on their clock."""
+        self.node = cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
+        self._has_own = self.node.own is not None
+        self._trained.binding.reclaim()
+        with without_autocast(self._trained.device):
+            with self._running_roles:
+                self._local.begin(time.monotonic_ns() - elapsed)
+                self.pending = self._next_request(time.monotonic())
+                self._communicate(waits=False)
+            if (own := self.own) is not None:
+                own.commit()
+            self.load()
+        self._versions = [parameter._version for parameter in self._trained.parameters]
+
+    def was_overwritten(self) -> bool:
+        """Return whether all parameters were written to before the first step, as by a load."""
+        if self._versions is None:
+            return False
+        pairs = zip(self._trained.parameters, self._versions, strict=True)
+        return all(parameter._version != version for parameter, version in pairs)
+
+    def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
+        """Take a step with the gradients in `.grad`, or with none."""
+        if self._versions is not None:
+            self._report_late_load()
+        device = self._trained.device
+        if (lock := self._local.stream_lock) is not None:
+            lock.training_waits = not self._may_run_ahead()
+        with without_autocast(device) if torch.is_autocast_enabled(device.type) else _NOTHING:
+            self._fulfil(loss, is_averaged=is_averaged, has_data=has_data)
+            self._load()
+        if lock is not None and not lock.training_waits:
+            lock.end_step()
+
+    def _may_run_ahead(self) -> bool:
+        """Return whether the step only queues kernels, and no other thread runs the method."""
+        method, native = self._host.scheduler.method, self._local.native
+        if self.own is None or self._host.elastic is not None:
+            return False
+        if applies_mean_gradient(method):
+            return native is not None or self._channel.size == 1
+        return self._is_periodic and not method.agreed(self.node.round)
+
+    def step_without_data(self) -> None:
+        """Take a step in which no parameter has a gradient. Call `load` before the next forward."""
+        with without_autocast(self._trained.device):
+            self._fulfil(None, is_averaged=False, has_data=False)
+
+    def take_writes(self) -> None:
+        """Apply the loop's parameter writes to the worker. Call `load` before the next forward.
+
+        Raises:
+            ValueError: If the job cannot honor a write.
+        """
+        assert self.pending is not None
+        request, binding = self.pending[1], self._trained.binding
+        with without_autocast(self._trained.device), torch.inference_mode(False):
+            is_apart = binding.is_in_use and request.snapshot is not self.node.parameters
+            shown = binding.flatten() if is_apart and self.own is not None else request.snapshot
+            self._absorb()
+        request.snapshot = shown
+
+    def load(self) -> None:
+        """Load the parameters of the pending request into the module."""
+        with without_autocast(self._trained.device), torch.inference_mode(False):
+            self._load()
+
+    def _load(self) -> None:
+        assert self.pending is not None
+        point, binding, node = self.pending[1].snapshot, self._trained.binding, self.node
+        # If `point` is not `node.parameters`, writes are detected by comparing the module with it.
+        in_place = point is node.parameters or (not self._has_own and point.nbytes > COPIED)
+        if self._depends_on_timing and self._trained.mesh is not None:
+            binding.hold(point, in_place=False)
+            binding.align_replicas()  # Each shard may receive messages in a different order.
+            point, in_place = binding.flatten(), False
+        binding.hold(point, in_place=in_place)
+        self._guard.record_checksums()
+
+    def _absorb(self) -> None:
+        binding, node = self._trained.binding, self.node
+        if self._has_own:
+            with self._host.lock:
+                binding.absorb(node.parameters)
+        elif binding.is_in_use:
+            self._guard.require_unwritten()
+            binding.reclaim()
+
+    def _report_late_load(self) -> None:
+        method = self._host.scheduler.method
+        remembers_start = method.outer_steps or method.server_count or self._host.records.sent
+        is_expected = self._guard.expects_write or self.own is None
+        if remembers_start and not is_expected and self.was_overwritten():
+            say(
+                f"rank {self._channel.rank} overwrote all parameters before its first step, which "
+                f"{type(method).__name__} treats as an update of the model that it started from; "
+                "load weights before distribute()"
+            )
+        self._versions = None
+
+    def _fulfil(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
+        assert self.pending is not None
+        task, request = self.pending
+        self._guard.require_nothing_trained_locally()
+        self._absorb()
+        self._guard.expects_write = False
+        self.node.is_averaged = is_averaged
+        if self._is_synchronous and not is_averaged:
+            self._join.announce(steps=1)
+        gradient = self._gradients.take(request.step, has_data=has_data, is_averaged=is_averaged)
+        self.pending = None
+        pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
+        has_loss = loss is not None and self._reads_loss
+        value = float(torch.as_tensor(loss).detach()) if has_loss else float("nan")
+        host, roles, began = self._host, self._running_roles, time.monotonic()
+        try:
+            with roles:
+                # A signal handler that raises could leave a message half sent.
+                with DeferredSignals(host.transport.wake) as arrived:
+                    host.fulfil(task, request, gradient, value)
+                    del gradient
+                    asked = self._local.request_unless(arrived, self.notice)
+                self.pending = asked or self._next_request(began)
+                self._communicate(waits=False)
+        except BaseException:
+            roles.__enter__()  # The script may now save the model, so no thread may change it.
+            raise
+        # The pieces alias `.grad`, which the loop will overwrite, so copy them if the method still
+        # needs them. The lock keeps the transport thread from running a role that reads them.
+        if pieces is not None:
+            with host.lock:
+                if (still_wanted := pieces()) is not None:
+                    still_wanted.keep()
+
+    def _next_request(self, began: float) -> tuple[Task, GradientRequest]:
+        channel = self._channel
+        wait = Wait(f"rank {channel.rank}", channel.timeout, began)
+        seconds = began + self.notice - time.monotonic()
+        while True:
+            self._communicate(waits=True)
+            if (asked := self._local.await_request(seconds)) is not None:
+                return asked
+            channel.require_alive()
+            seconds = wait.check(self._awaited, channel.last_transfer_at, self._details)
+            if self._skips_silent and time.monotonic() - began >= SILENCE:
+                skip_silent_neighbor(channel)
+                seconds = min(seconds, 0.1)
+
+    def _details(self) -> str:
+        """Describe what the method awaits, unless that would name servers instead of ranks."""
+        if self._host.scheduler.method.server_count:
+            return ""
+        return f" ({'; '.join(self._host.status().waiting)})"
+
+    def _awaited(self) -> str:
+        """Name the ranks from which this rank's worker or server expects a message."""
+        host, rank = self._host, self._channel.rank
+        with host.lock:
+            sources = {getattr(task.waiting, "source", None) for task in host.scheduler.waiting()}
+        ranks = sorted({host.placement[node] for node in sources if node is not None} - {rank})
+        return " and ".join(f"rank {other}" for other in ranks) or "the other ranks"
+
+    def _communicate(self, *, waits: bool) -> None:
+        """Issue the worker's torch.distributed operations, and wait until it needs a gradient."""
+        if (native := self._local.native) is not None:
+            native.advance(until=lambda: not waits or self._host.requests)

@@ -1,0 +1,155 @@
+"""Divide the ranks of a job into workers."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from torch.distributed import PrefixStore, Store
+from torch.optim import Optimizer
+
+from ...core.method import Method
+from ...runtime.rendezvous.rendezvous import Rendezvous
+from ...runtime.rendezvous.torchrun import awaited, launched_rank_and_size, store_of_start
+from ...tensors.flat_optimizer import ELEMENTWISE
+from ...util.notices import say
+from ..model.inner_optimizer import members
+from ..options import Options
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+
+def with_worker_size(options: Options, mesh: DeviceMesh | None, launched: int | None) -> Options:
+    """Check `ranks_per_worker`, and leave it set only if a worker's ranks hold replicas.
+
+    Args:
+        mesh: The mesh over which the model is sharded, if it is.
+        launched: The number of ranks that this worker's own launcher has started, if it has one.
+    """
+    size, ranks = launched_rank_and_size()[1], options.ranks_per_worker or launched
+    if launched is not None and ranks != launched:
+        raise ValueError(
+            f"ranks_per_worker is {ranks}, but with OFFBEAT_WORKER a worker consists of all "
+            f"{launched} ranks of its launcher; pass {launched}"
+        )
+    if ranks is not None and size > 1 and size % ranks:
+        raise ValueError(f"ranks_per_worker is {ranks}; it must divide the world size, {size}")
+    if ranks is not None and size > 1 and mesh is not None and mesh.size() != ranks:
+        raise ValueError(
+            f"a worker has {ranks} ranks, but the model is sharded over {mesh.size()}; pass "
+            f"fully_shard a mesh of {ranks} consecutive ranks"
+        )
+    is_replicated = mesh is None and options.mesh is None and size > 1
+    return dataclasses.replace(options, ranks_per_worker=ranks if is_replicated else None)
+
+
+def report_single_worker(method: Method, *, is_sharded: bool) -> None:
+    """Print a notice if the job has several ranks but only one worker."""
+    rank, size = launched_rank_and_size()
+    if rank == 0 and size > 1:
+        advice = "shard within each machine only" if is_sharded else "lower ranks_per_worker"
+        say(
+            f"all {size} ranks form a single worker, so {type(method).__name__} has no peers and "
+            f"saves no communication; for several workers, {advice}"
+        )
+
+
+def split(job: Rendezvous, ranks: int) -> tuple[Rendezvous, Rendezvous]:
+    """Return the job of this worker's `ranks` ranks, and that of all workers' first ranks."""
+    if len(found := set(job.exchange("ranks_per_worker", str(ranks)).values())) > 1:
+        raise ValueError(f"ranks_per_worker differs between ranks: {' and '.join(sorted(found))}")
+    worker, rank = divmod(job.rank, ranks)
+    return (
+        Rendezvous(rank=rank, size=ranks, store=PrefixStore(f"worker-{worker}", job.store)),
+        Rendezvous(rank=worker, size=job.size // ranks, store=PrefixStore("leaders", job.store)),
+    )
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _Restartable(Rendezvous):
+    connection: Store
+    """Keeps a store implemented in Python alive, which a `PrefixStore` does not."""
+
+
+def worker_rendezvous(
+    connect: Callable[[str], Store], ranks: int, timeout: float
+) -> tuple[int, Rendezvous]:
+    """Return this worker's index and the job of its ranks, in a store that outlives them."""
+    worker, rank = divmod(launched_rank_and_size()[0], ranks)
+    with awaited(rank, f"the other ranks of worker {worker}"):
+        connection = connect(f"offbeat/worker/{worker}")
+        store = store_of_start(connection, rank, ranks, timeout)
+    return worker, _Restartable(rank=rank, size=ranks, store=store, connection=connection)
+
+
+def consecutive_ranks(mesh: DeviceMesh) -> int:
+    """Return the size of a worker's mesh. Raises ValueError unless it fits the launcher's ranks."""
+    ranks, (rank, size) = _ranks(mesh), launched_rank_and_size()
+    first = mesh.get_rank() - rank % len(ranks)
+    if size % len(ranks) or ranks != list(range(first, first + len(ranks))):
+        raise ValueError(
+            f"the model is sharded over ranks {ranks}, but min_workers needs workers of equally "
+            "many consecutive ranks; shard over the last dimension of the mesh"
+        )
+    return len(ranks)
+
+
+def require_shardable(method: Method, optimizer: Optimizer) -> None:
+    """Raise ValueError if running on each shard separately would change the result."""
+    if method.needs_whole_vector:
+        raise ValueError(
+            f"{type(method).__name__} needs the whole parameter vector, but the model is sharded; "
+            "use a method without compression, such as AllReduceSGD or DiLoCo"
+        )
+    for member in members(optimizer):
+        if not getattr(member, "elementwise", isinstance(member, ELEMENTWISE)):
+            raise ValueError(
+                f"optimizer {type(member).__name__} may need whole tensors, but the model is "
+                "sharded; use one such as AdamW, or set optimizer.elementwise = True if it updates "
+                "each element independently"
+            )
+
+
+def shard_group(
+    job: Rendezvous, across: DeviceMesh | None, within: DeviceMesh | None
+) -> tuple[Rendezvous, int]:
+    """Return the job of the ranks that hold this rank's shard, and the shard's index.
+
+    Args:
+        across: The one-dimensional mesh of those ranks. Inferred from `within` if None.
+        within: The mesh over which this worker's model is distributed.
+    """
+    worker = [job.rank] if within is None else _ranks(within)
+    if across is None:
+        workers = _distinct(job, "worker mesh", worker)
+        if len({len(ranks) for ranks in workers}) > 1:
+            raise ValueError(f"all workers must have equally many ranks, got {workers}")
+        peers = [ranks[worker.index(job.rank)] for ranks in workers]
+    else:
+        from torch.distributed.device_mesh import DeviceMesh
+
+        if not isinstance(across, DeviceMesh) or across.ndim != 1:  # pyright: ignore[reportUnnecessaryIsInstance]
+            raise ValueError(
+                f"mesh is {across!r}; pass the one-dimensional DeviceMesh across workers, such as "
+                'mesh["worker"]'
+            )
+        peers = _ranks(across)
+        if set(peers) & set(worker) != {job.rank}:
+            raise ValueError(
+                f"mesh has ranks {peers}, but must have exactly one of this worker's ranks "
+                f"{worker}; pass the mesh dimension that the model is not sharded over"
+            )
+    shard = _distinct(job, "shard group", peers).index(tuple(peers))
+    store = PrefixStore(f"shard-{shard}", job.store)
+    return Rendezvous(rank=peers.index(job.rank), size=len(peers), store=store), shard
+
+
+def _ranks(mesh: DeviceMesh) -> list[int]:
+    return mesh.mesh.flatten().tolist()
+
+
+def _distinct(job: Rendezvous, key: str, own: list[int]) -> list[tuple[int, ...]]:
+    return sorted({tuple(json.loads(text)) for text in job.exchange(key, json.dumps(own)).values()})

@@ -1,0 +1,153 @@
+"""Periodic evaluation of the model during a real run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+from torch import Tensor
+
+from ....core.method import ModelLost
+from ....runtime.engine.in_flight import absorb_unread
+from ....runtime.engine.node_state import read_state
+from ....runtime.engine.status import Snapshot, Status
+from ...runs import Metrics
+from ...training.checkpoint import Checkpoint
+from ...training.world import Progress, World
+from ..worker import control
+from .member import Member
+
+
+def saved_snapshots(checkpoint: Checkpoint, ranks: Iterable[int], world: World) -> list[Snapshot]:
+    """Return the snapshots of the given ranks from a checkpoint.
+
+    Raises:
+        CheckpointError, EncodingError: If a node's state cannot be read.
+    """
+    method = world.experiment.method
+    states = (read_state(checkpoint.node(rank)) for rank in ranks)
+    return [
+        absorb_unread(method, state.snapshot(is_server=state.rank in world.servers), state.unread)
+        for state in states
+    ]
+
+
+class Evaluations:
+    """Periodically requests snapshots of all nodes and evaluates them."""
+
+    def __init__(self, world: World, progress: Progress | None) -> None:
+        self.metrics: list[Metrics] = []
+        self._evaluated_model = world.initial
+        """The model (d,) evaluated in the last row of `metrics`."""
+        self._restored_checkpoint: Checkpoint | None = None
+        """The checkpoint that was restored, until the next evaluation."""
+        self._has_rolled_back = False
+        self._base_counts = (0, 0, 0)
+        """Samples, steps and bytes that are not included in the live processes' counters."""
+        self._world = world
+        self._progress = progress
+        self._interval = world.experiment.evaluation_interval
+        self._batch_size = world.batch_size
+        self._due = self._interval
+        self._request_id = 0
+        self._answers: dict[int, tuple[list[Snapshot], Status]] = {}
+        self._pending: tuple[float, int] | None = None
+        """The time and sample count of the pending snapshot request, or None."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether a snapshot request is pending."""
+        return self._pending is not None
+
+    def begin_if_due(self, gradients: int, seconds: float) -> control.TakeSnapshots | None:
+        """Return the request to broadcast if an evaluation is due after this many gradients."""
+        samples = gradients * self._batch_size
+        if samples < self._due or self.busy:
+            return None
+        self._request_id += 1
+        self._answers.clear()
+        self._pending = (seconds, samples)
+        return control.TakeSnapshots(request_id=self._request_id)
+
+    def receive(self, host: int, message: control.Snapshots) -> None:
+        if message.request_id == self._request_id:
+            self._answers[host] = ([node.snapshot() for node in message.nodes], message.status)
+
+    def measure_if_complete(self, live: Sequence[Member]) -> None:
+        """Evaluate the snapshots once every live process has sent them."""
+        if self._pending is None or any(member.host not in self._answers for member in live):
+            return
+        seconds, samples = self._pending
+        self._pending = None
+        self._due = samples + self._interval
+        answers = [self._answers[member.host] for member in live]
+        nodes = [node for some, _ in answers for node in some]
+        with suppress(ModelLost):
+            self.measure(seconds, nodes, [status for _, status in answers])
+
+    def measure(
+        self, seconds: float, nodes: Sequence[Snapshot], statuses: Sequence[Status]
+    ) -> Tensor:
+        """Append a row to `metrics` and return the evaluated model (d,).
+
+        Raises:
+            ModelLost: If the nodes that hold the model are gone.
+        """
+        return self._measure(seconds, nodes, self.counts(statuses))
+
+    def _measure(
+        self, seconds: float, nodes: Sequence[Snapshot], counts: tuple[int, int, int]
+    ) -> Tensor:
+        row, self._evaluated_model = self._world.measure(nodes, seconds, *counts)
+        self._restored_checkpoint = None
+        self.metrics.append(row)
+        if self._progress is not None:
+            self._progress(row)
+        return self._evaluated_model
+
+    def last_model(self) -> Tensor:
+        """Return the last known model (d,), for use when the nodes with a newer one are gone.
+
+        This is the model of the last row. A checkpoint that was just restored is evaluated first.
+        """
+        if (checkpoint := self._restored_checkpoint) is not None:
+            nodes = saved_snapshots(checkpoint, checkpoint.nodes, self._world)
+            counts = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
+            return self._measure(checkpoint.seconds, nodes, counts)
+        return self._evaluated_model
+
+    @property
+    def has_lost_all(self) -> bool:
+        """Whether the run rolled back to the start and has made no progress since."""
+        return self._has_rolled_back and self.metrics[-1].samples == 0
+
+    def counts(self, statuses: Sequence[Status]) -> tuple[int, int, int]:
+        """Return the total samples, steps and bytes, including those of departed processes."""
+        samples, steps, sent = self._base_counts
+        return (
+            samples + sum(status.computed for status in statuses) * self._batch_size,
+            steps + sum(status.steps for status in statuses),
+            sent + sum(status.bytes_sent for status in statuses),
+        )
+
+    def departed(self, status: Status | None) -> None:
+        """Add the last reported counters of a departed process to the totals."""
+        if status is not None:
+            self._base_counts = self.counts([status])
+
+    def count_from(self, checkpoint: Checkpoint | None) -> None:
+        """Restart the totals from `checkpoint`, or from zero, when processes are restored."""
+        if checkpoint is None:
+            self._base_counts = (0, 0, 0)
+        else:
+            self._base_counts = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
+
+    def roll_back(self, checkpoint: Checkpoint | None) -> None:
+        """Roll the metrics back to `checkpoint`, or to the start, and drop any pending request."""
+        self._has_rolled_back = True
+        self.count_from(checkpoint)
+        self.metrics[:] = self.metrics[:1] if checkpoint is None else checkpoint.metrics
+        self._evaluated_model, self._restored_checkpoint = self._world.initial, checkpoint
+        samples = 0 if checkpoint is None else checkpoint.tickets * self._batch_size
+        self._due = (1 + samples // self._interval) * self._interval
+        self._pending = None

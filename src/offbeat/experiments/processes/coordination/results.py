@@ -1,0 +1,84 @@
+"""Assembly of a `Run` from the results of its processes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ....core.method import ModelLost
+from ....core.trace import Trace
+from ...runs import Run
+from ...training.divergence import divergence, risen_loss
+from .member import Member
+from .run_state import RunState
+
+
+def build_run(
+    state: RunState, members: Sequence[Member], error: str | None
+) -> tuple[Run, list[int]]:
+    """Build the `Run` from the surviving processes' snapshots and the traces of all processes.
+
+    Returns:
+        The run, and the ranks that hold its final model. The list is empty if the run falls back to
+        an earlier model.
+    """
+    world, evaluations, notes = state.world, state.evaluations, state.notes
+    stop = state.stop or "finished"
+    present = [
+        member for member in members if member.snapshots is not None and member.absence is None
+    ]
+    nodes = [snapshot for member in present for snapshot in member.snapshots or []]
+    statuses = [member.status for member in present if member.status is not None]
+    trace = Trace()
+    for member in members:
+        if member.trace is not None:
+            trace.merge(member.trace)
+    # A resumed run that computed nothing ends at the time of its checkpoint.
+    last = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
+    latest = [
+        int(trace.gradients["end_ns"].max(initial=0)),
+        *(status.latest for status in statuses),
+    ]
+    seconds = max(last, max(latest) / 1e9)
+    more_notes, survivors = list[str](), [node.rank for node in nodes]
+    ends = [member.trace.until for member in members if member.trace is not None]
+    if cuts := [end for end in ends if end is not None]:
+        trace.cut(min(cuts))
+        more_notes.append(f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size")
+    try:
+        vector = evaluations.measure(seconds, nodes, statuses)
+    except ModelLost as lost:
+        if error is None and state.began and stop != "interrupted":
+            error, stop = "; ".join([f"the model is lost: {lost}", *notes]), "error"
+        vector, survivors = evaluations.last_model(), []
+        if evaluations.metrics:
+            since = evaluations.metrics[-1].seconds
+            more_notes += [f"returning the last available model, from {since:.2f} s"]
+    if error is None and stop == "seconds" and evaluations.has_lost_all:
+        error = "; ".join(
+            ["the time budget ran out after a rollback discarded all progress", *notes]
+        )
+        stop = "error"
+    if error is None and (error := divergence(evaluations.metrics)) is not None:
+        stop = "error"
+    more_notes += [
+        f"worker {rank}: {counts.late:,} of {counts.gradients:,} gradients took longer than the "
+        "injected compute time"
+        for member in members
+        for rank, counts in sorted(member.delay_counts.items())
+        if counts.late
+    ]
+    run = Run(
+        experiment=world.experiment,
+        mode="processes",
+        metrics=evaluations.metrics,
+        trace=trace,
+        vector=vector.clone(),
+        layout=world.layout,
+        buffers=world.buffers(vector),
+        fused_conv=world.fused_conv,
+        seconds=seconds,
+        stop=stop,
+        error=error,
+        notes=[*world.notes, *notes, *more_notes, *risen_loss(evaluations.metrics)],
+    )
+    return run, survivors

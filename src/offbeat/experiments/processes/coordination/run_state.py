@@ -1,0 +1,115 @@
+"""The state of a real run as a whole: its clock, progress, pending faults and outcome."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from ....cluster import Fault
+from ....runtime.recording.journal import Journals
+from ...training.checkpoint import Checkpoint
+from ...training.world import Progress, World
+from ..worker import control
+from .evaluations import Evaluations
+
+MIN_TIMEOUT = 120.0
+"""The minimum timeout for starting a process, in seconds."""
+LOADING_FACTOR = 10.0
+"""How many times slower another machine may be at loading the data and building the model."""
+MIN_BANDWIDTH = 1e7
+"""The lowest assumed link bandwidth, in bytes per second."""
+STATE_COPIES = 4
+"""The assumed size of a node's state, in parameter copies: three for Adam, one for the method."""
+
+
+@dataclass(kw_only=True)
+class PendingRestore:
+    """A rollback or a join in progress, which restores all processes to consistent states."""
+
+    states: Mapping[int, bytes]
+    """The state to restore, by rank. A node without one starts from its initial state."""
+    checkpoint: Checkpoint | None
+    """The progress of the run at those states, or None for its start."""
+    is_rollback: bool
+    pause_id: int | None
+    """The pause request still in effect, if any."""
+    timeout: float
+    """Seconds for new processes to build their model and connect to the others."""
+    deadline: float = math.inf
+    begun: bool = False
+    """Whether the states have been sent, which resets the processes' counters."""
+    is_sent: bool = False
+    """Whether the states have been sent since the last change in membership."""
+
+    def resend(self) -> None:
+        """Schedule sending the states to all processes, after a change in membership."""
+        self.is_sent, self.deadline = False, time.monotonic() + self.timeout
+
+
+class RunState:
+    """The coordinator's state that belongs to no single process or checkpoint."""
+
+    def __init__(
+        self,
+        world: World,
+        directory: Path | None = None,
+        progress: Progress | None = None,
+        resume: Checkpoint | None = None,
+    ) -> None:
+        self.world, self.experiment = world, world.experiment
+        self.directory, self.resume = directory, resume
+        self.journals: Journals | None = None
+        if directory is not None and not self.experiment.method.shares_parameters:
+            self.journals = Journals(directory / "journals")
+        self.evaluations = Evaluations(world, progress)
+        self.began = 0
+        """The start time on the monotonic clock, in nanoseconds. 0 before the run starts."""
+        self.stop: str | None = None
+        """The reason that no more gradients are started, or None while training."""
+        self.interrupted = False
+        self.is_over = False
+        """Whether the run is collecting results or shutting down."""
+        self.restore: PendingRestore | None = None
+        self.faults: list[Fault] = []
+        """The scheduled faults that have not been injected yet, in order."""
+        self.slowdowns: list[Fault] = []
+        """The faults of kind `slow` that are in effect."""
+        self.notes: list[str] = []
+        """One-line messages for the user."""
+
+    @property
+    def seconds(self) -> float:
+        """The time since the run began."""
+        return (time.monotonic_ns() - self.began) / 1e9
+
+    def note(self, text: str) -> None:
+        self.notes.append(text)
+
+    def interrupt(self) -> None:
+        self.interrupted = True
+
+    def limit_reached(self) -> str | None:
+        """Return the limit that ends the run early: "seconds", "accuracy" or "train_loss"."""
+        budget, metrics = self.experiment.budget, self.evaluations.metrics
+        if budget.seconds is not None and self.seconds >= budget.seconds:
+            return "seconds"
+        return budget.target_reached(metrics[-1]) if metrics else None
+
+    def start_message(self) -> control.Start:
+        return control.Start(
+            began=self.began,
+            boot_id=control.boot_id(),
+            elapsed=time.monotonic_ns() - self.began,
+            ending=self.stop is not None,
+        )
+
+    def startup_timeout(self) -> float:
+        """Return the timeout, in seconds, for a process to load the data and build the model."""
+        return MIN_TIMEOUT + LOADING_FACTOR * self.world.loading
+
+    def transfer_timeout(self, nodes: int) -> float:
+        """Return the timeout, in seconds, for sending the states of this many nodes."""
+        return nodes * STATE_COPIES * self.world.initial.nbytes / MIN_BANDWIDTH

@@ -1,0 +1,419 @@
+"""A worker process: it computes gradients, follows the coordinator and exits with its parent."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import queue
+import select
+import shutil
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import torch
+
+from ....collectives.elastic import Verdict
+from ....core.node import Node
+from ....encoding import EncodingError, decode, encode
+from ....methods.elastic import min_workers_of
+from ....runtime.engine.node_state import CaptureError
+from ....runtime.engine.status import Status
+from ....runtime.host.devices import own_device, set_current_device
+from ....runtime.host.elastic import ElasticHost, abandon_round
+from ....runtime.host.host import Host
+from ....runtime.host.real import Watch
+from ....runtime.host.router import COORDINATOR
+from ....system.allocator import keep_freed_memory
+from ....system.forks import exit_immediately
+from ....transport.wire.handshake import DuplicatePeerError, PeerTimeoutError
+from ....util.errors import RunError, place_of
+from ...experiment import Experiment
+from ...training.determinism import reproducible
+from ...training.divergence import require_finite
+from ...training.world import World
+from . import control
+from .assignment import Assignment
+from .budget_tokens import LeasedTokens
+from .delay_injection import DelayInjector
+from .fault_injection import FaultInjector
+
+W = TypeVar("W")
+
+CONNECT_TIMEOUT = 60.0
+"""Seconds for this process to connect to the coordinator."""
+RETRY_TIMEOUT = 5.0
+"""Seconds for a late process to connect to its peers before it checks for a new peer list."""
+
+
+class Child:
+    """Runs one host: handles the coordinator's commands and computes gradients."""
+
+    def __init__(self, experiment: Experiment, assignment: Assignment) -> None:
+        self.assignment = assignment
+        device = own_device(experiment.device, assignment.local_rank)
+        experiment = replace(experiment, device=device)
+        set_current_device(experiment.device)
+        self.experiment = experiment
+        self.world = World(self.experiment)
+        self.delays = DelayInjector(self.experiment)
+        self.tokens = assignment.tokens or LeasedTokens(
+            request=lambda count: self.send(control.RequestTokens(count=count)),
+            on_wait=lambda: self.host.transport.hand_over(),
+        )
+        quota = self.experiment.quota
+        self._commands: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._command_lock = threading.Lock()
+        """Guards the handover of command handling from the main thread to the transport thread."""
+        self._may_close = threading.Event()
+        self._started = False
+        self._reported = 0.0
+        self._last_status: Status | None = None
+        self._events = 0
+        """The value of `Host.events` at the previous tick."""
+        self._handlers: dict[type, Callable[[Any], None]] = {
+            control.TakeSnapshots: self._take_snapshots,
+            control.Slow: self._slow,
+            control.GrantTokens: self._granted,
+            control.Leave: lambda _: self.host.leave(),
+            control.Pause: lambda message: self.host.pause(message.at_round, message.pause_id),
+            control.Capture: self._capture,
+            control.Proceed: lambda _: self.host.proceed(),
+            control.Restore: self._restore,
+            control.Start: self._begin,
+            control.Stop: lambda _: self._stop(),
+            control.Finish: lambda _: self.host.finish(),
+            control.Close: lambda _: self._may_close.set(),
+            control.Abort: lambda _: exit_immediately(1),
+        }
+        self.host = Host(
+            self.experiment.method,
+            self.world.hosts,
+            assignment.host,
+            listen=assignment.listen,
+            secret=assignment.secret,
+            tls=assignment.tls,
+            may_compute=lambda node, request: quota is None or request.step < quota,
+            on_failure=self._failed,
+            on_tick=self._on_tick,
+            journals=assignment.journals,
+            all_reduce=self.experiment.cluster.all_reduce,
+            watch=_watch(assignment.chaos),
+        )
+        router = self.host.router
+        router.on_command, router.will_be_replaced = self._on_command, self._is_restarted
+        router.on_coordinator_lost = lambda: self._may_close.is_set() or exit_immediately(1)
+        set_current_device(experiment.device, self.host.transport)
+        self.elastic: ElasticHost | None = None
+        if min_workers_of(experiment.method) is not None:
+            self.elastic = elastic = ElasticHost(self.host, self.send)
+            elastic.identify(assignment.incarnation)
+            self._handlers[Verdict] = elastic.deliver
+            self._handlers[control.Evict] = lambda message: elastic.evict(
+                message.rank, message.incarnation
+            )
+
+    def run(self) -> None:
+        host = self.host
+        host.connect({COORDINATOR: self.assignment.coordinator}, timeout=CONNECT_TIMEOUT)
+        addresses = host.transport.addresses
+        self.send(control.Ready(addresses=tuple(addresses), layout=self.world.layout))
+        message = self._await(control.Connect, control.Rejoin)
+        if isinstance(message, control.Rejoin):
+            message = self._rejoin(message)
+        while isinstance(message, control.Connect):
+            message = self._connect(message)
+        self._begin(message)
+        with self._command_lock:
+            self._started = True
+            while not self._commands.empty():
+                # Handle commands that arrived after `Start` but before this point.
+                self._dispatch(self._commands.get())
+        with contextlib.closing(self.world):
+            self._compute()
+        if host.monitor.failure is None:
+            host.finish()
+        self.send(
+            control.Done(
+                # Send no snapshots if a peer may be blocked while updating the shared parameters.
+                nodes=self._snapshots(final=True) if host.is_consistent else (),
+                trace=self._trace(),
+                status=host.status(),
+                delay_counts=self.delays.delay_counts,
+            )
+        )
+        # Until all processes finish, a closed connection would look like a departure.
+        self._may_close.wait()
+        host.close(timeout=2.0)
+
+    def _connect(self, message: control.Connect) -> control.Connect | control.Start:
+        """Connect to the peers, create the nodes and return the next command."""
+        deadline = time.monotonic() + message.timeout
+        while True:
+            try:
+                timeout = RETRY_TIMEOUT if message.running else message.timeout
+                self.host.connect(message.addresses, timeout=timeout, there=message.running)
+                break
+            except ConnectionError as error:
+                if not message.running:
+                    raise
+                # Usually a peer failed during this join, and a new `Connect` follows. Do not redial
+                # a peer that refused the connection, because its replacement may be dialing this
+                # process.
+                remaining = max(0.0, deadline - time.monotonic())
+                try:
+                    may_redial = isinstance(error, (PeerTimeoutError, DuplicatePeerError))
+                    timeout = min(remaining, 0.1) if may_redial else remaining
+                    return self._await(control.Connect, timeout=timeout)
+                except queue.Empty:
+                    if time.monotonic() >= deadline:
+                        raise error from None
+        self._create_nodes(message)
+        self.send(control.SetupDone(sequence=message.sequence))
+        return self._await(control.Start, control.Connect)
+
+    def _rejoin(self, message: control.Rejoin) -> control.Start:
+        """Connect to the running workers and add a node that will get its state from one."""
+        host = self.host
+        assert self.elastic is not None
+        host.locate(message.machines)
+        self.elastic.connect(message.peers, message.timeout)
+        self._add(self.world.node(host.index, host, self.world.initial), None, joining=True)
+        self.send(control.SetupDone(sequence=message.sequence))
+        return self._await(control.Start)
+
+    def _add(self, node: Node, saved: bytes | None, *, joining: bool = False) -> None:
+        if self.elastic is None:
+            self.host.add(node, saved)
+        else:
+            is_local = self.assignment.tokens is not None
+            self.elastic.add(node, saved, joining=joining, on_one_machine=is_local)
+
+    def _trace(self) -> control.SerializedTrace:
+        with self.host.lock:
+            return control.SerializedTrace.of(self.host.records.trace)
+
+    def _create_nodes(self, message: control.Connect | control.Restore) -> None:
+        """Create the nodes of this host, replacing any existing ones."""
+        host = self.host
+        host.reset(message.absent)
+        host.locate(message.machines)
+        for rank, at in enumerate(self.world.hosts):
+            if at == host.index:
+                shared, replica = self.assignment.shared, self.assignment.replica
+                node = self.world.node(
+                    rank,
+                    host,
+                    self.world.initial,
+                    shared=shared,
+                    replica=None if replica is None else replica.vector,
+                )
+                saved = message.nodes.get(rank)
+                self._add(node, None if saved is None else saved.numpy().tobytes())
+
+    def send(self, message: Any) -> None:
+        with contextlib.suppress(ValueError):  # The coordinator is not connected.
+            self.host.transport.send(COORDINATOR, encode(message))
+
+    # Gradients
+
+    def _compute(self) -> None:
+        evaluator = self.world.serial_evaluator(self.host.buffer)
+        host, delays, inject = self.host, self.delays, self.experiment.inject
+        while (served := host.serve_request()) is not None:
+            task, request = served
+            if (number := self.tokens.take()) is None:
+                host.park(task)
+                continue
+            began, rank = host.elapsed, task.node.rank
+            injected = delays.injected(rank) if inject else None
+            try:
+                job = self.world.job(rank, request)
+                evaluator.answer(job)
+                if self.elastic is None:  # With `min_workers`, the worker checks this itself.
+                    require_finite(job, rank, request.step, began / 1e9)
+            except Exception as error:
+                host.fail(error)
+                return
+            if inject or delays.slowdown != 1.0:
+                delays.pad(rank, host.elapsed - began, injected)
+            host.fulfil(task, request, self.world.gradient_of(job), job.loss, began, number)
+
+    def _failed(self, error: BaseException) -> None:
+        self.delays.end()
+        if isinstance(error, RunError):
+            self.send(control.Failed(text=str(error)))
+        else:
+            text = f"process {self.host.index}: {type(error).__name__}: {error}{place_of(error)}"
+            self.send(control.Failed(text=text))
+
+    # Commands from the coordinator, handled in the transport thread
+
+    def _on_command(self, payload: memoryview) -> None:
+        message = decode(payload)
+        with self._command_lock:
+            if self._started or isinstance(message, control.Abort | control.Evict):
+                self._dispatch(message)
+            else:
+                self._commands.put(message)
+
+    def _dispatch(self, message: Any) -> None:
+        if type(message) in self._handlers:
+            self._handlers[type(message)](message)
+
+    def _await(self, *kinds: type[W], timeout: float | None = None) -> W:
+        """Return the next command. Exit if it is not one of `kinds`: the run has ended.
+
+        Raises:
+            queue.Empty: If no command arrives in `timeout` seconds.
+        """
+        message = self._commands.get(timeout=timeout)
+        if not isinstance(message, kinds):
+            raise SystemExit(0)
+        return message
+
+    def _take_snapshots(self, message: control.TakeSnapshots) -> None:
+        self.host.when_consistent(functools.partial(self._send_snapshots, message.request_id))
+
+    def _send_snapshots(self, request_id: int) -> None:
+        nodes, status = self._snapshots(), self.host.status()
+        self.send(control.Snapshots(request_id=request_id, nodes=nodes, status=status))
+
+    def _capture(self, message: control.Capture) -> None:
+        if message.abandon:
+            with self.host.lock:
+                for node in self.host.training_nodes():
+                    abandon_round(self.host.scheduler, node)
+        try:
+            nodes = control.as_tensors(self.host.capture())
+            self.send(control.Captured(request_id=message.request_id, nodes=nodes))
+        except (CaptureError, EncodingError) as error:
+            self.send(control.Captured(request_id=message.request_id, nodes={}, refusal=str(error)))
+
+    def _snapshots(self, *, final: bool = False) -> tuple[control.SerializedSnapshot, ...]:
+        snapshots = self.host.final_snapshots() if final else self.host.snapshots()
+        return tuple(control.SerializedSnapshot.of(snapshot) for snapshot in snapshots)
+
+    def _restore(self, message: control.Restore) -> None:
+        if isinstance(self.tokens, LeasedTokens):
+            self.tokens.reset()
+        self.delays.resume()
+        self._create_nodes(message)
+        self.send(control.SetupDone(sequence=message.sequence))
+
+    def _begin(self, message: control.Start) -> None:
+        if message.ending:
+            self._stop()
+        # Monotonic clocks differ between machines, so a remote process uses the arrival time.
+        same = message.boot_id == control.boot_id()
+        self.host.begin(message.began if same else time.monotonic_ns() - message.elapsed)
+
+    def _is_restarted(self, ranks: Sequence[int]) -> bool:
+        """Return whether the loss of these nodes causes a restart from the last checkpoint."""
+        needed = not self.experiment.method.survives_loss
+        return self.assignment.replaces and (needed or bool(set(ranks) & set(self.world.servers)))
+
+    def _slow(self, message: control.Slow) -> None:
+        self.delays.slowdown = message.factor
+
+    def _granted(self, message: control.GrantTokens) -> None:
+        assert isinstance(self.tokens, LeasedTokens)
+        self.tokens.granted(message.numbers, last=message.last)
+
+    def _stop(self) -> None:
+        self.host.stop()
+        self.delays.end()
+        if isinstance(self.tokens, LeasedTokens):
+            self.tokens.end()
+
+    def _on_tick(self) -> None:
+        """Send a status report if one is due. Called every 20 ms."""
+        if not self._started or self.host.monitor.finished:
+            return
+        now = time.monotonic()
+        due = now - self._reported > 0.25
+        events = self.host.events
+        unchanged, self._events = events == self._events, events
+        # Building a status is slow, so ignore the brief idle periods between messages.
+        if not due and not (unchanged and self.host.is_idle):
+            return
+        with self.host.lock:
+            self.host.records.limit_trace()
+        status = self.host.status()
+        if due or (status.idle and status != self._last_status):
+            self._reported = now
+            self._last_status = status
+            self.send(control.Report(status=status))
+
+
+def _watch(chaos: str | None) -> Watch | None:
+    if chaos is None:
+        return None
+    return FaultInjector.parse(chaos).watch
+
+
+def is_closed(pipe: Any, seconds: float | None = 0.0) -> bool:
+    """Return whether the other end of a pipe closes within `seconds`, without reading from it."""
+    poll = select.poll()
+    poll.register(pipe, 0)
+    return bool(poll.poll(None if seconds is None else 1000 * seconds))
+
+
+def _end_with_parent(assignment: Assignment, lifeline: Any) -> None:
+    """Wait for the parent to exit, then clean up in its place and exit."""
+    is_closed(lifeline, None)
+    _clean_up(assignment)
+    exit_immediately(1)
+
+
+def _clean_up(assignment: Assignment) -> None:
+    if assignment.scratch is not None:
+        shutil.rmtree(assignment.scratch, ignore_errors=True)
+
+
+def main(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None:
+    """Run a child process from startup to exit."""
+    # Use a separate thread, because a blocked role may hold the host's lock.
+    threading.Thread(target=_end_with_parent, args=(assignment, lifeline), daemon=True).start()
+    try:
+        _run_child(experiment, assignment, lifeline)
+    finally:
+        if is_closed(lifeline):
+            _clean_up(assignment)
+        for stream in (sys.stdout, sys.stderr):
+            # A closed stream is None, and an open one may lead to a full disk or a broken pipe.
+            with contextlib.suppress(AttributeError, OSError, ValueError):
+                stream.flush()
+        exit_immediately(0)
+
+
+def _run_child(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None:
+    # The coordinator handles interrupts and termination signals.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    torch.set_num_threads(experiment.threads)
+    keep_freed_memory()
+    try:
+        child = Child(experiment, assignment)
+    except Exception as error:
+        # There is no connection to the coordinator yet, so report through the parent's pipe.
+        lifeline.send_bytes(f"{type(error).__name__}: {error}".encode())
+        return
+    try:
+        with reproducible(child.experiment.device):
+            child.run()
+    except (SystemExit, ConnectionError) as error:
+        if isinstance(error, ConnectionError):
+            lifeline.send_bytes(str(error).encode())
+            child.send(control.Failed(text=str(error)))
+    except Exception as error:
+        child.send(
+            control.Failed(text=f"process {assignment.host}: {type(error).__name__}: {error}")
+        )
+    finally:
+        child.host.abort()

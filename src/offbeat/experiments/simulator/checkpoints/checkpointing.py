@@ -1,0 +1,269 @@
+"""Run a simulation with periodic checkpoints, and resume from one."""
+
+from __future__ import annotations
+
+import math
+import shutil
+import time
+from collections.abc import Callable
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from typing import Self, TypeVar
+
+from ....encoding import EncodingError, check_types
+from ....methods.capabilities import is_built_in
+from ....runtime.engine.clock import SECOND
+from ....system.interrupts import Deferral, deferred_signals
+from ....util.errors import CaptureError
+from ....util.files import Content
+from ....util.notices import say
+from ...inputs import changed_inputs, inputs_of
+from ...runs import versions
+from ...serialization import to_config
+from ...training.checkpoint import (
+    HISTORY,
+    Checkpoint,
+    CheckpointError,
+    checkpoints,
+    latest_checkpoint,
+    save_checkpoint,
+)
+from ..simulation import Simulation
+from . import state
+from .history import History
+from .rounds import Recorder, foreign_loop
+
+R = TypeVar("R")
+INTERVAL = 180.0
+"""Seconds between optional checkpoints."""
+OVERHEAD = 0.05
+"""The share of time above which optional checkpoints become less frequent."""
+SIGNAL_TIMEOUT = 60.0
+"""Seconds for which a signal is deferred while nodes finish their rounds."""
+SHORT = 10.0
+"""Seconds of training that are not worth an optional checkpoint when a signal arrives."""
+
+
+class Checkpointing:
+    """Pass `drive` to `Simulation.run` to save checkpoints in a run directory.
+
+    Args:
+        directory: holds the `checkpoints` folder.
+        every: wall-clock seconds between checkpoints. Signals also trigger one.
+        is_optional: whether the user did not ask for checkpoints. A method that cannot be saved
+            then runs without them, and short runs write nothing.
+    """
+
+    def __init__(self, directory: Path, every: float, *, is_optional: bool = False) -> None:
+        if not every > 0:
+            raise ValueError(f"the checkpoint interval is {every:g} seconds; it must be positive")
+        self.directory = directory
+        self.every = every
+        self.is_optional = is_optional
+        self.resumed: Checkpoint | None = None
+        self.notes: list[str] = []
+        """What was reported about resuming."""
+        self._say_once: Callable[[str], None] = _say_once if is_optional else cache(say)
+        self.inputs: dict[str, int] = {}
+
+    @classmethod
+    def resuming(
+        cls, directory: Path, every: float | None = None, *, is_optional: bool = False
+    ) -> Self:
+        """Resume from the latest intact checkpoint, by default with its interval.
+
+        Raises:
+            CheckpointError: if there is none.
+        """
+        found, notes = latest_checkpoint(directory, simulated=True)
+        every = (found.every or math.inf) if every is None else every
+        checkpointing = cls(directory, every, is_optional=is_optional)
+        checkpointing.resumed = found
+        for note in notes:
+            checkpointing._note(note)
+        return checkpointing
+
+    def remove(self) -> None:
+        """Delete the checkpoints, once the results have been saved."""
+        shutil.rmtree(self.directory / "checkpoints", ignore_errors=True)
+        self.resumed = None
+
+    def drive(self, simulation: Simulation) -> None:
+        """Begin or resume the simulation, and run it for as long as checkpoints are useful.
+
+        Raises:
+            CheckpointError: if it cannot be resumed, or required checkpoints are impossible.
+        """
+        history = History(self.directory / "checkpoints" / HISTORY, simulation.series())
+        if not self.is_optional:  # A grid checks the inputs of its cells itself.
+            self.inputs = inputs_of([simulation.experiment])
+        with deferred_signals(after=SHORT if self.is_optional else 0.0) as signals:
+            if self.resumed is None:
+                simulation.begin()
+                can_save = self._try_out(simulation, history, signals)
+            else:
+                self._restore(simulation, history, self.resumed)
+                can_save = True
+            while can_save and self._train(simulation, signals):
+                began = time.monotonic()
+                if problem := self._checkpoint(simulation, history, signals):
+                    self._say_once(f"{_cannot_save(simulation, problem)}; training continues")
+                signals.deliver()
+                if self.is_optional:
+                    self.every = max(INTERVAL, (time.monotonic() - began) / OVERHEAD)
+
+    def _now(self, simulation: Simulation) -> float:
+        return time.monotonic()
+
+    def _train(self, simulation: Simulation, signals: Deferral) -> bool:
+        """Run until a checkpoint is due. Return False if the simulation ends first."""
+        step, now = simulation.step, self._now
+        due = now(simulation) + self.every
+        while now(simulation) < due and not signals.is_pending:
+            if not step():
+                return False
+        return simulation.stop is None and not simulation.clock.idle
+
+    def _try_out(self, simulation: Simulation, history: History, signals: Deferral) -> bool:
+        """Take a first checkpoint at once, so that an unsuitable method is reported early."""
+        problem = foreign_loop(simulation)
+        if changed := simulation.world.behavior.changed:
+            problem = f"the model's forward pass changes its attribute {changed[0]}"
+        if problem is None and not (self.is_optional and is_built_in(simulation.method)):
+            problem = self._checkpoint(simulation, history, signals, is_trial=True)
+            signals.deliver()
+        if problem is None:
+            return True
+        if not self.is_optional:
+            raise CheckpointError(_cannot_save(simulation, problem))
+        self._say_once(f"{_cannot_save(simulation, problem)}; it runs without checkpoints")
+        return False
+
+    def _checkpoint(
+        self, simulation: Simulation, history: History, signals: Deferral, *, is_trial: bool = False
+    ) -> str | None:
+        """Save a checkpoint unless the run ends first. Return why it cannot be saved, if so."""
+        clock, overdue = simulation.clock, time.monotonic() + max(self.every, SIGNAL_TIMEOUT)
+        with closing(Recorder(simulation)) as recorder:
+            while not (recorder.is_complete and clock.is_between_instants):
+                if recorder.error is not None:
+                    return recorder.error
+                if signals.waited > SIGNAL_TIMEOUT or not simulation.step() or simulation.stop:
+                    return None
+                if time.monotonic() > overdue and recorder.missing:
+                    overdue = math.inf
+                    self._say_once(
+                        f"the checkpoint is delayed: node {recorder.missing[0]} has not yet "
+                        "started a round with all of its background work finished"
+                    )
+        if clock.idle or not recorder.logs:
+            return None
+        nodes = {rank: log.state for rank, log in recorder.logs.items()}
+        try:
+            for rank in {min(nodes), max(nodes)} if is_trial else ():
+                check_types(nodes[rank], simulation.method.messages)
+            if is_trial and self.is_optional:
+                return None
+            files = state.save(simulation, recorder.logs)
+        except (CaptureError, EncodingError) as error:
+            return str(error)
+        self._write(simulation, history, nodes, files)
+        return None
+
+    def _write(
+        self,
+        simulation: Simulation,
+        history: History,
+        nodes: dict[int, Content],
+        files: dict[str, Content],
+    ) -> None:
+        try:
+            checkpoint = Checkpoint(
+                experiment=to_config(simulation.experiment),
+                samples=simulation.computed * simulation.world.batch_size,
+                seconds=simulation.clock.now / SECOND,
+                tickets=simulation.computed,
+                steps=simulation.steps,
+                bytes=simulation.bytes_sent,
+                metrics=tuple(simulation.metrics[-1:]),
+                nodes=tuple(nodes),
+                every=self.every,
+                versions=_versions(simulation),
+                inputs=self.inputs,
+                history=history.append(),
+            )
+            save_checkpoint(self.directory, checkpoint, nodes, files)
+        except (OSError, CheckpointError) as error:
+            cause = error if isinstance(error, OSError) else error.__cause__
+            reason = getattr(cause, "strerror", None) or cause
+            self._say_once(
+                f"cannot write a checkpoint in {self.directory}: {reason}; training continues"
+            )
+
+    def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
+        assert saved.history is not None
+        saved.require_same(simulation.experiment)
+        if not self.is_optional and (change := changed_inputs(saved.inputs, self.inputs)):
+            raise CheckpointError(
+                f"the checkpoint {saved.path} is from before {change}; undo the change, or start "
+                "a new run"
+            )
+        try:
+            differing = state.load(simulation, saved)
+            history.load(saved.history)
+        except Exception as error:  # Replay runs the method's code, which may have been edited.
+            raise CheckpointError(
+                f"the checkpoint {saved.path} cannot be resumed ({type(error).__name__}: {error}); "
+                f"use offbeat {saved.versions.get('offbeat')} and the code that wrote it"
+            ) from error
+        changes = [
+            f"{name} {saved.versions.get(name)} (now {version})"
+            for name, version in _versions(simulation).items()
+            if saved.versions.get(name) != version
+        ]
+        inexact = "the result may differ from that of an uninterrupted run"
+        if changes:
+            self._note(f"the checkpoint was written with {', '.join(changes)}; {inexact}")
+        elif differing:
+            problem = (
+                f"node {differing[0]} did not reproduce its saved state: the code or the processor "
+                "has changed, or the method keeps state outside node.state"
+            )
+            if self.is_optional:
+                raise CheckpointError(problem)
+            self._note(f"{problem}; {inexact}")
+
+    def _note(self, text: str) -> None:
+        self.notes.append(text)
+        say(text)
+
+
+_say_once = cache(say)
+"""For messages that every cell of a grid would repeat."""
+
+
+def with_checkpoints(
+    simulate: Callable[[Callable[[Simulation], None] | None], R], directory: Path | None
+) -> R:
+    """Call `simulate(drive)` with optional checkpoints. It starts again if they cannot be used."""
+    if directory is None:
+        return simulate(None)
+    new = Checkpointing(directory, INTERVAL, is_optional=True)
+    if checkpoints(directory):
+        try:
+            return simulate(Checkpointing.resuming(directory, INTERVAL, is_optional=True).drive)
+        except CheckpointError as error:
+            say(f"a cell restarts from the beginning, because {error}")
+            new.remove()
+    return simulate(new.drive)
+
+
+def _versions(simulation: Simulation) -> dict[str, str]:
+    return versions() | {"fused convolutions": "on" if simulation.world.fused_conv else "off"}
+
+
+def _cannot_save(simulation: Simulation, problem: str) -> str:
+    return (
+        f"this run of {type(simulation.method).__name__} cannot be saved in a checkpoint: {problem}"
+    )

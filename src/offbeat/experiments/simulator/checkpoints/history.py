@@ -1,0 +1,78 @@
+"""The parts of a simulation that only grow. Each checkpoint appends what is new to one file."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from array import array
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from ....core.trace import Rows
+from ....encoding import decode, encode
+from ...metrics import Metrics
+from ...training.checkpoint import Extent
+from ..simulation import Series
+
+_LENGTH = 8
+"""The bytes of the length that precedes each record."""
+
+
+class History:
+    """A file of records, each with the new entries of every series."""
+
+    def __init__(self, path: Path, series: Mapping[str, Series]) -> None:
+        self._path = path
+        self._series = series
+        self._extent = Extent(0, 0)
+        self._saved = dict.fromkeys(series, 0)
+
+    def append(self) -> Extent:
+        """Write the new entries, in place of anything that follows the last record."""
+        record = encode(
+            {name: _tail(held, self._saved[name]) for name, held in self._series.items()}
+        )
+        record = len(record).to_bytes(_LENGTH, "little") + record
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        with self._path.open("ab") as file:
+            file.truncate(self._extent.bytes)
+            file.write(record)
+            file.flush()
+            os.fsync(file.fileno())
+        size, checksum = self._extent
+        self._advance(Extent(size + len(record), zlib.crc32(record, checksum)))
+        return self._extent
+
+    def load(self, extent: Extent) -> None:
+        """Replace the contents of every series with the first `extent.bytes` of the file."""
+        for held in self._series.values():
+            if isinstance(held, Rows):
+                held.clear()
+        with self._path.open("rb") as file:
+            while file.tell() < extent.bytes:
+                record = decode(file.read(int.from_bytes(file.read(_LENGTH), "little")))
+                for name, held in self._series.items():
+                    _extend(held, record[name])
+        self._advance(extent)
+
+    def _advance(self, extent: Extent) -> None:
+        self._extent = extent
+        self._saved = {name: len(held) for name, held in self._series.items()}
+
+
+def _tail(series: Series, start: int) -> Any:
+    if isinstance(series, list):
+        return [row.as_dict() for row in series[start:]]
+    return (series[start:] if isinstance(series, array) else series.since(start)).tobytes()
+
+
+def _extend(series: Series, tail: Any) -> None:
+    if isinstance(series, list):
+        series.extend(map(Metrics.from_dict, tail))
+    elif isinstance(series, array):
+        series.frombytes(tail)
+    else:
+        series.extend(np.frombuffer(tail, series.dtype))

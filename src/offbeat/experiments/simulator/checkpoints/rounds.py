@@ -1,0 +1,379 @@
+"""Log what each node receives during its current round, and replay it to rebuild its coroutines."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from ....core.method import NextRound
+from ....core.node import Node
+from ....core.suspensions import PeerLost, Receive, Sleep
+from ....runtime.engine.node_state import capture_round, method_checksum, read_state, restore
+from ....runtime.engine.tasks import Finished, Task
+from ....util.files import Content
+from ..simulation import Simulation
+from .schema import declare, fields_of, set_fields
+from .values import copied
+
+MOST_ROUNDS = 32
+"""The longest log, in rounds, of a node whose background tasks prevent a newer capture."""
+_LOOPS = ("_work", "_repeat", "_serve")
+"""The coroutines of `Method` that call a role once per round."""
+
+
+@dataclass(slots=True, eq=False)
+class Surroundings:
+    """Everything that a node's code can read but that changes while the node is suspended."""
+
+    now: int
+    departed: set[int]
+    first_round: dict[int, int]
+    versions: list[int]
+    samples: int
+    shared: Any
+
+    @classmethod
+    def of(cls, simulation: Simulation, node: Node) -> Surroundings:
+        known = set(node.departed), dict(node.first_round), list(node.versions)
+        return cls(simulation.clock.now, *known, node.samples, simulation.shared_state())
+
+    def restore(self, simulation: Simulation, node: Node) -> None:
+        simulation.clock.now = self.now
+        simulation.load_shared_state(self.shared)
+        node.departed, node.first_round = set(self.departed), dict(self.first_round)
+        node.versions[:], node.samples = self.versions, self.samples
+
+
+@dataclass(slots=True, eq=False)
+class Step:
+    """One resumption of a task."""
+
+    task: int
+    surroundings: Surroundings
+    value: Any
+    lost: int | None
+    """The peer of the `PeerLost` that it received instead of a value."""
+    reads: list[Any] = field(default_factory=list[Any])
+    generator: Tensor | None = None
+    """The state of PyTorch's global generator beforehand, if the step drew from it."""
+
+
+@dataclass(slots=True, eq=False)
+class Effects:
+    """What a step of a task from an earlier round may change."""
+
+    random: Any
+    collectives: dict[Any, int]
+
+
+@dataclass(slots=True, eq=False)
+class Log:
+    """A node at the start of a round, and its steps since then."""
+
+    state: Content
+    surroundings: Surroundings
+    round: int
+    changes: int
+    next_task: int
+    idle: list[int]
+    """The roles that had already begun to wait for their round's first input."""
+    membership: dict[str, Any]
+    optimizer: bytes | None
+    """The state of an optimizer of replicas, which `state` does not hold."""
+    steps: list[Step | Effects] = field(default_factory=list[Step | Effects])
+
+
+declare(Surroundings, "now departed first_round versions samples shared", name="Surroundings")
+declare(Step, "task surroundings value lost reads generator", name="Step")
+declare(Effects, "random collectives", name="Effects")
+declare(
+    Log, "state surroundings round changes next_task idle membership optimizer steps", name="Log"
+)
+
+
+def foreign_loop(simulation: Simulation) -> str | None:
+    """Describe a role that has its own loop, whose local variables cannot be saved, if any."""
+    for task in simulation.scheduler.waiting():
+        if task.is_role and getattr(task.coroutine, "__name__", None) not in _LOOPS:
+            return (
+                f"its role {task.name!r} runs its own loop; implement `step`, `serve` or "
+                "`background` methods, which handle one round per call"
+            )
+    return None
+
+
+class Recorder:
+    """Observes a simulation until every node has a complete log. Create it between two events.
+
+    Fast nodes are captured again at each round. While slower nodes are still missing, they drop
+    their logs after a few rounds instead, so that waiting does not slow the simulation down.
+
+    A task from an earlier round cannot be replayed. A log that begins while one is running
+    records its effects instead, and is complete once the task has been awaited.
+    """
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.logs: dict[int, Log] = {}
+        self.error: str | None = None
+        """Why a node's state cannot be serialized."""
+        self._simulation = simulation
+        self._scheduler = scheduler = simulation.scheduler
+        self._awaited = set(scheduler.nodes)
+        self._older: dict[int, set[int]] = {}
+        """For each incomplete log, the tasks from earlier rounds that have not been awaited."""
+        self._captures = Counter[int]()
+        # With random compute times, the slowest of n workers takes about log n rounds.
+        self._most_captures = 2 * len(scheduler.nodes).bit_length()
+        self._reads: list[Any] | None = None
+        workers = len(simulation.world.workers)
+        self._workers_idle = simulation.method.active_workers(workers) < workers
+        """Whether a worker may wait indefinitely for its next round."""
+        simulation.inputs = self
+        for task in scheduler.waiting():
+            task.coroutine = cast(Any, _Observed(self, task.node, task.id, task.coroutine))
+        for rank, tasks in scheduler.tasks.items():
+            if (tasks[0].node.is_server or self._workers_idle) and all(map(_is_idle, tasks)):
+                self._capture(scheduler.nodes[rank], tasks)
+
+    @property
+    def is_complete(self) -> bool:
+        return len(self.logs) == len(self._scheduler.nodes) and not self._older
+
+    @property
+    def missing(self) -> list[int]:
+        return sorted(self._awaited)
+
+    def close(self) -> None:
+        """Stop observing. Call this between two events."""
+        self._simulation.inputs = None
+        for task in self._scheduler.waiting():
+            task.coroutine = cast(_Observed, task.coroutine).inner
+
+    def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return _Observed(self, node, self._scheduler._next_id[node.rank], coroutine)
+
+    def read(self, source: Callable[..., Any], *arguments: Any) -> Any:
+        value = source(*arguments)
+        if self._reads is not None:
+            self._reads.append(copied(value))
+        return value
+
+    def step(self, task: _Observed, value: Any, error: BaseException | None) -> Any:
+        """Resume a task and return what it awaits next."""
+        node, log = task.node, self.logs.get(task.node.rank)
+        if log is None:
+            task.advance(value, error)
+        elif task.id in self._older.get(node.rank, ()):
+            with self._logging_effects(node, log):
+                task.advance(value, error)
+        else:
+            with self._logging_inputs(task, log, value, error):
+                task.advance(value, error)
+        if task.id == 0 and type(task.request) is NextRound:
+            self._round_starts(node)
+        return task.request
+
+    def forget(self, rank: int) -> None:
+        self._drop(rank)
+        self._arrived(rank)
+
+    @contextmanager
+    def _logging_inputs(
+        self, task: _Observed, log: Log, value: Any, error: BaseException | None
+    ) -> Generator[None]:
+        rank, awaited = task.node.rank, task.request
+        if type(awaited) is Task and awaited.id in (older := self._older.get(rank, set())):
+            older.remove(awaited.id)
+            if error is not None and not isinstance(error, PeerLost):
+                self._drop(rank)
+            elif not older:
+                del self._older[rank]
+                self._arrived(rank)
+        elif type(awaited) in (Task, Finished):
+            value = None  # Replay has the task and its result.
+        lost = error.peer if isinstance(error, PeerLost) else None
+        step = Step(task.id, Surroundings.of(self._simulation, task.node), copied(value), lost)
+        log.steps.append(step)
+        self._reads, generator = step.reads, torch.get_rng_state()
+        try:
+            yield
+        finally:
+            self._reads = None
+            if not generator.equal(torch.get_rng_state()):
+                step.generator = generator
+
+    @contextmanager
+    def _logging_effects(self, node: Node, log: Log) -> Generator[None]:
+        def others() -> tuple[int, ...]:
+            next_task = self._scheduler._next_id[node.rank]
+            return node.changes, node.requests, next_task, method_checksum(node)
+
+        before = others()
+        try:
+            yield
+        finally:
+            log.steps.append(Effects(node.rng.getstate(), dict(node._collectives)))
+            if others() != before:
+                self._drop(node.rank)
+
+    def _round_starts(self, node: Node) -> None:
+        rank, others = node.rank, self._scheduler.tasks[node.rank][1:]
+        log = self.logs.get(rank)
+        may_idle = self._workers_idle and not node.is_server
+        if self._captures[rank] >= self._most_captures and not may_idle:
+            self._drop(rank)
+        elif all(map(_is_idle, others)):
+            self._capture(node, others)
+        elif log is None or node.round - log.round >= MOST_ROUNDS:
+            self._drop(rank)
+            # An elastic worker lists and cancels its tasks, so they must exist in a replay.
+            if node.elastic is None and all(_is_idle(t) for t in others if t.is_role):
+                self._capture(node, others)
+
+    def _capture(self, node: Node, waiting: list[Task]) -> None:
+        rank = node.rank
+        self._drop(rank)
+        try:
+            self.logs[rank] = self._log(node, [task for task in waiting if task.is_role])
+        except Exception as error:  # It would otherwise count as a failure of the role.
+            self.error = str(error) or type(error).__name__
+            return
+        if older := {task.id for task in waiting if not task.is_role}:
+            self._older[rank] = older
+        else:
+            self._captures[rank] += 1
+            self._arrived(rank)
+
+    def _drop(self, rank: int) -> None:
+        self.logs.pop(rank, None)
+        self._older.pop(rank, None)
+
+    def _arrived(self, rank: int) -> None:
+        self._awaited.discard(rank)
+        if not self._awaited:
+            self._awaited = self._scheduler.nodes.keys() - self.logs.keys() | self._older.keys()
+            self._captures.clear()
+            self._most_captures *= 2
+
+    def _log(self, node: Node, idle: list[Task]) -> Log:
+        simulation, elastic = self._simulation, node.elastic
+        optimizer = simulation.optimizer_state(node)
+        return Log(
+            state=capture_round(node, with_optimizer=optimizer is None),
+            surroundings=Surroundings.of(simulation, node),
+            round=node.round,
+            changes=node.changes,
+            next_task=self._scheduler._next_id[node.rank],
+            idle=[task.id for task in idle],
+            membership=fields_of(elastic) if elastic else {},
+            optimizer=optimizer,
+        )
+
+
+def _is_idle(task: Task) -> bool:
+    """Whether a role waits for its round's first input, so that starting the round again works."""
+    return task.is_role and task.fresh and isinstance(task.waiting, Receive | Sleep)
+
+
+class _Observed:
+    """Stands in for a task's coroutine."""
+
+    __slots__ = ("id", "inner", "node", "recorder", "request")
+
+    def __init__(
+        self, recorder: Recorder, node: Node, id: int, inner: Coroutine[Any, Any, Any]
+    ) -> None:
+        self.recorder, self.node, self.id, self.inner = recorder, node, id, inner
+        self.request: Any = None
+
+    def advance(self, value: Any, error: BaseException | None) -> None:
+        self.request = self.inner.send(value) if error is None else self.inner.throw(error)
+
+    def send(self, value: Any) -> Any:
+        return self.recorder.step(self, value, None)
+
+    def throw(self, error: BaseException) -> Any:
+        return self.recorder.step(self, None, error)
+
+    def close(self) -> None:
+        if self.id == 0:
+            self.recorder.forget(self.node.rank)
+        self.inner.close()
+
+
+class Replay:
+    """Rebuilds nodes in a simulation that has not begun.
+
+    Their messages and other effects go to the simulator's state, which is overwritten afterwards.
+    """
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self._reads: list[Any] = []
+
+    def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        return coroutine
+
+    def read(self, source: Callable[..., Any], *arguments: Any) -> Any:
+        return self._reads.pop()
+
+    def rebuild(self, rank: int, log: Log, version: int) -> Node:
+        """Place a node and run its roles to the end of `log`, which has that format version."""
+        simulation = self._simulation
+        scheduler, coordinator = simulation.scheduler, simulation.membership.coordinator
+        node = simulation._place(rank, simulation.world.initial)
+        restore(
+            scheduler, read_state(log.state, simulation.method.messages, node.parameters.device)
+        )
+        log.surroundings.restore(simulation, node)
+        node.changes = log.changes
+        if log.optimizer is not None:
+            simulation.load_optimizer_state(node, log.optimizer)
+        if coordinator is not None:
+            coordinator.attach(node)
+            set_fields(node.elastic, log.membership, version)
+        scheduler.begin(node)
+        scheduler._next_id[rank] = log.next_task
+        simulation.inputs = self
+        for role in list(scheduler.tasks[rank]):
+            for _ in range(2 if role.id in log.idle else 1):
+                role.waiting = role.coroutine.send(None)
+        for step in log.steps:
+            if isinstance(step, Step):
+                self._step(node, step)
+            else:
+                node.rng.setstate(step.random)
+                node._collectives = step.collectives
+        simulation.inputs = None
+        return node
+
+    def _step(self, node: Node, step: Step) -> None:
+        tasks = self._simulation.scheduler.tasks[node.rank]
+        (task,) = (task for task in tasks if task.id == step.task)
+        step.surroundings.restore(self._simulation, node)
+        if step.generator is not None:
+            torch.set_rng_state(step.generator)
+        self._reads = step.reads[::-1]
+        value, error = step.value, None if step.lost is None else PeerLost(step.lost)
+        if type(task.waiting) is Task and task.waiting.outcome is not None:
+            value, error = task.waiting.outcome
+        elif type(task.waiting) is Finished and value is None:
+            value = task.waiting.result
+        try:
+            coroutine = task.coroutine
+            task.waiting = coroutine.send(value) if error is None else coroutine.throw(error)
+            return
+        except StopIteration as stop:
+            task.outcome = (stop.value, None)
+        except Exception as raised:  # A method may catch any error of a task that it awaits.
+            if task.is_role:
+                raise
+            task.outcome = (None, raised)
+        task.waiting = None
+        tasks.remove(task)

@@ -1,0 +1,170 @@
+"""The names under which checkpoints store the simulator's classes, fields and callbacks.
+
+Stored names are part of `SIMULATOR_FORMAT`, and attribute names are not. In a declaration,
+`heap=_heap` stores the attribute `_heap` as "heap", and `now` is short for `now=now`. After
+renaming an attribute, change only the right side. Adding a field requires a new format, and a
+value for older checkpoints. Attributes that follow from the experiment are not stored.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from functools import partial
+from random import Random
+from typing import Any, cast
+
+from torch.utils.weak import WeakTensorKeyDictionary
+
+from ....cluster import Fault
+from ....collectives.elastic import Participant, Quorum, Request, Verdict
+from ....collectives.elastic.links import Links
+from ....collectives.elastic.quorum import _Attempt
+from ....core.suspensions import Gradient
+from ....core.trace import Trace
+from ....runtime.engine.clock import VirtualClock
+from ....runtime.engine.mailbox import Mailbox
+from ....runtime.engine.scheduler import Scheduler
+from ....tensors.parameters import SparseVector
+from ...training.evaluation import Evaluation
+from ..coordinator import Coordinator
+from ..delivery import Link, Post
+from ..membership import Membership
+from ..modelled_collectives import Meetings
+from ..network import UnequalNetwork, UniformNetwork
+from ..simulation import Simulation
+from ..timing.collectives import Operand, TimedMeetings
+from ..timing.costs import Costs, Processor
+from ..timing.messages import TimedPost
+from ..timing.sizes import ModelSizes
+from ..transfer_queues import Queues, Transfer
+
+CLASSES: dict[str, type] = {
+    "deque": deque,
+    "defaultdict": defaultdict,
+    "OrderedDict": OrderedDict,
+    "partial": partial,
+    "range": range,
+    "Request": Request,
+    "Verdict": Verdict,
+}
+"""The classes whose instances a checkpoint may contain, by stored name."""
+FIELDS: dict[type, dict[str, str]] = {}
+CALLBACKS: dict[type, dict[str, str]] = {}
+
+
+def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = None) -> None:
+    """Add a class to the schema. Subclasses inherit its fields and callbacks.
+
+    Args:
+        callbacks: the methods that pending events may call.
+        name: the stored name of a class that loading instantiates.
+    """
+    for table, entries in ((FIELDS, fields), (CALLBACKS, callbacks)):
+        pairs = (entry.split("=") for entry in entries.split())
+        table[cls] = {pair[0]: pair[-1] for pair in pairs}
+    if name is not None:
+        CLASSES[name] = cls
+
+
+def declared(table: Mapping[type, dict[str, str]], cls: type) -> dict[str, str]:
+    """Return the attribute for each stored name of a class, from `FIELDS` or `CALLBACKS`."""
+    return {name: own for base in cls.__mro__ for name, own in table.get(base, {}).items()}
+
+
+def stored_name(name: str, version: int) -> str:
+    """Return the current name of a class, field or callback in a checkpoint of some format."""
+    # Format 1 had the same names with their underscores, and also fields that are now ignored.
+    return name.removeprefix("_") if version == 1 else name
+
+
+def fields_of(instance: object) -> dict[str, Any]:
+    """Return the declared fields of an object, by stored name."""
+    fields: dict[str, Any] = {}
+    for name, attribute in declared(FIELDS, type(instance)).items():
+        value = getattr(instance, attribute)
+        if isinstance(value, WeakTensorKeyDictionary):
+            value = list(cast(Any, value).items())
+        fields[name] = value.getstate() if isinstance(value, Random) else value
+    return fields
+
+
+def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None:
+    """Invert `fields_of`. Raises KeyError if a field is missing."""
+    saved = {stored_name(name, version): value for name, value in saved.items()}
+    for name, attribute in declared(FIELDS, type(instance)).items():
+        current = getattr(instance, attribute, None)
+        if isinstance(current, WeakTensorKeyDictionary | defaultdict):
+            cast(Any, current).clear()
+            cast(Any, current).update(saved[name])
+        elif isinstance(current, Random):
+            current.setstate(saved[name])
+        else:
+            object.__setattr__(instance, attribute, saved[name])
+
+
+# Objects that the resuming simulation already has
+
+declare(
+    Simulation,
+    "steps computed last_gradient stop last_model=_last_model granted=_granted refused=_refused "
+    "wakes=_wakes waiting_since=_waiting_since next_evaluation=_next_evaluation",
+    callbacks="computed=_computed wake=_wake time_is_up=_time_is_up",
+)
+declare(Scheduler, "nodes tasks mailboxes receivers=_receivers next_id=_next_id")
+declare(VirtualClock, "now heap=_heap counter=_counter ties=_ties")
+declare(Trace, "kinds kind_numbers=_kind_numbers")
+declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size")
+declare(
+    Membership,
+    "departed leaving slowed quota lives=_lives requests=_requests",
+    callbacks="befall=_befall recover=_recover notice=_notice",
+)
+declare(
+    Coordinator,
+    "quorum connected=_connected due=_due partitions=_partitions",
+    callbacks="arrive=_arrive deliver=_deliver handle=_handle remove=_remove report=_report "
+    "evict_unreachable=_evict_unreachable",
+)
+declare(Participant, "epoch members joining is_donor=_is_donor drops=_drops")
+declare(
+    Post,
+    "bytes_sent links=_links former=_former worked_on=_worked_on processor_free=_processor_free",
+    callbacks="arrive=_arrive worked=_worked",
+)
+declare(TimedPost, "held=_held", callbacks="release=_release")
+declare(Queues, "waiting=_waiting at=_at wakes=_wakes", callbacks="wake=_wake")
+declare(UniformNetwork, "outgoing_free=_outgoing_free incoming_free=_incoming_free")
+declare(
+    UnequalNetwork,
+    "outgoing_free=_outgoing_free incoming_free=_incoming_free backbone_free=_backbone_free",
+)
+declare(
+    Meetings, "open=_open passing=_passing", callbacks="ended=_ended instant_over=_instant_over"
+)
+declare(TimedMeetings, "operands=_operands buckets=_buckets traffic=_traffic")
+declare(Costs, "processors")
+declare(ModelSizes, "parts=_parts")
+
+# Objects that loading creates
+
+declare(Gradient, "values=_values vector=_vector sparse=_sparse versions loss", name="Gradient")
+declare(SparseVector, "size indices values", name="SparseVector")
+declare(Mailbox, "by_type counts taken", name="Mailbox")
+declare(Link, "queue waiting last broken", name="Link")
+declare(Transfer, "source to message size sent here there link begun sides", name="Transfer")
+declare(
+    Processor,
+    "ready computing start end deferred gradient gradient_version last_step",
+    name="Processor",
+)
+declare(Operand, "nbytes ready backward", name="Operand")
+declare(Fault, "kind rank at factor until", name="Fault")
+declare(
+    Quorum,
+    "workers min_workers members epoch waiting loading expelled dropped diverged "
+    "attempts=_attempts serving=_serving links=_links",
+    name="Quorum",
+)
+declare(_Attempt, "entered done", name="Attempt")
+declare(Links, "broken asked unheard poll", name="Links")

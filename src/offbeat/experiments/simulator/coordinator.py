@@ -1,0 +1,125 @@
+"""The simulated coordinator of a method with `min_workers`."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from ...cluster import Cluster
+from ...collectives.elastic import COORDINATOR, Quorum, Request, Verdict
+from ...collectives.elastic.quorum import PROBE
+from ...core.node import Node
+from ...runtime.engine.clock import VirtualClock, nanoseconds
+from ...runtime.engine.elastic import ElasticWorker
+from ...runtime.engine.scheduler import Scheduler
+from .network import Network
+
+
+class Coordinator:
+    """Carries requests and verdicts between the workers and a `Quorum`.
+
+    The coordinator never fails. It is located next to worker 0, and on the larger side of every
+    partition. Control messages take one link latency and no bandwidth.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        min_workers: int,
+        clock: VirtualClock,
+        scheduler: Scheduler,
+        network: Network,
+    ) -> None:
+        ranks = range(cluster.workers)
+        present = [rank for rank in ranks if not cluster.begins_absent(rank)]
+        self.quorum = Quorum(cluster.workers, min_workers, tuple(present))
+        self._clock, self._scheduler = clock, scheduler
+        self._latency = [network.latency(rank, 0) for rank in ranks]
+        self._latency[0] = min(self._latency[1:], default=0)
+        self._connected: dict[int, Node] = {}
+        """The incarnation of each rank that the coordinator last heard from."""
+        self._due: dict[int, deque[Callable[[], None]]] = {}
+        """Deliveries by arrival time. Sharing one event keeps simultaneous ones in order."""
+        self._partitions: list[tuple[int, int, set[int]]] = []
+        for outage in sorted(cluster.outages, key=lambda outage: outage.at):
+            isolated = set(outage.isolated)
+            minority = min(isolated, set(ranks) - isolated, key=len)
+            self._partitions.append((nanoseconds(outage.at), nanoseconds(outage.until), minority))
+            clock.at(nanoseconds(outage.at), self._evict_unreachable, None)
+
+    def attach(self, node: Node, *, joining: bool = False) -> None:
+        """Connect a worker whose roles have not started."""
+        tell = partial(self._tell, node)
+        node.elastic = ElasticWorker(self._scheduler, node, tell, joining, self.quorum.members)
+
+    def detach(self, rank: int) -> None:
+        """Close the connection of a worker that crashed or left."""
+        self._send(rank, partial(self._remove, rank))
+
+    def is_training(self, node: Node) -> bool:
+        """Return whether a worker is a member and holds the training state."""
+        joining = node.elastic is not None and node.elastic.joining
+        return not joining and node.rank in self.quorum.members
+
+    def _tell(self, node: Node, request: Request) -> None:
+        self._send(node.rank, partial(self._handle, node, request))
+
+    def _handle(self, node: Node, request: Request) -> None:
+        self._connected[node.rank] = node
+        self._reply(self.quorum.handle(node.rank, request))
+        if self._partitions:
+            self._evict_unreachable()
+
+    def _remove(self, rank: int) -> None:
+        self._reply(self.quorum.remove(rank))
+
+    def _reply(self, replies: list[tuple[int, Verdict]]) -> None:
+        for rank, verdict in replies:
+            if verdict.tag == PROBE:
+                self._send(rank, partial(self._report, rank, verdict.epoch))
+            else:
+                self._send(rank, partial(self._deliver, self._connected[rank], verdict))
+
+    def _report(self, rank: int, poll: int) -> None:
+        if (node := self._scheduler.nodes.get(rank)) is not None:
+            self._tell(node, Request("report", epoch=poll, unheard=tuple(sorted(node.departed))))
+
+    def _deliver(self, node: Node, verdict: Verdict) -> None:
+        if self._scheduler.nodes.get(node.rank) is node:
+            self._scheduler.deliver(node.rank, COORDINATOR, verdict)
+            self._scheduler.drain()
+
+    def _send(self, rank: int, delivery: Callable[[], None]) -> None:
+        arrival = self._reachable_at(rank) + self._latency[rank]
+        if arrival not in self._due:
+            self._due[arrival] = deque()
+            self._clock.at(arrival, self._arrive, arrival)
+        self._due[arrival].append(delivery)
+
+    def _arrive(self, arrival: int) -> None:
+        deliveries = self._due[arrival]
+        while deliveries:
+            deliveries.popleft()()
+        del self._due[arrival]
+
+    def _reachable_at(self, rank: int) -> int:
+        when = self._clock.now
+        for start, end, minority in self._partitions:
+            if start <= when < end and rank in minority:
+                when = end
+        return when
+
+    def _evict_unreachable(self, _: None = None) -> None:
+        """Remove partitioned workers that delay a reduction, if the rest can then continue."""
+        quorum, now = self.quorum, self._clock.now
+        cut_off = {r for start, end, side in self._partitions if start <= now < end for r in side}
+        if not cut_off:
+            return
+        evicted = cut_off & quorum.waiting
+        remaining = {*quorum.members, *quorum.waiting} - cut_off
+        has_state = remaining - quorum.waiting - quorum.loading.keys()
+        if quorum.reducing and has_state and len(remaining) >= quorum.min_workers:
+            evicted = cut_off
+        for rank in sorted(evicted):
+            self._remove(rank)

@@ -1,0 +1,59 @@
+"""Lower the default learning rate if training on the user's table diverges with it."""
+
+from __future__ import annotations
+
+import functools
+import math
+from dataclasses import replace
+from typing import Any
+
+from ...problems import CSV
+from ...util.notices import say
+from ..experiment import DEFAULT_SAMPLES, Budget, Experiment
+from .simulation import Simulation
+
+_LOWER_RATES = (0.03, 0.01, 0.003, 0.001, 0.0003, 0.0001)
+_FAILED = 2.0
+"""Training has failed if its loss ends at more than this multiple of the first."""
+
+
+def with_fitted_rate(experiment: Experiment) -> Experiment:
+    """Return an experiment whose learning rate was not chosen, with a lower one if it needs it.
+
+    The rate changes only if the experiment itself was simulated and failed.
+    """
+    if not isinstance(experiment.problem, CSV):
+        return experiment
+    samples = min(experiment.sample_budget or DEFAULT_SAMPLES, DEFAULT_SAMPLES)
+    samples = max(samples, experiment.batch_size * experiment.cluster.workers)
+    budget = Budget(samples=samples, seconds=experiment.budget.seconds)
+    short = replace(experiment, budget=budget, evaluate_every=samples)
+    if _loss_ratio(short) <= _FAILED:
+        return experiment
+    if budget != experiment.budget and _loss_ratio(experiment) <= _FAILED:
+        return experiment
+    given: Any = experiment.optimizer
+    best, lowest = experiment, 1.0
+    for rate in _LOWER_RATES:
+        optimizer = functools.partial(given, lr=rate)
+        if (ratio := _loss_ratio(replace(short, optimizer=optimizer))) < lowest:
+            best, lowest = replace(experiment, optimizer=optimizer), ratio
+        elif best is not experiment:
+            break
+    if isinstance(best.optimizer, functools.partial) and best is not experiment:
+        say(
+            f"using learning rate {best.optimizer.keywords['lr']:g}, since training on this table "
+            "diverges with the default; set optimizer.lr to override it"
+        )
+    return best
+
+
+def _loss_ratio(experiment: Experiment) -> float:
+    """Return the final training loss over the first; 1 for a failure other than divergence."""
+    run = Simulation(replace(experiment, evaluate_train=None)).run()
+    if run.stop == "interrupted":
+        raise KeyboardInterrupt
+    if run.error is not None:
+        return math.inf if run.error.startswith("diverged") else 1.0
+    first, last = run.metrics[0].train_loss, run.metrics[-1].train_loss
+    return last / first if first else 1.0

@@ -1,0 +1,217 @@
+"""Simulated crashes, departures, joins and slowdowns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+from torch import Tensor
+
+from ...cluster import Cluster, Fault
+from ...core.method import ModelLost
+from ...core.node import Node
+from ...core.suspensions import GradientRequest
+from ...core.trace import FAULT_KINDS, Trace
+from ...methods.elastic import min_workers_of
+from ...runtime.engine.clock import VirtualClock, nanoseconds
+from ...runtime.engine.scheduler import Scheduler
+from ...runtime.engine.tasks import Task
+from ...util.errors import Diverged, RunError
+from .coordinator import Coordinator
+from .delivery import Post
+from .modelled_collectives import Meetings
+
+NEVER = 1 << 62
+
+
+class Carrier(Protocol):
+    """What membership asks of the simulation."""
+
+    clock: VirtualClock
+    scheduler: Scheduler
+    trace: Trace
+    post: Post
+    meetings: Meetings
+    on_departure: Callable[[Node], None]
+
+    @property
+    def nodes(self) -> list[Node]: ...
+    def _start_of(self, rank: int) -> Tensor: ...
+    def _place(self, rank: int, start: Tensor) -> Node: ...
+    def cancelled(self, task: Task, request: GradientRequest) -> None: ...
+
+
+class Membership:
+    """Carries out a cluster's faults.
+
+    A node that comes back begins a new life: with the present model, from a round that nobody has
+    begun, and without what its earlier life sent or was sent. Its minibatches and the times of
+    its gradients go on where they were.
+    """
+
+    def __init__(self, simulation: Carrier, cluster: Cluster, quota: int | None) -> None:
+        self.departed: set[int] = set()
+        self.leaving: set[int] = set()
+        """Those who depart at their next round."""
+        self.slowed: dict[int, float] = {}
+        self.quota = dict.fromkeys(range(cluster.workers), NEVER if quota is None else quota)
+        """Number of gradients after which each worker has had its share."""
+        self._whole_quota = quota
+        self._simulation = simulation
+        self._cluster = cluster
+        self._lives: dict[int, int] = {}
+        self._requests: dict[int, int] = {}
+        """Gradients that a departed node had asked for."""
+        self.coordinator: Coordinator | None = None
+        if (minimum := min_workers_of(simulation.scheduler.method)) is not None:
+            self.coordinator = Coordinator(
+                cluster, minimum, simulation.clock, simulation.scheduler, simulation.post.network
+            )
+
+    def is_training(self, node: Node) -> bool:
+        """Return False for a live worker that is waiting to join or has been evicted."""
+        return self.coordinator is None or self.coordinator.is_training(node)
+
+    def require_quorum(self) -> None:
+        """Raise RunError if too few workers remain. Call this when no events are left."""
+        if self.coordinator is None:
+            return
+        quorum = self.coordinator.quorum
+        if quorum.diverged:
+            raise Diverged(quorum.shortfall())
+        if quorum.lost:
+            raise RunError(f"{quorum.shortfall()}; keep at least one running in cluster.faults")
+        if quorum.blocked:
+            raise RunError(
+                f"{quorum.shortfall()} and no more will join; lower min_workers or add a join to "
+                "cluster.faults"
+            )
+
+    def begin(self) -> None:
+        """Plan the faults, and let nobody wait for those who are yet to come."""
+        clock, cluster = self._simulation.clock, self._cluster
+        absent = sorted(filter(cluster.begins_absent, {fault.rank for fault in cluster.faults}))
+        for node in self._simulation.scheduler.nodes.values():
+            if self.coordinator is None:
+                node.first_round.update(dict.fromkeys(absent, NEVER))
+            else:
+                self.coordinator.attach(node)
+        for fault in cluster.faults:
+            clock.at(nanoseconds(fault.at), self._befall, fault)
+            if fault.kind == "slow" and fault.until < float("inf"):
+                clock.at(nanoseconds(fault.until), self._recover, fault.rank)
+
+    def _befall(self, fault: Fault) -> None:
+        self._note(fault.rank, fault.kind, fault.factor)
+        if fault.kind == "crash":
+            self.depart(fault.rank, crashed=True)
+        elif fault.kind == "leave":
+            self.leaving.add(fault.rank)
+            node = self._simulation.scheduler.nodes.get(fault.rank)
+            if node is not None and not self.is_training(node):
+                self.depart(fault.rank, crashed=False)  # It has no round to finish.
+        elif fault.kind == "slow":
+            self.slowed[fault.rank] = fault.factor
+        else:
+            self._join(fault.rank)
+        self._simulation.scheduler.drain()
+
+    def _recover(self, rank: int) -> None:
+        self.slowed.pop(rank, None)
+        self._note(rank, "slow", 1.0)
+
+    def _note(self, rank: int, kind: str, factor: float) -> None:
+        row = (rank, self._simulation.clock.now, FAULT_KINDS.index(kind), factor)
+        self._simulation.trace.rows["faults"].append(row)
+
+    def depart(self, rank: int, *, crashed: bool) -> None:
+        """Take a node out, at once; the others notice when the network lets them."""
+        simulation = self._simulation
+        scheduler, post = simulation.scheduler, simulation.post
+        node = scheduler.nodes.get(rank)
+        if node is None:
+            return
+        self.departed.add(rank)
+        self.leaving.discard(rank)
+        simulation.on_departure(node)
+        self._requests[rank] = node.requests
+        for task in scheduler.tasks[rank]:
+            if isinstance(task.waiting, GradientRequest):
+                simulation.cancelled(task, task.waiting)
+        post.lost += [(source, rank, message) for source, message in scheduler.remove(rank)]
+        post.cut(rank, crashed=crashed)
+        life = self._lives.get(rank, 0)
+        for other in list(scheduler.nodes):
+            noticed = post.noticed_at(rank, other, crashed=crashed)
+            simulation.clock.at(noticed, self._notice, (other, rank, life))
+        simulation.meetings.lose(rank)
+        if self.coordinator is not None:
+            self.coordinator.detach(rank)
+
+    def _notice(self, who: tuple[int, int, int]) -> None:
+        other, rank, life = who
+        simulation = self._simulation
+        if self._lives.get(rank, 0) != life:
+            return  # It is back; the others learnt of its departure with its return.
+        again = simulation.post.owed(rank, other)
+        if again is not None:
+            simulation.clock.at(again, self._notice, who)
+            return
+        simulation.scheduler.lose(other, rank)
+        simulation.scheduler.drain()
+
+    def _reconnect(self, rank: int) -> None:
+        """End what is left of a returning worker's previous connections."""
+        simulation = self._simulation
+        if rank in self.departed:
+            self._lives[rank] = self._lives.get(rank, 0) + 1
+            for other in simulation.scheduler.nodes:
+                simulation.scheduler.lose(other, rank)
+            simulation.post.renew(rank)
+
+    def _join_elastic(self, rank: int, coordinator: Coordinator) -> None:
+        """Start a worker that gets its state from a peer, over the network."""
+        simulation = self._simulation
+        self._reconnect(rank)
+        self.departed.discard(rank)
+        for other in simulation.scheduler.nodes.values():
+            other.departed.discard(rank)
+        node = simulation._place(rank, simulation._start_of(rank))
+        coordinator.attach(node, joining=True)
+        simulation.scheduler.begin(node)
+
+    def _join(self, rank: int) -> None:
+        """Let a worker in: with the present model, from a round that nobody has begun."""
+        simulation = self._simulation
+        if rank in simulation.scheduler.nodes:
+            self.leaving.discard(rank)  # It is asked back before it has left.
+            return
+        if self.coordinator is not None:
+            self._join_elastic(rank, self.coordinator)
+            return
+        nodes = simulation.nodes
+        try:
+            start = simulation.scheduler.method.model(nodes)
+        except ModelLost:
+            return
+        self._reconnect(rank)
+        workers = [node for node in nodes if not node.is_server]
+        servers = [node for node in nodes if node.is_server]
+        first = 1 + max((other.round for other in workers), default=-1)
+        node = simulation._place(rank, start)
+        node.round = first
+        node.requests = self._requests.get(rank, 0)
+        node.samples = max((other.samples for other in workers), default=0)
+        node.departed |= self.departed
+        node.first_round.update(nodes[0].first_round)
+        if servers:
+            node.versions = [server.version for server in servers]
+        elif workers:
+            node.versions = list(max((other.versions for other in workers), key=min))
+        if self._whole_quota is not None:
+            self.quota[rank] = node.requests + self._whole_quota - first
+        for other in [*nodes, node]:
+            other.first_round[rank] = first
+            other.departed.discard(rank)
+        self.departed.discard(rank)
+        simulation.scheduler.begin(node)

@@ -1,0 +1,588 @@
+"""Deterministic simulation of all nodes in one process, in virtual time."""
+
+from __future__ import annotations
+
+import gc
+from array import array
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import contextmanager
+from typing import Any, Protocol, TypeAlias, TypeVar
+from weakref import WeakSet
+
+import torch
+from torch import Tensor
+
+from ...collectives import ALGORITHMS
+from ...core.method import ModelLost
+from ...core.node import Node
+from ...core.suspensions import Gradient, GradientRequest, Group, Meet, PeerLost, Receive
+from ...core.trace import Rows, Trace
+from ...runtime.engine.causes import Cause
+from ...runtime.engine.clock import SECOND, VirtualClock, nanoseconds
+from ...runtime.engine.executor import Executor
+from ...runtime.engine.in_flight import with_in_flight
+from ...runtime.engine.scheduler import Scheduler
+from ...runtime.engine.tasks import Task
+from ...system.garbage import collecting_every
+from ...tensors.parameters import Dense, joined
+from ...tensors.vectors import LARGE
+from ...util.errors import RunError
+from ..experiment import Experiment
+from ..runs import Metrics, Run
+from ..training.determinism import reproducible
+from ..training.divergence import divergence, require_finite, risen_loss
+from ..training.shared_parameters import CommonParameters
+from ..training.world import Progress, World
+from .delivery import Post
+from .footprint import explaining_exhaustion, require_memory
+from .gradients import Gradients
+from .membership import Membership
+from .modelled_collectives import Meetings
+from .timing.collectives import TimedMeetings
+from .timing.costs import Costs
+from .timing.messages import TimedPost
+from .timing.sizes import ModelSizes
+
+MOST_WAKES = 100_000
+"""Sleeps without a gradient in between before a run counts as endless."""
+OBJECTS_PER_WORKER = 100
+MOST_PREBUILT = 1024
+"""Above this many workers, those that begin idle are built when their first message arrives."""
+LARGE_BYTES = 64 << 20
+"""The size of all workers' parameters from which a garbage collection is worth its time."""
+_LARGE_WORLDS = WeakSet[World]()
+
+T = TypeVar("T")
+Series: TypeAlias = "Rows | list[Metrics] | array[float]"
+
+
+class Inputs(Protocol):
+    """Records or replays what nodes receive; see `checkpoints`."""
+
+    def watched(
+        self, node: Node, coroutine: Coroutine[Any, Any, Any]
+    ) -> Coroutine[Any, Any, Any]: ...
+    def read(self, source: Callable[..., Any], *arguments: Any) -> Any: ...
+
+
+class Deadlock(RunError):
+    """Every role waits, and nothing is on its way."""
+
+
+class Simulation(Executor):
+    """One experiment under virtual time; `run()` carries it out.
+
+    `progress` is called at each evaluation.
+    """
+
+    needs_causes = False
+    replicas = 1
+    """The number of copies of the model in each node's vectors."""
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        progress: Progress | None = None,
+        initial: Callable[[int], Tensor] | None = None,
+    ) -> None:
+        self.experiment = experiment
+        if _LARGE_WORLDS:
+            gc.collect()  # Earlier simulations hold their tensors in reference cycles.
+        self.world = World(experiment)
+        self._on_demand = initial is None and self._builds_on_demand()
+        require_memory(self.world, self.replicas, on_demand=self._on_demand)
+        if self.world.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
+            _LARGE_WORLDS.add(self.world)
+        self._is_large = self.world.initial.nbytes >= LARGE
+        self.method = experiment.method
+        self.scheduler = Scheduler(self, self.method)
+        self.trace = Trace()
+        cluster = experiment.cluster
+        self.clock = VirtualClock(experiment.seed)
+        self.metrics: list[Metrics] = []
+        self._last_model: Tensor | None = self.world.initial
+        """The model (d,) that was evaluated last, unless it was dropped to save memory."""
+        self.steps = 0
+        self.computed = 0
+        self.last_gradient = 0
+        self.stop: str | None = None
+        self.on_departure: Callable[[Node], None] = _ignore
+        self.inputs: Inputs | None = None
+        self._progress = progress
+        self._initial = initial
+        self._granted = 0
+        self._refused: set[int] = set()
+        self._wakes = 0
+        self._allowed = experiment.gradients
+        self._waiting_since: dict[int, int] = {}
+        self._all_reduce = ALGORITHMS[cluster.all_reduce]
+        # A price holds for lines that are all alike.
+        self._priced = cluster.collectives == "priced" and cluster.uniform
+        self.costs = self._make_costs() if cluster.timed else None
+        self.post, self.meetings = self._connect()
+        self.post.build = self._build if self._on_demand else None
+        self.membership = Membership(self, cluster, experiment.quota)
+        if self.membership.coordinator is not None:
+            self._allowed = float("inf")  # The quota applies; a rejoining worker may repeat steps.
+        self._interval = experiment.evaluation_interval
+        self._next_evaluation = self._interval
+        self.gradients = Gradients(self.world)
+        if self._is_large:
+            del self.world.module
+        nodes = 0 if self._on_demand else cluster.workers + len(self.world.servers)
+        # The parameters of all nodes live in one matrix, of one row if all share them.
+        rows = 1 if self.method.shares_parameters else nodes
+        self.matrix = self.world.initial.new_empty(rows, self.world.layout.size)
+        self._shared = CommonParameters(self.matrix[0]) if self.method.shares_parameters else None
+
+    def _builds_on_demand(self) -> bool:
+        """Faults rule it out, because every node is told of a departure."""
+        cluster, method = self.experiment.cluster, self.experiment.method
+        if cluster.faults or self.replicas > 1 or method.shares_parameters:
+            return False
+        return cluster.workers > max(MOST_PREBUILT, method.active_workers(cluster.workers))
+
+    def _make_costs(self) -> Costs:
+        cluster, world = self.experiment.cluster, self.world
+        model = ModelSizes(cluster, world.layout, world.initial.dtype, self.replicas)
+        model.partition([layout.size * self.replicas for layout in world.server_layouts])
+        return Costs(cluster, model, self.clock, self.trace)
+
+    def _connect(self) -> tuple[Post, Meetings]:
+        cluster, world = self.experiment.cluster, self.world
+        engine = self.clock, self.scheduler, self.trace
+        if self.costs is None:
+            post = Post(cluster, *engine, world.hosts, world.servers)
+            return post, Meetings(self._all_reduce, *engine, post)
+        post = TimedPost(self.costs, cluster, *engine, world.hosts, world.servers)
+        return post, TimedMeetings(cluster, self.costs, self._all_reduce, *engine, post)
+
+    @property
+    def nodes(self) -> list[Node]:
+        """The live nodes, except workers that are waiting to join."""
+        return list(filter(self.membership.is_training, self.scheduler.nodes.values()))
+
+    @property
+    def in_flight(self) -> list[tuple[int, int, Any]]:
+        """Messages under way or unread: (source, to, message)."""
+        unread = [
+            (source, to, message)
+            for to, mailbox in self.scheduler.mailboxes.items()
+            for source, message in mailbox.unread()
+        ]
+        return self.post.under_way + unread
+
+    @property
+    def lost_messages(self) -> list[tuple[int, int, Any]]:
+        """What will never be read: (source, to, message)."""
+        return self.post.lost
+
+    @property
+    def departed(self) -> set[int]:
+        return self.membership.departed
+
+    @property
+    def bytes_sent(self) -> int:
+        return self.post.bytes_sent
+
+    # What checkpoints save
+
+    def parts(self) -> dict[str, object]:
+        """Return the objects that hold the simulator's state, by their names in checkpoints."""
+        post, costs, coordinator = self.post, self.costs, self.membership.coordinator
+        parts = {"simulation": self, "scheduler": self.scheduler, "clock": self.clock}
+        parts |= {"trace": self.trace, "membership": self.membership, "meetings": self.meetings}
+        parts |= {"post": post, "queues": post._queues, "network": post.network}
+        timing = {} if costs is None else {"costs": costs, "sizes": costs.model}
+        return {**parts, **timing, **({"coordinator": coordinator} if coordinator else {})}
+
+    def series(self) -> dict[str, Series]:
+        """Return the records that are only appended to, by name."""
+        return {**self.trace.rows, "metrics": self.metrics}
+
+    @property
+    def evaluation(self) -> object:
+        """The object that computes metrics."""
+        return self.world._evaluation
+
+    def shared_state(self) -> Any:
+        """Return a copy of the state that all nodes access directly."""
+        return self._shared and (self._shared.vector.clone(), self._shared.version)
+
+    def load_shared_state(self, state: Any) -> None:
+        if self._shared is not None:
+            self._shared.vector.copy_(state[0])
+            self._shared.version = state[1]
+
+    def optimizer_state(self, node: Node) -> bytes | None:
+        """Serialize a node's optimizer if it is of a kind that node states cannot hold."""
+        return None
+
+    def load_optimizer_state(self, node: Node, state: bytes) -> None:
+        raise NotImplementedError
+
+    # The run
+
+    def run(self, drive: Callable[[Simulation], None] | None = None) -> Run:
+        """Run the experiment. A failed run keeps its partial results and has the reason.
+
+        Args:
+            drive: called instead of `begin`, and may also `step`; see `Checkpointing.drive`.
+        """
+        with self._configured(), explaining_exhaustion():
+            return self._result(self._carry_out(drive))
+
+    @contextmanager
+    def _configured(self) -> Generator[None]:
+        threads, generator = torch.get_num_threads(), torch.get_rng_state()
+        torch.set_num_threads(self.experiment.threads)
+        try:
+            with reproducible(self.experiment.device), collecting_every(self._live_objects):
+                yield
+        finally:
+            torch.set_num_threads(threads)
+            torch.set_rng_state(generator)
+
+    @property
+    def _live_objects(self) -> int:
+        """Collecting more often than this would mostly rescan the workers' pending requests."""
+        return OBJECTS_PER_WORKER * self.experiment.cluster.workers
+
+    def _carry_out(self, drive: Callable[[Simulation], None] | None) -> str | None:
+        """Let everything happen; what went wrong, if anything."""
+        try:
+            with explaining_exhaustion():
+                if drive is None:
+                    self.begin()
+                else:
+                    drive(self)
+                while self.step():
+                    pass
+            self._require_progress()
+        except RunError as failure:
+            self.stop = "error"
+            return str(failure)
+        except KeyboardInterrupt:
+            self.stop = "interrupted"
+        except BaseException:
+            self.scheduler.close()
+            raise
+        finally:
+            self.gradients.close()
+        return None
+
+    def begin(self) -> None:
+        """Place the nodes and start their roles."""
+        cluster = self.experiment.cluster
+        for rank in [*(() if self._on_demand else self.world.workers), *self.world.servers]:
+            if not cluster.begins_absent(rank):
+                self._place(rank, self._start_of(rank))
+        self.membership.begin()
+        if self.experiment.budget.seconds is not None:
+            self.clock.at(nanoseconds(self.experiment.budget.seconds), self._time_is_up, None)
+        for node in self.nodes:
+            self.scheduler.begin(node)
+        self._evaluate()
+        self.scheduler.drain()
+
+    def step(self) -> bool:
+        """Carry out the next event; False when nothing is left to happen."""
+        if self.stop in ("error", "interrupted"):
+            return False
+        return self.clock.advance()
+
+    def _start_of(self, rank: int) -> Tensor:
+        return self.world.initial if self._initial is None else self._initial(rank)
+
+    def _place(self, rank: int, start: Tensor) -> Node:
+        if self._shared is not None:
+            self._shared.vector.copy_(start)  # What a late worker starts from is that vector.
+            node = self.world.node(rank, self, start, shared=self._shared)
+        elif self._on_demand:
+            node = self.world.node(rank, self, start)
+        else:
+            size = self.world.layout.size
+            if rank in self.world.servers:
+                size = self.world.server_layouts[rank - self.world.servers.start].size
+            node = self.world.node(rank, self, start, storage=self.matrix[rank, :size])
+        self.scheduler.add(node)
+        return node
+
+    def _build(self, rank: int) -> None:
+        """Start a worker as if it had been waiting since the run began."""
+        self.scheduler.begin(self._place(rank, self.world.initial))
+        stop, self.stop = self.stop, None
+        self.scheduler.drain()
+        self.stop, self._waiting_since[rank] = stop, 0
+
+    def _require_progress(self) -> None:
+        """Nothing is left to happen: fine if the budget is spent, else a deadlock."""
+        if self.stop is not None:
+            return
+        if not self._refused:
+            self.membership.require_quorum()
+        waiting = [t for t in self.scheduler.waiting() if self.membership.is_training(t.node)]
+        asking = [task for task in waiting if isinstance(task.waiting, GradientRequest)]
+        if asking or self._spent():
+            # Each worker of a synchronous method has its share, and none needs another any more.
+            stuck = [task for task in waiting if task.id == 0 and not task.node.is_server]
+            if self.method.synchronous and len(stuck) > len(asking):
+                self.membership.require_quorum()
+                raise Deadlock(self._deadlock(waiting))
+            self.stop = "samples"
+            return
+        if not waiting:
+            self.stop = "finished"
+            return
+        raise Deadlock(self._deadlock(waiting))
+
+    def _deadlock(self, waiting: list[Task]) -> str:
+        waits = "; ".join(task.describe() for task in waiting[:8])
+        more = "" if len(waiting) <= 8 else f"; and {len(waiting) - 8} more"
+        since = max(self._waiting_since.values(), default=self.clock.now)
+        return (
+            f"deadlock at {since / SECOND:.6g} s: all roles are blocked and no message is in "
+            f"flight: {waits}{more}"
+        )
+
+    def _live_workers(self) -> list[int]:
+        return [rank for rank in self.scheduler.nodes if rank in self.world.workers]
+
+    def _spent(self) -> bool:
+        return self._granted >= self._allowed
+
+    def _result(self, error: str | None) -> Run:
+        self._evaluate(self._last_change, final=True)
+        if error is None and (error := divergence(self.metrics)) is not None:
+            self.stop = "error"
+        self.scheduler.close()
+        return self._recorded(error)
+
+    def _recorded(self, error: str | None) -> Run:
+        """Return the run up to the last evaluation."""
+        model = self.method.model(self.nodes) if self._last_model is None else self._last_model
+        buffers = self.world.buffers(model)
+        return Run(
+            experiment=self.experiment,
+            mode="simulated",
+            metrics=self.metrics,
+            trace=self.trace,
+            vector=model.clone(),
+            layout=self.world.layout,
+            buffers=buffers,
+            seconds=self.last_gradient / SECOND,
+            stop=self.stop or "finished",
+            error=error,
+            notes=[*self._notes(), *risen_loss(self.metrics)],
+            resolved={"evaluator": self.gradients.evaluator},
+            fused_conv=self.world.fused_conv,
+        )
+
+    def _notes(self) -> list[str]:
+        departed = sorted(self.departed)
+        notes = [f"node {rank} departed; the remaining nodes continued" for rank in departed]
+        if self.membership.coordinator is not None:
+            notes += self.membership.coordinator.quorum.notes()
+        delay = self.experiment.delay
+        # A worker ends with one request for a gradient that the budget does not grant.
+        steps = max((max(node.versions[0], node.requests - 1) for node in self.nodes), default=0)
+        if 0 < steps <= delay and not self.experiment.delay_std:
+            notes.append(
+                f"no gradient was applied: the delay is {delay:,} steps, but no optimizer took "
+                f"more than {steps:,}; lower the delay or raise the budget"
+            )
+        end = self.last_gradient / SECOND
+        if late := [fault for fault in self.experiment.cluster.faults if fault.at > end > 0]:
+            notes.append(
+                f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
+                f"ended at {end:.3g} s; schedule it earlier or raise the budget"
+            )
+        return self.world.notes + notes
+
+    @property
+    def _batch(self) -> int:
+        return self.world.batch_size
+
+    @property
+    def _last_change(self) -> int:
+        """When a gradient was computed or applied last, or a message arrived."""
+        step, message = self.trace.rows["steps"].last, self.trace.rows["messages"].last
+        return max(
+            self.last_gradient,
+            int(step[1]) if step is not None else 0,
+            int(message[6]) if message is not None else 0,
+        )
+
+    def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+        nodes = with_in_flight(self.method, self.nodes, self.in_flight) if final else self.nodes
+        seconds = (self.clock.now if now is None else now) / SECOND
+        samples = self.computed * self._batch
+        unbuilt = len(self.post.hosts) - len(nodes) if self._on_demand else 0
+        try:
+            row, self._last_model = self.world.measure(
+                nodes, seconds, samples, self.steps, self.bytes_sent, unbuilt
+            )
+        except ModelLost:
+            return
+        cluster = self.experiment.cluster
+        if self._is_large and not (final or cluster.faults or cluster.outages):
+            self._last_model = None  # No node can be lost, so there will be a newer one.
+        if self.metrics and _judged(self.metrics[-1]) == _judged(row):
+            return
+        self.metrics.append(row)
+        self._next_evaluation = samples + self._interval
+        if self._progress is not None:
+            self._progress(row)
+        if target := self.experiment.budget.target_reached(row):
+            self._end(target)
+
+    def _time_is_up(self, _: None) -> None:
+        if self.clock.idle:
+            # Everything had come to rest before.
+            self._require_progress()
+        self._end("seconds")
+
+    def _end(self, why: str) -> None:
+        if self.stop is None:
+            self.stop = why
+
+    # What nodes ask
+
+    def now(self, node: Node) -> float:
+        self.scheduler.acted()
+        return self.clock.now / SECOND
+
+    def read(self, source: Callable[..., T], *arguments: Any) -> T:
+        """Pass a role a value from outside its node. A resumed run replays the value."""
+        self.scheduler.acted()
+        return source(*arguments) if self.inputs is None else self.inputs.read(source, *arguments)
+
+    def start(self, node: Node, name: str, coroutine: Coroutine[Any, Any, Any]) -> Task:
+        return self.scheduler.start(node, name, coroutine)
+
+    def poll(self, node: Node, wanted: Receive[Any]) -> tuple[int, Any] | None:
+        found = self.read(self.scheduler.poll, node, wanted)
+        return None if found is None else (found[0], found[1])
+
+    def stepped(self, node: Node, staleness: int, mixes: int) -> None:
+        self.steps += 1
+        if self.costs is not None:
+            self.costs.stepped(node)
+        self.trace.rows["steps"].append(
+            (node.rank, self.clock.now, node.versions[0], staleness, mixes)
+        )
+
+    def send(self, node: Node, to: int, message: Any) -> None:
+        self.post.send(node.rank, to, message)
+
+    def all_reduce(
+        self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
+    ) -> Awaitable[Tensor]:
+        own = joined(values).detach()
+        if not self._is_stable(node):
+            own = own.clone()
+        if isinstance(self.meetings, TimedMeetings):
+            operand = self.read(self.meetings.operand, node, values, own, tag)
+            return self.meetings.enter(operand, Meet(own, group, tag))
+        if self._priced:
+            return self.meetings.reduce(node, Meet(own, group, tag))
+        return self._all_reduce.run(node, own, group, tag)
+
+    def _is_stable(self, node: Node) -> bool:
+        """Whether a node's vectors are large and cannot change while its only task waits."""
+        return self._is_large and node.shared is None and len(self.scheduler.tasks[node.rank]) == 1
+
+    # What the scheduler leaves to the runtime
+
+    def request_gradient(self, task: Task, request: GradientRequest) -> None:
+        rank = task.node.rank
+        if self.stop is not None or self._spent() or request.step >= self.membership.quota[rank]:
+            self._refused.add(rank)
+            return
+        self._wakes = 0
+        number, now = self._granted, self.clock.now
+        self._granted += 1
+        if self.costs is not None:
+            now = self.costs.begin_gradient(rank)
+        seconds = self.gradients.ask(rank, request, is_stable=self._is_stable(task.node))
+        seconds *= self.membership.slowed.get(rank, 1.0)
+        self.clock.at(now + nanoseconds(seconds), self._computed, (task, request, number, now))
+
+    def cancelled(self, task: Task, request: GradientRequest) -> None:
+        self.gradients.drop(request)
+        if self.costs is not None:
+            self.costs.end_gradient(task.node.rank, None)
+
+    def sleep(self, task: Task, seconds: float) -> None:
+        self.clock.at(self.clock.now + nanoseconds(seconds), self._wake, task)
+
+    def next_round(self, task: Task) -> bool:
+        rank = task.node.rank
+        if rank in self.membership.leaving:
+            self.membership.depart(rank, crashed=False)
+            return False
+        return self.stop is None
+
+    def meet(self, task: Task, meet: Meet) -> None:
+        gone = [rank for rank in self.departed if rank in meet.group]
+        if gone:
+            self.scheduler.resume(task, error=PeerLost(gone[0]))
+        else:
+            self.meetings.meet(task, meet)
+
+    def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        return coroutine if self.inputs is None else self.inputs.watched(node, coroutine)
+
+    def waited(self, task: Task) -> None:
+        self._waiting_since[task.node.rank] = self.clock.now
+
+    def resumed(self, task: Task, cause: Cause | None) -> None:
+        if task.id == 0:
+            rank = task.node.rank
+            since = self._waiting_since.pop(rank, None)
+            if since is not None and since < self.clock.now:
+                self.trace.rows["waits"].append((rank, since, self.clock.now))
+
+    # Events
+
+    def _wake(self, task: Task) -> None:
+        all_refused = self._refused and self._refused.issuperset(self._live_workers())
+        if self.stop is not None or all_refused:
+            return  # No worker may go on, so nothing is left to wake for.
+        self._wakes += 1
+        if self._wakes > MOST_WAKES:
+            raise RunError(
+                f"{type(self.method).__name__} has slept {MOST_WAKES:,} times without requesting "
+                "a gradient, so the sample budget will never be reached; set budget.seconds"
+            )
+        self.scheduler.resume(task)
+        self.scheduler.drain()
+
+    def _computed(self, asked: tuple[Task, GradientRequest, int, int]) -> None:
+        task, request, number, began = asked
+        if task.waiting is not request or self.stop == "seconds":
+            return
+        if self.computed * self._batch >= self._next_evaluation:
+            # Not before: what is made of the last gradients may take messages and others' steps.
+            self._evaluate(self._last_change)
+        now, rank = self.clock.now, task.node.rank
+        job = self.gradients.take(request)
+        if task.node.elastic is None:  # Otherwise the worker checks its contributions.
+            require_finite(job, rank, request.step, now / SECOND)
+        self.computed += 1
+        self.last_gradient = now
+        self.trace.rows["gradients"].append((rank, began, now, job.loss))
+        task.node.catch_up(number)
+        gradient = Gradient(self.world.gradient_of(job), request.versions, job.loss)
+        if self.costs is not None:
+            self.costs.end_gradient(rank, gradient)
+        self.scheduler.resume(task, gradient)
+        self.scheduler.drain()
+
+
+def _judged(row: Metrics) -> tuple[float, ...]:
+    return row.samples, row.steps, row.bytes, row.loss, row.consensus
+
+
+def _ignore(node: Node) -> None:
+    pass

@@ -1,0 +1,394 @@
+"""The on-disk checkpoint format.
+
+    DIR/checkpoints/<samples>/node-<rank>.safetensors   node state, as written by `capture`
+                              experiment.yaml           usable with --config
+                              checkpoint.json           metadata and checksums; written last
+
+A simulation adds two files to each checkpoint, and `DIR/checkpoints/history`.
+
+A checkpoint is renamed into place once it is complete and synced. The latest two are kept.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import math
+import shutil
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import yaml
+
+from ...core.method import Method
+from ...runtime.engine.status import Status
+from ...textio import yaml12
+from ...util.files import Content, crc32, put_back, write_directory
+from ...util.labels import optimizer_class
+from ..config_diff import (
+    differing,
+    differing_beyond_addresses,
+    settings,
+    shown,
+    within,
+)
+from ..experiment import Experiment
+from ..runs import Metrics, versions
+from ..serialization import to_config
+
+FORMAT = 2
+SIMULATOR_FORMAT = 2
+"""The version of the files that only simulations have. Earlier versions can be read."""
+HISTORY = "history"
+KEPT = 2
+"""The number of checkpoints kept, so that there is a fallback if the latest is corrupt."""
+_FIXED = (
+    *("method", "problem", "optimizer", "partition", "seed", "device", "cluster.workers"),
+    *("full_batch", "delay", "delay_std", "data_version", "clip_norm", "clip_mean"),
+)
+"""Settings that must not change on resume. Others, such as the budget, may."""
+
+_STORED_FIELDS = ("samples", "seconds", "tickets", "steps", "bytes", "nodes", "every", "versions")
+"""The fields of `Checkpoint` that are stored unchanged in checkpoint.json."""
+
+_PARSE_ERRORS = (KeyError, TypeError, ValueError, AttributeError, RecursionError)
+"""The exceptions that parsing malformed JSON or YAML may raise."""
+
+_States = dict[int, bytes]
+
+
+class CheckpointError(ValueError):
+    """A checkpoint cannot be written, read or resumed."""
+
+
+class Extent(NamedTuple):
+    """The part of an append-only file that belongs to a checkpoint."""
+
+    bytes: int
+    crc32: int
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Checkpoint:
+    """The state of a run with every worker between two rounds.
+
+    Args:
+        experiment: The experiment's configuration, as stored in YAML.
+        samples: Samples processed so far by all workers. Also the name of the directory.
+        seconds: The time since the run began, excluding downtime before a resume.
+        tickets: Budget tokens used, which is the number of gradients computed by all workers.
+        steps: Gradients applied so far, by all nodes.
+        bytes: Bytes sent so far.
+        metrics: The evaluations so far.
+        nodes: The ranks of the live nodes.
+        every: The run's checkpoint interval in seconds, or None if checkpointing is off.
+        versions: The package versions and architecture, which affect numerical results.
+        path: The checkpoint's directory, or None if it is only in memory.
+        states: Node states, by rank, that override those in the directory.
+        history: The part of a simulation's history file that holds all but its last evaluation.
+            None for a real run.
+        inputs: Checksums of a simulation's files, code and data.
+        simulator_format: The version of a simulation's own files.
+    """
+
+    experiment: dict[str, Any]
+    samples: int
+    seconds: float
+    tickets: int
+    steps: int
+    bytes: int
+    metrics: tuple[Metrics, ...]
+    nodes: tuple[int, ...]
+    every: float | None = None
+    versions: dict[str, str] = field(default_factory=versions)
+    path: Path | None = None
+    states: Mapping[int, bytes] = field(default_factory=_States)
+    history: Extent | None = None
+    inputs: Mapping[str, int] = field(default_factory=dict[str, int])
+    simulator_format: int = SIMULATOR_FORMAT
+
+    def node(self, rank: int) -> bytes:
+        """Return the serialized state of a node, for `Host.add`.
+
+        Raises:
+            CheckpointError: If the node is not in the checkpoint, or its file is corrupt.
+        """
+        if rank in self.states:
+            return self.states[rank]
+        if self.path is None or rank not in self.nodes:
+            raise CheckpointError(f"the checkpoint {self.path} has no node {rank}")
+        return self.file(_node_file(rank))
+
+    def file(self, name: str) -> bytes:
+        """Read one of the checkpoint's files, or raise CheckpointError if it is damaged."""
+        assert self.path is not None
+        return _read_verified(self.path, self._summary, name)
+
+    @cached_property
+    def _summary(self) -> dict[str, Any]:
+        assert self.path is not None
+        return _read_summary(self.path)
+
+    def require_same(self, experiment: Experiment) -> None:
+        """Check that settings such as the method, problem and number of workers are unchanged.
+
+        A simulation must keep all of its settings.
+
+        Raises:
+            CheckpointError: If a setting differs. The message names it and both values.
+        """
+        fixed = _FIXED if self.history is None else None
+        require_same(self.experiment, experiment, "checkpoint", self.path, fixed)
+
+
+def require_same(
+    saved: Mapping[str, Any],
+    experiment: Experiment,
+    kind: str,
+    path: Path | None,
+    fixed: Sequence[str] | None = None,
+) -> None:
+    """Raise CheckpointError if the `fixed` settings, by default all, differ from those saved."""
+    # An omitted optimizer setting has its default value.
+    parameters = inspect.signature(optimizer_class(experiment.optimizer)).parameters
+    defaults = {f"optimizer.{name}": to_config(p.default) for name, p in parameters.items()}
+    theirs = defaults | settings(saved)
+    ours = defaults | settings(to_config(experiment))
+    for name in (differing if fixed else differing_beyond_addresses)(theirs, ours):
+        if fixed is None or any(within(name, field) for field in fixed):
+            raise CheckpointError(
+                f"the {kind} {path} is from a different experiment: {name} is "
+                f"{shown(theirs, name)} in the {kind} and {shown(ours, name)} in this run"
+            )
+
+
+def next_pause(statuses: Sequence[Status], method: Method) -> int | dict[int, int] | None:
+    """Choose the next pause point, once the run is quiescent after `Host.pause`.
+
+    Args:
+        statuses: The status of every host, reported after the pause request (see `pausing`).
+
+    Returns:
+        None if the nodes can be captured: each worker is paused or was refused a gradient by the
+        budget. Otherwise, some workers are waiting for peers that paused at an earlier round, and
+        the result is the round to pause at instead. If no single round works because workers depend
+        on peers that are ahead, it is a round per rank, so paused workers run one more round. If
+        the result equals the current pause point, some workers need a message that comes later or
+        never; resume the run and retry later.
+    """
+    stuck = any(status.stuck for status in statuses)
+    if stuck and method.unequal_rounds:
+        return {rank: round + 1 for status in statuses for rank, round in status.rounds.items()}
+    rounds = {
+        # A worker that is blocked mid-round can pause before the next round at the earliest.
+        round + (stuck and rank not in status.paused)
+        for status in statuses
+        for rank, round in status.rounds.items()
+    }
+    return max(rounds) if stuck or (method.synchronous and len(rounds) > 1) else None
+
+
+def save_checkpoint(
+    directory: Path,
+    checkpoint: Checkpoint,
+    nodes: Mapping[int, Content],
+    files: Mapping[str, Content] = {},
+) -> Path:
+    """Write a checkpoint of the run in `directory`, and drop all but the last two.
+
+    Checkpoints with more samples are also removed, because a rollback has abandoned them.
+
+    Raises:
+        CheckpointError: If the write fails. Existing checkpoints are left intact.
+    """
+    folder = directory / "checkpoints"
+    path = folder / str(checkpoint.samples)
+    contents = {_node_file(rank): nodes[rank] for rank in checkpoint.nodes} | {**files}
+    contents["experiment.yaml"] = yaml12.dump(checkpoint.experiment).encode()
+    try:
+        write_directory(path, contents | {"checkpoint.json": _summary(checkpoint, contents)})
+    except OSError as error:
+        reason = error.strerror or str(error)
+        raise CheckpointError(f"the checkpoint {path} cannot be written: {reason}") from error
+    earlier = [samples for samples in _committed(folder) if samples <= checkpoint.samples]
+    for samples in _committed(folder):
+        if samples not in earlier[-KEPT:]:
+            shutil.rmtree(folder / str(samples), ignore_errors=True)
+    return path
+
+
+def load_checkpoint(path: Path) -> Checkpoint:
+    """Load the checkpoint in `path`, verifying the checksum of every file.
+
+    Raises:
+        CheckpointError: If a file is missing or corrupt, or has an unsupported format version.
+    """
+    summary = _read_summary(path)
+    for name in summary["files"]:
+        _read_verified(path, summary, name)
+    try:
+        found = Checkpoint(
+            experiment=yaml12.load(_read_verified(path, summary, "experiment.yaml")),
+            samples=int(summary["samples"]),
+            seconds=float(summary["seconds"]),
+            tickets=int(summary["tickets"]),
+            steps=int(summary["steps"]),
+            bytes=int(summary["bytes"]),
+            metrics=tuple(Metrics.from_dict(row) for row in summary["metrics"]),
+            nodes=tuple(int(rank) for rank in summary["nodes"]),
+            every=summary.get("every"),
+            versions=dict(summary["versions"]),
+            path=path,
+            history=Extent(*summary["history"]) if "history" in summary else None,
+            inputs=dict(summary.get("inputs", {})),
+            simulator_format=summary.get("simulator_format", 0),
+        )
+    except (*_PARSE_ERRORS, yaml.YAMLError) as error:
+        raise CheckpointError(
+            f"{path / 'checkpoint.json'} is corrupt: {_one_line(error)}"
+        ) from error
+    if found.history is not None:
+        if found.simulator_format not in range(1, SIMULATOR_FORMAT):
+            _require_format(path, found.simulator_format, SIMULATOR_FORMAT)
+        _require_history(path.with_name(HISTORY), found.history)
+    return found
+
+
+def checkpoints(directory: Path) -> list[int]:
+    """Return the sample counts of the checkpoints in a run directory, in ascending order."""
+    return _committed(directory / "checkpoints")
+
+
+def latest_checkpoint(directory: Path, *, simulated: bool = False) -> tuple[Checkpoint, list[str]]:
+    """Return the latest valid checkpoint of a run, and a note for each invalid one skipped.
+
+    Raises:
+        CheckpointError: If there is none, or it is from the other kind of run.
+    """
+    errors: list[str] = []
+    for samples in reversed(_committed(directory / "checkpoints")):
+        try:
+            found = load_checkpoint(directory / "checkpoints" / str(samples))
+        except CheckpointError as error:
+            errors.append(str(error))
+            continue
+        if (found.history is not None) != simulated:
+            kind, command = ("real run", "run") if simulated else ("simulation", "simulate")
+            raise CheckpointError(
+                f"{directory} holds a {kind}; resume it with "
+                f"`offbeat {command} --resume {directory}`"
+            )
+        return found, [f"{error}; using the previous checkpoint" for error in errors]
+    if errors:
+        problem = f"none of the {len(errors)} checkpoints can be loaded"
+        raise CheckpointError(
+            f"{'the only checkpoint cannot be loaded' if len(errors) == 1 else problem}: "
+            f"{'; '.join(errors)}; restore a backup or start a new run"
+        )
+    raise CheckpointError(
+        f"{directory} has no checkpoint to resume from; enable checkpoints with --checkpoint "
+        "SECONDS"
+    )
+
+
+def _node_file(rank: int) -> str:
+    return f"node-{rank}.safetensors"
+
+
+def _committed(folder: Path) -> list[int]:
+    """Return the sample counts of the committed checkpoints, in ascending order."""
+    if not folder.is_dir():
+        return []
+    put_back(folder)
+    return sorted(int(path.name) for path in folder.iterdir() if path.name.isdecimal())
+
+
+def _summary(checkpoint: Checkpoint, contents: Mapping[str, Content]) -> bytes:
+    described: dict[str, Any] = {
+        "format": FORMAT,
+        **{name: getattr(checkpoint, name) for name in _STORED_FIELDS},
+        "metrics": [
+            {k: None if math.isnan(v) else v for k, v in row.as_dict().items()}
+            for row in checkpoint.metrics
+        ],
+        "files": {
+            name: {"bytes": len(content), "crc32": crc32(content)}
+            for name, content in contents.items()
+        },
+    }
+    if checkpoint.history is not None:
+        described |= {"simulator_format": SIMULATOR_FORMAT, "history": checkpoint.history}
+        described["inputs"] = checkpoint.inputs
+    return (
+        json.dumps(described | {"crc32": _summary_checksum(described)}, indent=2) + "\n"
+    ).encode()
+
+
+def _summary_checksum(summary: Mapping[str, Any]) -> int:
+    """Return the checksum of checkpoint.json's contents, excluding the checksum field."""
+    fields = {name: value for name, value in summary.items() if name != "crc32"}
+    return zlib.crc32(json.dumps(fields, sort_keys=True).encode())
+
+
+def _read_summary(path: Path) -> dict[str, Any]:
+    """Read and validate checkpoint.json."""
+    file = path / "checkpoint.json"
+    try:
+        summary = json.loads(file.read_bytes())
+        version, sums = summary["format"], summary["files"]
+        is_valid = all(isinstance(s["bytes"] + s["crc32"], int) for s in sums.values())
+    except FileNotFoundError:
+        raise CheckpointError(f"{path} is not a checkpoint: checkpoint.json is missing") from None
+    except (OSError, *_PARSE_ERRORS) as error:
+        raise CheckpointError(f"{file} is corrupt: {_one_line(error)}") from error
+    _require_format(path, version, FORMAT)
+    if not is_valid or summary.get("crc32") != _summary_checksum(summary):
+        raise CheckpointError(f"{file} is corrupt: checksum mismatch")
+    return summary
+
+
+def _require_format(path: Path, version: object, expected: int) -> None:
+    if version != expected:
+        raise CheckpointError(
+            f"{path} was written by another version of offbeat: unsupported checkpoint format "
+            f"version {version}; expected {expected}"
+        )
+
+
+def _require_history(file: Path, extent: Extent) -> None:
+    left, checksum = extent.bytes, 0
+    try:
+        with file.open("rb") as stream:
+            while block := stream.read(min(left, 1 << 20)):
+                left, checksum = left - len(block), zlib.crc32(block, checksum)
+    except OSError as error:
+        raise CheckpointError(f"{file} cannot be read: {error.strerror}") from error
+    if left or checksum != extent.crc32:
+        raise CheckpointError(f"{file} is corrupt within its first {extent.bytes:,} bytes")
+
+
+def _read_verified(path: Path, summary: Mapping[str, Any], name: str) -> bytes:
+    """Read a file listed in checkpoint.json, verifying its size and checksum."""
+    file = path / Path(name).name
+    expected = summary["files"].get(name)
+    if expected is None:
+        raise CheckpointError(f"{path / 'checkpoint.json'} is corrupt: it does not list {name}")
+    try:
+        content = file.read_bytes()
+    except OSError as error:
+        raise CheckpointError(f"{file} cannot be read: {error.strerror}") from error
+    if len(content) != expected["bytes"]:
+        raise CheckpointError(
+            f"{file} is corrupt: found {len(content):,} bytes, expected {expected['bytes']:,}"
+        )
+    if zlib.crc32(content) != expected["crc32"]:
+        raise CheckpointError(f"{file} is corrupt: checksum mismatch")
+    return content
+
+
+def _one_line(error: BaseException) -> str:
+    return " ".join(str(error).split())

@@ -1,0 +1,159 @@
+"""Evaluate flat parameter vectors on a run's data."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from itertools import islice
+
+import torch
+from torch import Tensor, nn
+
+from ...problems import Data, Samples, Split, call_model
+from ...problems.batch import Batch
+from ...problems.evaluation import evaluate_model, evaluation_batch_size, mean_metrics
+from ...problems.seeding import GlobalRandomState
+from ...tensors.batch_norm import SAMPLES, averaging, estimation_batches, updated_layers
+from ..experiment import Experiment
+from ..metrics import COLUMNS
+from .determinism import fork_generators
+from .gradient_backends import EvaluationBuffer, seed_generators
+from .validation import require_evaluable
+
+TRAIN_SAMPLE = 1024
+"""The default limit on the samples used for the training loss."""
+CHECKED_EVALUATIONS = 2
+"""The initial model alone may give every sample the same loss, which would hide a wrong weight."""
+_NORM_BLOCK = 1 << 18
+
+
+class Evaluation:
+    """Computes metrics with its own copy of the model, without affecting training.
+
+    A line is appended to `notes` if the metrics turn out to depend on the batch size.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        module: nn.Module,
+        data: Data,
+        initial: Tensor,
+        notes: list[str],
+    ) -> None:
+        self._problem = problem = experiment.problem
+        self._seed = experiment.seed
+        self._initial = initial
+        self._train = data.train
+        self._split: Samples = getattr(data, experiment.evaluate_on)
+        if not len(self._split):
+            raise ValueError(
+                f"{type(problem).__name__}: the {experiment.evaluate_on} split is empty"
+            )
+        with self._seeded(), _eval_mode(module):
+            require_evaluable(problem, module, data)
+            self._batch_size = evaluation_batch_size(problem, module, self._split)
+        self._buffer = EvaluationBuffer(module)
+        self._notes = notes
+        self._checks_left = CHECKED_EVALUATIONS
+        count = experiment.evaluate_train
+        if count is None:
+            count = len(self._split)
+            if self._split is not data.train:
+                count = max(min(count, TRAIN_SAMPLE), problem.batch_size)
+        self._train_sample = data.train.sample(count) if count else None
+        optimum = getattr(problem, "optimum", None)
+        if callable(optimum) and not inspect.signature(optimum).parameters:
+            optimum = optimum()
+        self._optimum = None
+        if isinstance(optimum, Tensor) and optimum.numel() == initial.numel():
+            self._optimum = optimum.flatten().to(initial.device)
+
+    def held_out(self, vector: Tensor) -> dict[str, float]:
+        """Return the problem's metrics on the evaluated split."""
+        with self._model(vector) as module, _eval_mode(module):
+            return evaluate_model(self._problem, module, self._split, self._batch_size)
+
+    def columns(self, vector: Tensor) -> dict[str, float]:
+        """Return every column of a metrics row that depends only on the parameters (d,)."""
+        problem, sample = self._problem, self._train_sample
+        found = list[str]() if self._checks_left else None
+        with self._model(vector) as module, _eval_mode(module):
+            own = evaluate_model(problem, module, self._split, self._batch_size, notes=found)
+            train = own if sample is self._split else {}
+            if sample is not None and not train:
+                size = self._batch_size if isinstance(sample, Split) else problem.batch_size
+                train = mean_metrics(problem, module, sample, size, notes=found)
+        if found is not None:
+            self._notes += found[:1]
+            self._checks_left = 0 if found else self._checks_left - 1
+        optimum = self._optimum
+        columns = {
+            "train_loss": train.get("loss", math.nan),
+            "train_accuracy": train.get("accuracy", math.nan),
+            "loss": own.pop("loss"),
+            "accuracy": own.pop("accuracy", math.nan),
+            "parameter_norm": _distance(vector, vector.new_zeros(()).expand_as(vector)),
+            "distance_from_start": _distance(vector, self._initial),
+            "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
+        }
+        return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in own.items()}
+
+    def buffers(self, vector: Tensor) -> dict[str, Tensor]:
+        """Return the state_dict entries other than the trainable parameters."""
+        with self._model(vector) as module:
+            state, trained = module.state_dict(), self._buffer.layout.names
+            return {name: state[name].clone() for name in state if name not in trained}
+
+    @contextmanager
+    def _seeded(self) -> Generator[None]:
+        device = self._initial.device
+        with (
+            fork_generators(device),
+            GlobalRandomState(self._seed).active(),
+            torch.no_grad(),
+        ):
+            seed_generators(self._seed, device)
+            yield
+
+    @contextmanager
+    def _model(self, vector: Tensor) -> Generator[nn.Module]:
+        """Yield the model in training mode, with these parameters and batch norm to match."""
+        module = self._buffer.module
+        self._buffer.load(vector)
+        with self._seeded():
+            if layers := updated_layers(module):
+                with averaging(layers):
+                    for inputs, _ in self._statistics_batches():
+                        call_model(module, inputs)
+            yield module
+        self._buffer.release()
+
+    def _statistics_batches(self) -> Iterator[Batch]:
+        train, size = self._train, self._problem.batch_size
+        if isinstance(train, Split):
+            return map(train.batch, estimation_batches(torch.arange(len(train))))
+        count = max(1, min(SAMPLES, len(train)) // size)
+        if train.sequential:
+            return islice(train.batches(size), count)
+        return map(train.batch, torch.randperm(len(train))[: count * size].split(size))
+
+
+@contextmanager
+def _eval_mode(module: nn.Module) -> Generator[None]:
+    """Switch modes at every evaluation: a layer's `train` may merge or cache its weights."""
+    module.eval()
+    try:
+        yield
+    finally:
+        module.train()
+
+
+def _distance(one: Tensor, other: Tensor) -> float:
+    """Return the Euclidean distance, computed in blocks to avoid a model-sized temporary."""
+    dtype = torch.promote_types(one.dtype, torch.float32)
+    block = _NORM_BLOCK if other.is_cpu else 64 * _NORM_BLOCK  # Each block waits for the device.
+    blocks = zip(one.split(block), other.split(block), strict=True)
+    return math.hypot(*(torch.dist(a.to(b.device, dtype), b.to(dtype)).item() for a, b in blocks))

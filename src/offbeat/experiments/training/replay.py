@@ -1,0 +1,91 @@
+"""Bitwise-identical replay of a real run in one process."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from ...core.method import ModelLost
+from ...core.node import Node
+from ...core.suspensions import GradientRequest
+from ...runtime.engine.clock import SECOND
+from ...runtime.recording.elastic_replay import executor_type
+from ...runtime.recording.journal import FUSED_CONV, JournalError, are_legacy
+from ...tensors.parameters import Values
+from ..experiment import Experiment
+from ..runs import Run, load_parameters
+from .determinism import reproducible
+from .world import World
+
+
+def replay_run(experiment: Experiment, journals: Path) -> Run:
+    """Replay a recorded run in this process, producing a bitwise-identical final model.
+
+    Raises:
+        JournalError: a journal is missing, corrupt or from a different experiment, or no
+            surviving node holds a model.
+    """
+    fused_conv = (journals / FUSED_CONV).exists()
+    world = World(replace(experiment, fuse_conv=fused_conv), legacy=are_legacy(journals))
+    if fused_conv and not world.fused_conv:
+        raise JournalError(
+            "the run used fused convolutions, which are not available; reinstall offbeat with a "
+            "C compiler"
+        )
+    if world.initial.dtype != world.model_dtype:
+        # Earlier releases kept all vectors in the model's dtype, as their saved model shows.
+        with contextlib.suppress(ValueError):
+            world.initial = world.initial.to(load_parameters(journals.parent, world.layout).dtype)
+    evaluator = world.serial_evaluator()
+
+    def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:
+        job = world.job(node.rank, request)
+        evaluator.answer(job)
+        return world.gradient_of(job), job.loss
+
+    all_reduce = experiment.cluster.all_reduce
+    method = experiment.method
+    replay = executor_type(method)(method, journals, computed, all_reduce=all_reduce)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(experiment.threads)
+    began = time.perf_counter()
+    try:
+        with reproducible(experiment.device):
+            ranks = [*world.workers, *world.servers]
+            replay.add_all(ranks, lambda rank: world.node(rank, replay, world.initial))
+            replay.run()
+        seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
+        samples = replay.computed * world.batch_size
+        # Snapshots are on the CPU, as in real runs.
+        snapshots = [replay.snapshot(node) for node in replay.survivors]
+        row, vector = world.measure(snapshots, seconds, samples, replay.steps, replay.bytes_sent)
+    except ModelLost as lost:
+        raise JournalError(f"the recorded run ended without a model: {lost}") from lost
+    finally:
+        replay.scheduler.close()
+        world.close()
+        torch.set_num_threads(threads)
+    notes = [*world.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
+    if replay.restored:
+        notes.append(
+            "the journals start at a checkpoint or a worker join: samples, steps and bytes are "
+            "counted from that point"
+        )
+    return Run(
+        experiment=experiment,
+        mode="replay",
+        metrics=[row],
+        trace=replay.trace,
+        vector=vector.clone(),
+        layout=world.layout,
+        buffers=world.buffers(vector),
+        fused_conv=fused_conv,
+        seconds=seconds,
+        stop="journal",
+        error="; ".join(str(error) for error in replay.failures.values()) or None,
+        notes=notes,
+    )

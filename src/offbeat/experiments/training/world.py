@@ -1,0 +1,475 @@
+"""The model, data shards, nodes and evaluation that every runtime builds from an experiment."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property
+
+import torch
+from torch import Tensor, nn
+
+from ...core.method import Holder
+from ...core.node import LocalData, Node, Runtime, Shard, SharedParameters, mean_recorded
+from ...core.suspensions import GradientRequest
+from ...problems import IID, Batches, ByGroup, Partition, Split, StreamSplit, shard, top_up
+from ...problems.partition import StreamBatches, even_parts, identifiers_of
+from ...problems.seeding import GlobalRandomState
+from ...tensors.batch_norm import is_batch_norm
+from ...tensors.clipping import clipped
+from ...tensors.conv_pool import MAX_THREADS, is_fused
+from ...tensors.parameters import Layout, Values, trained_parameters
+from ...tensors.vectors import is_reduced_in_parts, stacked_mean
+from ...util.lazy_list import LazyList
+from ..experiment import Experiment
+from ..metrics import Metrics
+from .determinism import configure_cublas, reproducible
+from .evaluation import Evaluation
+from .full_batch import FullBatchEvaluator, chunk_size
+from .gradient_backends import (
+    Evaluator,
+    EvaluatorName,
+    Job,
+    SerialEvaluator,
+    choose_evaluator,
+    has_sparse_gradients,
+    require_suitable,
+)
+from .loading import BatchLoader
+from .models import Models
+from .optimizers import make_optimizer, takes_names
+from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
+from .validation import require_device, require_effective, require_fitting, require_own_parameters
+
+UNEQUAL_SHARDS = 4
+"""The ratio of shard sizes from which a run notes that shards are not weighted by size."""
+
+
+class World:
+    """Model, data and nodes of one experiment.
+
+    Args:
+        legacy: train as releases did that did not call the model's `train()`, read class weights
+            or skip unused parameters, in order to replay their recordings.
+
+    Raises:
+        ValueError: in one line, for whatever of the experiment cannot work.
+    """
+
+    def __init__(self, experiment: Experiment, *, legacy: bool = False) -> None:
+        began = time.monotonic()
+        self.experiment = experiment
+        self.problem = experiment.problem
+        require_device(experiment.device)
+        configure_cublas(experiment.device)
+        self.data = self.problem.data().to(experiment.device)
+        if isinstance(train := self.data.train, StreamSplit):
+            self.data = replace(self.data, train=train.seeded(experiment.seed))
+        self._loader = BatchLoader(self.data, experiment.device)
+        self._is_indexed = isinstance(train, Split) and self.data.augment is None
+        """Whether gradient backends can index the training data directly."""
+        device = torch.device(experiment.device)
+        fuse = experiment.fuse_conv and experiment.threads <= MAX_THREADS
+        self.models = Models(self.problem, experiment.seed, device, fuse=fuse, legacy=legacy)
+        self.fused_conv = any(map(is_fused, self.module.modules()))
+        self._has_batch_norm = any(map(is_batch_norm, self.module.modules()))
+        self.layout = Layout.of(self.module)
+        trained = trained_parameters(self.module)
+        initial = torch.cat([p.detach().reshape(-1) for _, p in trained])
+        self.model_dtype = initial.dtype
+        self.initial = initial.to(experiment.method.vector_dtype(initial.dtype))
+        with reproducible(experiment.device):
+            self.behavior = require_fitting(self.problem, self.module, self.data)
+        if not legacy:
+            require_effective(self.problem, self.module, self.behavior)
+        self._legacy = legacy
+        self.marks = not legacy and (self.behavior.branches or bool(self.behavior.unused))
+        """Whether missing gradients are marked and skipped. Other models avoid that cost."""
+        if self.models.are_copies:
+            require_own_parameters(self.problem, self.behavior)
+        cluster = experiment.cluster
+        self.workers = range(cluster.workers)
+        servers = experiment.method.server_count
+        self.servers = range(cluster.workers, cluster.workers + servers)
+        self.server_layouts = self.layout.split(servers) if servers else ()
+        spans = self.layout.split_spans(servers) if servers else ()
+        self.shards = tuple(
+            Shard(i, rank, span)
+            for i, (rank, span) in enumerate(zip(self.servers, spans, strict=True))
+        )
+        self.batch_size = experiment.batch_size
+        """The samples counted per gradient."""
+        self.batches, partition_notes = self._batches(experiment.partition, cluster.workers)
+        experiment.check_budget()
+        self.epoch_size = experiment.epoch_size_for(len(train))
+        self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
+        self.notes = [*partition_notes, *self.models.notes, *self._unused_but_decayed()]
+        """What the user should know of this experiment, a line each."""
+        self._chunk_size = self._full_batch_chunk_size() if experiment.full_batch else None
+        self.loading = time.monotonic() - began
+        """Seconds that all this took."""
+
+    @cached_property
+    def module(self) -> nn.Module:
+        """The initial model, for checks. Deleting the attribute frees it until it is used again."""
+        return self.models.make()
+
+    @property
+    def hosts(self) -> list[int]:
+        """The host of each node: its own, or for a colocated server that of a worker."""
+        return _hosts(self.experiment)
+
+    def host_count(self) -> int:
+        return max(self.hosts) + 1
+
+    def part(self, rank: int, whole: Tensor) -> Tensor:
+        """What that node holds of the parameters (d,): all of them, or a server's shard."""
+        if rank not in self.servers:
+            return whole
+        return whole[self.shards[rank - self.servers.start].span]
+
+    def node(
+        self,
+        rank: int,
+        runtime: Runtime,
+        start: Tensor,
+        storage: Tensor | None = None,
+        shared: SharedParameters | None = None,
+        replica: Tensor | None = None,
+    ) -> Node:
+        """A node that begins at the parameters `start` (d,), kept in `storage` if given.
+
+        With `shared` it begins at what those are by now. With `replica`, which is memory (d,) of
+        all workers, it steps a part of it.
+
+        Raises:
+            ValueError: the method shares its parameters and the runtime gives none to share.
+        """
+        method, part = self.experiment.method, None
+        if method.shares_parameters and shared is None:
+            raise ValueError(
+                f"{type(method).__name__} updates shared parameters "
+                "without locks; it supports only `simulate` and single-machine `run`, "
+                "and its runs cannot be replayed"
+            )
+        layout, local_data = self.layout, LocalData()
+        if rank in self.servers:
+            layout = self.server_layouts[rank - self.servers.start]
+        else:
+            local_data = LocalData(self.batches[rank].samples, self.batches[rank].per_epoch)
+        if replica is not None:
+            storage, part = replica, layout.even_spans(len(self.workers))[rank]
+        if shared is not None:
+            parameters = shared.vector
+        else:
+            start = self.part(rank, start)
+            parameters = torch.empty_like(start) if storage is None else storage
+            parameters.copy_(start)
+        is_widened = self.initial.dtype != self.model_dtype
+        return Node(
+            rank=rank,
+            workers=self.workers,
+            servers=self.servers,
+            parameters=parameters,
+            layout=layout,
+            runtime=runtime,
+            optimizer_factory=self.make_optimizer,
+            schedule=self.schedule,
+            batch_size=self.batch_size,
+            seed=self.experiment.seed,
+            shards=self.shards,
+            minibatches=self.minibatch,
+            local_data=local_data,
+            shared=shared,
+            replicated=method.replicated,
+            part=part,
+            free=not (method.synchronous or shared is not None or rank in self.servers),
+            survives_loss=method.survives_loss,
+            dtypes=[self.model_dtype] * len(layout.names) if is_widened else (),
+            skips_missing=self.marks,
+            clip_norm=self.experiment.clip_norm if self.experiment.clips_mean else None,
+        )
+
+    def minibatch(self, number: int) -> Tensor:
+        """Sample numbers (b,) of a minibatch of all training samples, as one worker has them."""
+        return self._all_batches.indices(number)
+
+    @cached_property
+    def _all_batches(self) -> Batches | StreamBatches:
+        train, seed = self.data.train, self.experiment.seed
+        if train.sequential:
+            return StreamBatches(len(train), self.batch_size, workers=1, rank=0)
+        return Batches(self._shards(IID(), 1)[0], self.batch_size, seed, rank=0)
+
+    def _batches(
+        self, partition: Partition, workers: int
+    ) -> tuple[LazyList[Batches] | list[StreamBatches], list[str]]:
+        """Return each worker's minibatches, and notes on the shards."""
+        train, size, full = self.data.train, self.batch_size, self.experiment.full_batch
+        if train.sequential:
+            if type(partition) is not IID:
+                raise ValueError(
+                    f"partition {type(partition).__name__} needs random access, which an "
+                    "IterableDataset lacks; use a map-style Dataset or partition IID"
+                )
+            return [StreamBatches(len(train), size, workers, rank) for rank in range(workers)], []
+        keeps_small = self.experiment.method.keeps_small_shards or isinstance(partition, ByGroup)
+        least = 1 if full or keeps_small else size
+        if type(partition) is IID and workers <= len(train):
+            parts, sizes = even_parts(self._shards(partition, 1)[0], workers)
+            short = []  # No shard has samples to spare.
+        else:
+            parts, short = top_up(self._shards(partition, workers), least)
+            sizes = [part.numel() for part in parts]
+        notes = [_topped_up(short, least)] if short else []
+        is_own = not type(partition).__module__.startswith("offbeat.")
+        if is_own and self.data.indices is not None and not identifiers_of(partition):
+            notes.append(
+                f"partition: {type(partition).__name__} sees the samples that remain after the "
+                "validation split; to look up their IDs, add a parameter `indices` to shards()"
+            )
+        if self.data.groups is not None and "groups" not in identifiers_of(partition):
+            notes.append(
+                f"partition: {type(partition).__name__} ignores the problem's groups; to keep each "
+                "group on one worker, use --partition ByGroup"
+            )
+        smallest, largest = min(sizes), max(sizes)
+        if largest >= UNEQUAL_SHARDS * smallest and not self.experiment.method.weights_by_samples:
+            notes.append(
+                f"partition: shards of {smallest:,} to {largest:,} samples count equally, so "
+                "training minimizes the mean of the workers' losses, not the loss over all samples"
+            )
+        seed = self.experiment.seed
+
+        def batches(rank: int) -> Batches:
+            own = sizes[rank] if full else max(least, min(size, sizes[rank]))
+            return Batches(parts[rank], own, seed, rank)
+
+        if smallest < least:  # Raises, since there are too few samples to top up.
+            batches(next(rank for rank, held in enumerate(sizes) if held < least))
+        return LazyList(workers, batches), notes
+
+    def _shards(self, partition: Partition, workers: int) -> list[Tensor]:
+        train, seed = self.data.train, self.experiment.seed
+        with GlobalRandomState(seed).active():
+            # IID needs only the number of samples, so lazy data stays unread.
+            labels = torch.empty(len(train), 0) if type(partition) is IID else train.labels()
+        indices, groups = self.data.indices, self.data.groups
+        return shard(partition, labels.cpu(), workers, seed, indices=indices, groups=groups)
+
+    def make_optimizer(self, named: Iterable[tuple[str, nn.Parameter]]) -> torch.optim.Optimizer:
+        return make_optimizer(self.experiment, self.layout, named, self._optimizer_takes_names)
+
+    @cached_property
+    def _optimizer_takes_names(self) -> bool:
+        return takes_names(self.experiment.optimizer)
+
+    def _unused_but_decayed(self) -> list[str]:
+        """Return a note if weight decay reaches a parameter that a plain loop would skip."""
+        method = self.experiment.method
+        compresses = method.family == "all-reduce" and method.needs_whole_vector
+        if not self.behavior.unused or not (compresses or has_sparse_gradients(self.module)):
+            return []
+        named = dict(trained_parameters(self.module))
+        groups = self.make_optimizer(named.items()).param_groups
+        decayed = {p for group in groups if group.get("weight_decay") for p in group["params"]}
+        return [
+            f"model: {name} had no gradient on a first batch; in a compressed or sparse gradient "
+            "that counts as zero, so weight decay applies; freeze parameters that are never used"
+            for name in self.behavior.unused
+            if named[name] in decayed
+        ][:1]
+
+    # Gradients
+
+    def evaluator_name(self) -> EvaluatorName:
+        """Return the simulator's gradient backend, or raise ValueError if it is unsuitable."""
+        name, train = self.experiment.evaluator, self.data.train
+        tensors = self._is_indexed and isinstance(train, Split) and torch.is_tensor(train.inputs)
+        if self.experiment.full_batch:
+            if name not in ("auto", "serial"):
+                raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
+            return "serial"
+        if not tensors and (name == "vmap" or (name == "pool" and not self.initial.is_cpu)):
+            raise ValueError(
+                f"evaluator {name} needs minibatches of one in-memory tensor, without "
+                "augmentation; use serial or auto"
+            )
+        draws, untraceable = self.behavior.draws, self.behavior.untraceable
+        if name == "vmap" and untraceable:
+            raise ValueError(f"evaluator vmap cannot be used: {untraceable}; use serial or auto")
+        if name == "auto":
+            name = choose_evaluator(self.module, len(self.workers), draws=draws)
+            if name == "serial" or not tensors or (name == "vmap" and untraceable):
+                name = "pool" if self._pool_replaces_serial else "serial"
+            if name == "pool" and self._is_too_large_for_pool:
+                name = "serial"
+        require_suitable(name, self.module, draws=draws)
+        return name
+
+    @property
+    def _is_too_large_for_pool(self) -> bool:
+        """With several threads, the serial backend would round differently."""
+        return self.initial.nbytes > MAX_POOL_MODEL_BYTES and self.experiment.threads == 1
+
+    @cached_property
+    def _pool_replaces_serial(self) -> bool:
+        """Whether the pool gives the serial backend's results in less time."""
+        if len(self.workers) == 1 or self.experiment.threads > 1 or not self.initial.is_cpu:
+            return False
+        batch = self._loader.read(torch.arange(self.batch_size), seed=0)
+        return benefits_from_threads(self.module, batch)
+
+    def serial_evaluator(self, new: Callable[[Tensor], Tensor] | None = None) -> Evaluator:
+        """Return a backend that computes one job at a time; see `SerialEvaluator` for `new`."""
+        module, problem, train = self.models.make(), self.problem, self.data.train
+        if self._chunk_size is None:
+            return SerialEvaluator(module, problem.loss, train, new, marks=self.marks)
+        return FullBatchEvaluator(
+            module, problem, self._loader, self._chunk_size, self._legacy, marks=self.marks
+        )
+
+    def _full_batch_chunk_size(self) -> int:
+        largest = 0 if self._legacy else max(len(batches.indices(0)) for batches in self.batches)
+        size, note = chunk_size(self.problem, self.models.make(), self.data.train, largest)
+        self.notes += [note] if note else []
+        return size
+
+    def job(self, rank: int, request: GradientRequest) -> Job:
+        indices, step = request.batch, request.step
+        if indices is None:
+            indices = self.batches[rank].array(step)
+            if self._has_batch_norm and len(indices) == 1 < self.batch_size:
+                indices = indices.repeat(2)  # Batch norm rejects a single sample.
+        job = Job(request.snapshot, indices, self._seed(rank, step))
+        if not (self._is_indexed or self.experiment.full_batch):
+            loader = self._loader
+            if loader.processes and request.batch is None:
+                for ahead in range(step, step + loader.processes + 1):
+                    loader.prefetch(self.batches[rank].indices(ahead), self._seed(rank, ahead))
+            job.batch = loader.read(job.indices, job.seed)
+        return job
+
+    def gradient_of(self, job: Job) -> Values:
+        """Return a finished job's gradient as the method receives it."""
+        assert job.vector is not None
+        experiment = self.experiment
+        return clipped(job.vector, None if experiment.clips_mean else experiment.clip_norm)
+
+    def _seed(self, rank: int, step: int) -> int:
+        seed = (self.experiment.seed * 1_000_003 + rank) * 1_000_003 + step
+        return seed & 0x7FFF_FFFF_FFFF_FFFF
+
+    def close(self) -> None:
+        """Stop the processes that prefetch batches, if any."""
+        self._loader.close()
+
+    # Evaluation
+
+    @cached_property
+    def _evaluation(self) -> Evaluation:
+        return Evaluation(self.experiment, self.models.make(), self.data, self.initial, self.notes)
+
+    def evaluate(self, vector: Tensor) -> dict[str, float]:
+        """Return the problem's metrics for the parameters (d,)."""
+        return self._evaluation.held_out(vector)
+
+    def buffers(self, vector: Tensor) -> dict[str, Tensor]:
+        """Return the other state_dict entries of the model with the parameters (d,)."""
+        return self._evaluation.buffers(vector)
+
+    def measure(
+        self,
+        nodes: Sequence[Holder],
+        seconds: float,
+        samples: int,
+        steps: int,
+        sent: int,
+        unbuilt: int = 0,
+    ) -> tuple[Metrics, Tensor]:
+        """One row of metrics from the live nodes, and the model (d,) that it is of.
+
+        `unbuilt` further workers hold the initial parameters.
+
+        Raises:
+            ModelLost: what the model stands on is gone.
+        """
+        models = self._worker_models(nodes)
+        if unbuilt:
+            consensus = _consensus_with_copies(models, self.initial, unbuilt)
+        else:
+            consensus = consensus_distance(models)
+        progress = {
+            "seconds": seconds,
+            "samples": samples,
+            "steps": steps,
+            "consensus": consensus,
+            "bytes": sent,
+            "epoch": samples / self.epoch_size,
+        }
+        model = self.experiment.method.model(nodes)
+        row = progress | self._evaluation.columns(model)
+        own = {f"method_{k}" if k in row else k: v for k, v in mean_recorded(nodes).items()}
+        return Metrics.from_dict(row | own), model
+
+    def _worker_models(self, nodes: Sequence[Holder]) -> list[Tensor]:
+        method = self.experiment.method
+        models = [method.worker_model(node) for node in nodes if not node.is_server]
+        # Copies of one shared vector differ only because a real run takes them at different times.
+        return models[:1] if method.shares_parameters else models
+
+
+def _hosts(experiment: Experiment) -> list[int]:
+    workers, method = experiment.cluster.workers, experiment.method
+    first = 0 if method.colocate else workers
+    return [*range(workers), *range(first, first + method.server_count)]
+
+
+def process_count(experiment: Experiment) -> int:
+    """Return how many processes a run needs, after the checks that use no accelerator memory."""
+    if torch.device(experiment.device).type == "cpu":
+        World(experiment)
+    else:
+        experiment.problem.data()
+    return max(_hosts(experiment)) + 1
+
+
+def consensus_distance(parameters: Sequence[Tensor]) -> float:
+    """Root mean square distance of vectors (d,) to their mean; NaN of none."""
+    if not parameters:
+        return float("nan")
+    if is_reduced_in_parts(parameters[0]) and parameters[0].itemsize >= 4:
+        mean = stacked_mean(parameters)
+        squares = [(vector - mean).square_().sum() for vector in parameters]
+        return torch.stack(squares).mean().sqrt().item()
+    stacked = torch.stack(list(parameters))
+    stacked = stacked.to(torch.promote_types(stacked.dtype, torch.float32))
+    stacked -= stacked.mean(dim=0)
+    return stacked.square_().sum(dim=1).mean().sqrt().item()
+
+
+def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: int) -> float:
+    """Return `consensus_distance` with that many copies of `start` added, at no cost for them."""
+    total, squares = torch.zeros_like(start), start.new_zeros(())
+    for vector in parameters:
+        total += (change := vector - start)
+        squares += change.dot(change)
+    count = len(parameters) + copies
+    return (squares / count - (total / count).square().sum()).clamp(min=0).sqrt().item()
+
+
+def _topped_up(short: Sequence[int], batch_size: int) -> str:
+    """Which workers the partition gave too little."""
+    names = [str(worker) for worker in short]
+    who = f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names[:-1])}"
+    if len(names) > 1:
+        who += f" and {names[-1]}"
+    held = "no samples" if batch_size == 1 else f"fewer than batch_size {batch_size} samples"
+    return (
+        f"partition: {who} held {held} and "
+        f"{'was' if len(names) == 1 else 'were'} topped up from the largest shards"
+    )
+
+
+Progress = Callable[[Metrics], None]

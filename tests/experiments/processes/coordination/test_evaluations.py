@@ -1,0 +1,39 @@
+"""Evaluations of a real run: what its coordinator counts of members that are lost."""
+
+from offbeat.experiments.training.world import World
+from offbeat.methods import Hogwild
+from offbeat.runtime.engine.status import Snapshot, Status
+from offbeat.testing import small_experiment
+from tests.support.runtime import Evaluations, Member, control
+
+
+def status(computed: int) -> Status:
+    return Status(
+        idle=False, parked=False, stuck=False, waiting=[], sent={}, received={}, rounds={},
+        pausing=None, paused=set(), computed=computed, steps=computed, bytes_sent=0, departed=set(),
+    )  # fmt: skip
+
+
+def test_a_row_counts_no_less_of_a_lost_member_than_the_row_before():
+    world = World(small_experiment(Hogwild(), workers=2))
+    seats = [Member(host=rank, ranks=[rank]) for rank in range(2)]
+    evaluations = Evaluations(world, None)
+    held = [
+        control.SerializedSnapshot.of(
+            Snapshot(rank, is_server=False, parameters=world.initial, states={})
+        )
+        for rank in range(2)
+    ]
+    for member in seats:
+        member.update(control.Report(status=status(5)))
+    evaluations.begin_if_due(gradients=1_000, seconds=1.0)
+    for member in seats:
+        # A report is due four times a second; this answer comes between two.
+        message = control.Snapshots(request_id=1, nodes=(held[member.host],), status=status(9))
+        member.update(message)
+        evaluations.receive(member.host, message)
+    evaluations.measure_if_complete(seats)
+    evaluations.departed(seats[0].status)
+    evaluations.measure(2.0, [held[1].snapshot()], [status(9)])
+    batch = world.problem.batch_size
+    assert [row.samples for row in evaluations.metrics] == [18 * batch, 18 * batch]

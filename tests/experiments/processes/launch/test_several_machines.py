@@ -1,0 +1,816 @@
+"""Runs over several machines, each an agent of its own; here all on loopback."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import queue
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import numpy as np
+import pytest
+import torch
+import yaml
+
+from offbeat.cli import main
+from offbeat.cli.launch import nodes_file
+from offbeat.cli.launch.resuming import marked, restart_directory
+from offbeat.cluster import Constant, Fault
+from offbeat.core.trace import Trace
+from offbeat.experiments.config import build, experiment_parser, parse
+from offbeat.experiments.experiment import Experiment
+from offbeat.experiments.runs import Metrics, load_run, versions
+from offbeat.experiments.serialization import to_config
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.checkpoint import latest_checkpoint
+from offbeat.methods import ADPSGD, METHODS, AllReduceSGD
+from offbeat.runtime.engine.causes import Cause, Kind
+from offbeat.runtime.recording.journal import Journal, read_journal
+from offbeat.schedule import Cosine
+from offbeat.transport.wire.addresses import listen
+from offbeat.util.errors import RunError
+from tests.support.certificates import authority, member
+from tests.support.commands import Command
+from tests.support.directories import contents
+from tests.support.hosts import Host, held
+from tests.support.leaks import folders_of
+from tests.support.real_runs import (
+    ARITHMETIC_VARIANTS,
+    assert_replays,
+    experiment,
+)
+from tests.support.runtime import (
+    CHUNK_BYTES,
+    COORDINATOR,
+    Agent,
+    AgentSettings,
+    Assignment,
+    ControlChannel,
+    LeasedTokens,
+    Member,
+    RemoteMachines,
+    RendezvousSettings,
+    Spawner,
+    agent,
+    control,
+    run_processes,
+)
+
+SECRET = "0123456789abcdef0123456789abcdef"
+SMALL = ["--budget.samples", "1600", "--workers", "2"]
+TORCHRUN = Path(torch.distributed.__file__).with_name("run.py")
+
+
+def started(*options: str, cwd: Path, secret: str | None = SECRET, **environment: str) -> Command:
+    """`offbeat run` with these options, in the background."""
+    known = {k: v for k, v in os.environ.items() if k != "OFFBEAT_SECRET"}
+    if secret is not None:
+        known["OFFBEAT_SECRET"] = secret
+    return Command("run", *options, cwd=cwd, env=known | environment)
+
+
+def most_in(seconds: float, trace: Trace) -> int:
+    """The most gradients that one worker has begun within so many seconds."""
+    found = 0
+    for rank in set(trace.gradients["node"].tolist()):
+        starts = np.sort(trace.gradients["start_ns"][trace.gradients["node"] == rank])
+        after = np.searchsorted(starts, starts + round(1e9 * seconds), side="right")
+        found = max(found, int((after - np.arange(len(starts))).max()))
+    return found
+
+
+@pytest.mark.parametrize(
+    "name",
+    [n for n, m in METHODS.items() if not m.shares_parameters and n not in ARITHMETIC_VARIANTS],
+)
+def test_every_method_runs_over_machines_and_replays(name: str, tmp_path: Path):
+    workers = 4
+    # At this learning rate, even gradients that a busy machine makes very stale do no harm.
+    planned = experiment(METHODS[name](), workers, lr=0.02, schedule=Cosine(total=3200))
+    reached: queue.SimpleQueue[str] = queue.SimpleQueue()
+
+    def run_agent() -> str:
+        # An agent is a machine, wherever it is: what crosses between them goes over TCP.
+        joining = AgentSettings(
+            coordinator=reached.get(timeout=60), slots=3, secret=SECRET.encode()
+        )
+        return Agent(planned, joining).run().stop
+
+    rendezvous = RendezvousSettings(
+        listen="tcp:127.0.0.1:0", slots=2, secret=SECRET.encode(), on_listening=reached.put
+    )
+    with ThreadPoolExecutor(1) as pool:
+        agent = pool.submit(run_agent)
+        run = run_processes(planned, tmp_path, rendezvous=rendezvous)
+        assert agent.result(timeout=60) == "samples"
+    assert run.error is None
+    # Where workers may wait for one another when the budget ends, one of them may do so on a
+    # machine that has been granted gradients in advance.
+    waits = name in ("BackupSyncSGD", "RoundRobinSGD", "StaleSynchronousSGD")
+    waits |= issubclass(METHODS[name], METHODS["FedAvg"])
+    granted = workers * (1 + most_in(LeasedTokens.PREFETCH_SECONDS, run.trace)) if waits else 0
+    assert 1600 - 16 * granted <= run.metrics[-1].samples <= 1600
+    assert run.metrics[-1].loss < run.metrics[0].loss
+    assert sorted(assert_replays(run, tmp_path).staleness) == sorted(run.staleness)
+    if METHODS[name].synchronous:
+        alone = Experiment(**{**planned.__dict__, "evaluator": "serial"})
+        assert torch.equal(run.vector, Simulation(alone).run().vector)
+
+
+def test_nobody_takes_the_names_of_processes_that_are_yet_to_start(monkeypatch):
+    """Those of who has started them can be seen in /proc/net/unix."""
+    reached: queue.SimpleQueue[str] = queue.SimpleQueue()
+    planned = experiment(AllReduceSGD())
+    enter, start = ControlChannel.__enter__, Spawner.start
+    seen, taken = list[str](), ExitStack()
+
+    def entered(line: ControlChannel) -> ControlChannel:
+        seen.append(enter(line).addresses[0])
+        return line
+
+    def too_late(spawner: Spawner, assignments: Iterable[Assignment]) -> None:
+        while seen:
+            beginning = seen.pop().rpartition("/")[0]
+            for host in range(2):
+                taken.enter_context(listen(f"{beginning}/{host}", None)[0])
+        start(spawner, assignments)
+
+    monkeypatch.setattr(ControlChannel, "__enter__", entered)
+    monkeypatch.setattr(Spawner, "start", too_late)
+
+    def run_agent() -> None:
+        joining = AgentSettings(
+            coordinator=reached.get(timeout=60), slots=1, secret=SECRET.encode()
+        )
+        Agent(planned, joining).run()
+
+    rendezvous = RendezvousSettings(
+        listen="tcp:127.0.0.1:0", slots=1, secret=SECRET.encode(), on_listening=reached.put
+    )
+    with taken, ThreadPoolExecutor(1) as pool:
+        agent = pool.submit(run_agent)
+        assert run_processes(planned, rendezvous=rendezvous).error is None
+        agent.result(timeout=60)
+
+
+def judge_slowly(row: Metrics) -> None:
+    time.sleep(2 if row.samples < 1600 else 0)
+
+
+def test_no_machine_waits_while_the_coordinator_evaluates(tmp_path: Path):
+    reached: queue.SimpleQueue[str] = queue.SimpleQueue()
+    planned = experiment(ADPSGD(), samples=100 * 16, evaluate_every=50 * 16, inject=True)
+    cluster = replace(planned.cluster, compute=Constant(seconds=0.01))
+    planned = replace(planned, cluster=cluster)
+
+    def run_agent() -> None:
+        joining = AgentSettings(
+            coordinator=reached.get(timeout=60), slots=1, secret=SECRET.encode()
+        )
+        Agent(planned, joining).run()
+
+    rendezvous = RendezvousSettings(
+        listen="tcp:127.0.0.1:0", slots=1, secret=SECRET.encode(), on_listening=reached.put
+    )
+    with ThreadPoolExecutor(1) as pool:
+        agent = pool.submit(run_agent)
+        run = run_processes(planned, None, judge_slowly, rendezvous=rendezvous)
+        agent.result(timeout=60)
+    assert run.trace.gradients["end_ns"].max() / 1e9 < 1.8
+
+
+def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
+    options = ["--method", "AsyncSGD", *SMALL, "--join", f"127.0.0.1:{port}", "--slots", "2"]
+    jobs = [started(*options, "--out", name, cwd=tmp_path) for name in ("a", "b")]
+    results = [job.finish() for job in jobs]
+    assert [code for code, _, _ in results] == [0, 0], results
+    coordinator = next(n for n in ("a", "b") if (tmp_path / n / "run.json").exists())
+    took_part = next(errors for _, _, errors in results if "ran process" in errors)
+    lines = took_part.splitlines()
+    assert lines[0] == f"offbeat: joined the run at tcp:127.0.0.1:{port} with process 2"
+    assert lines[1] == f"offbeat: ran process 2 of the run at tcp:127.0.0.1:{port}"
+    assert not (tmp_path / ("b" if coordinator == "a" else "a")).exists()
+    _, output, errors = Command("replay", coordinator, cwd=tmp_path).finish()
+    assert "bitwise identical" in output, errors
+
+
+@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+def test_machines_with_certificates_of_one_authority_meet(port: int, tmp_path: Path):
+    ours, theirs = authority(tmp_path / "ours", "ca"), authority(tmp_path / "theirs", "ca")
+    for ca in (ours, theirs):
+        member(ca, "a")
+    join = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}"]
+    coordinator = started(*join, "--tls", "ours/a", "--out", "a", cwd=tmp_path)
+    coordinator.come_to("a")
+    code, _, errors = started(*join, "--tls", "theirs/a", "--patience", "3", cwd=tmp_path).finish()
+    assert code == 1
+    assert errors.startswith("offbeat: cannot join the run at tcp:127.0.0.1:")
+    assert errors.count("\n") == 1
+    code, _, errors = started(*join, OFFBEAT_TLS="ours/a", cwd=tmp_path).finish()
+    assert code == 0, errors
+    assert coordinator.finish()[0] == 0
+
+
+def test_torchrun_s_ranks_end_together_at_an_interrupt_and_keep_what_was_learnt(tmp_path: Path):
+    command = ["--standalone", "--nproc-per-node", "2", "-m", "offbeat", "run", "--workers", "2"]
+    command += ["--method", "AllReduceSGD", "--budget.seconds", "100", "--checkpoint", "0.2"]
+    job = Command(*command, "--out", "run", script=TORCHRUN, cwd=tmp_path)
+    job.come_to("run/checkpoints/[0-9]*")
+    os.kill(job.pid, signal.SIGINT)
+    _, output, errors = job.finish()
+    assert "interrupted" in output, errors
+    run = load_run(tmp_path / "run")
+    assert (run.stop, run.error) == ("interrupted", None)
+    last, _ = latest_checkpoint(tmp_path / "run")
+    assert last.samples == run.metrics[-1].samples
+
+
+def test_torchrun_s_agents_start_a_job_anew_though_only_one_of_them_counts_it(
+    port: int, tmp_path: Path
+):
+    agent = ["--nnodes", "2", "--max-restarts", "1"]
+    agent += ["--nproc-per-node", "1", "--rdzv-backend", "c10d"]
+    agent += ["--rdzv-endpoint", f"127.0.0.1:{port}", "-m", "offbeat", "run", "--method", "ADPSGD"]
+    agent += ["--workers", "2", "--budget.samples", "6400", "--checkpoint", "0.2", "--out", "run"]
+    # One worker alone needs eight seconds, mostly asleep.
+    agent += ["--inject", "--cluster.compute", "Constant(seconds=0.02)"]
+    agents = [Command(*agent, script=TORCHRUN, cwd=tmp_path) for _ in "01"]
+    while not list(tmp_path.glob("run/checkpoints/[0-9]*")):
+        assert all(agent.code is None for agent in agents)
+        time.sleep(0.02)
+    # The method goes on without that worker, until its agent wants all to begin together.
+    for child in Path(f"/proc/{agents[1].pid}/task").glob("*/children"):
+        for pid in child.read_text().split():
+            os.kill(int(pid), signal.SIGKILL)
+    ended = [agent.finish() for agent in agents]
+    assert [code for code, _, _ in ended] == [0, 0], ended
+    assert any("resumed from run/checkpoints/" in output for _, output, _ in ended)
+
+
+def as_ranks(*options: str, cwd: Path, port: int) -> list[tuple[int, str, str]]:
+    """How both ranks of `offbeat run` with these options end, started as torchrun does it."""
+    job = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    ranks = [Command("run", *options, cwd=cwd, env=job | {"RANK": rank}) for rank in "01"]
+    return [rank.finish() for rank in ranks]
+
+
+def test_ranks_carry_out_a_run(port: int, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("OFFBEAT_SECRET", SECRET)
+    monkeypatch.setenv("OFFBEAT_TLS", str(member(authority(tmp_path, "ca"), "a").cert.parent))
+    options = ["--method", "AllReduceSGD", *SMALL, "--out", "run"]
+    (code, output, errors), (code_of_other, _, told) = as_ranks(*options, cwd=tmp_path, port=port)
+    assert (code, code_of_other) == (0, 0), errors + told
+    assert "run as processes: 2 workers" in output
+    assert "ran process 1" in told
+    assert (tmp_path / "run" / "run.json").exists()
+
+
+def torchrun_s(port: int) -> dict[str, str]:
+    """What it sets for the only rank of a job."""
+    address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    return {"RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "none", **address}
+
+
+def test_ranks_that_are_started_anew_begin_where_they_have_failed_and_nowhere_else(
+    port: int, tmp_path: Path
+):
+    options = ["--method", "SGD", *SMALL, "--workers", "1", "--out", "run"]
+    failing = [*options, "--cluster.faults", "[{kind: crash, rank: 0, at: 0}]"]
+    for _ in range(2):
+        code, _, errors = started(*failing, cwd=tmp_path, **torchrun_s(port)).finish()
+        assert (code, "was killed by SIGKILL" in errors) == (1, True), errors
+    mark = tmp_path / "run" / "torchrun-job"
+    mark.write_text("none 1")  # As if by a script of its own.
+    code, _, errors = started(*options, cwd=tmp_path, **torchrun_s(port)).finish()
+    assert (code, errors) == (2, "offbeat: --out run is not empty; choose another directory\n")
+    counted = torchrun_s(port) | {"TORCHELASTIC_RESTART_COUNT": "1"}
+    assert started(*failing, cwd=tmp_path, **counted).finish()[0] == 1
+    code, _, errors = started(*options, cwd=tmp_path, **torchrun_s(port)).finish()
+    assert code == 0, errors
+    before = contents(tmp_path)
+    code, _, errors = started(*options, cwd=tmp_path, **torchrun_s(port)).finish()
+    assert (code, errors) == (2, "offbeat: --out run is not empty; choose another directory\n")
+    assert contents(tmp_path) == before
+
+
+def test_a_start_that_fails_early_leaves_a_failed_job_its_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    for name, value in torchrun_s(1).items():
+        monkeypatch.setenv(name, value)
+    with marked(tmp_path):
+        pass
+    assert restart_directory(str(tmp_path)) is None, "nothing is there, nor is the mark"
+    (tmp_path / "run.json").touch()
+    for _ in range(2):
+        with marked(tmp_path):
+            pass
+        assert restart_directory(str(tmp_path)) == str(tmp_path)
+    with marked(tmp_path) as is_finished:
+        is_finished()
+    assert restart_directory(str(tmp_path)) is None
+
+
+def test_who_departed_before_the_checkpoint_comes_back_with_the_ranks(port: int, tmp_path: Path):
+    # As when a rank is lost, and the others go on and write one before torchrun has ended them.
+    crash = Fault(kind="crash", rank=1, at=0.02)
+    planned = experiment(ADPSGD(), samples=8000, faults=(crash,))
+    run_processes(planned, tmp_path / "run", checkpoint_every=0.05)
+    checkpoint, _ = latest_checkpoint(tmp_path / "run")
+    assert checkpoint.nodes == (0,)
+    further = ["--resume", "run", "--budget.samples", "16000", "--checkpoint", "30"]
+    (code, output, errors), _ = as_ranks(*further, cwd=tmp_path, port=port)
+    assert code == 0, errors
+    assert "note       node 1 (worker) rejoined on resume" in output
+    run = load_run(tmp_path / "run")
+    assert (run.trace.gradients["node"] == 1).any()
+    assert_replays(run, tmp_path / "run")
+
+
+def test_whoever_comes_for_a_run_that_is_over_is_told_so(port: int, tmp_path: Path):
+    run_processes(experiment(ADPSGD()), tmp_path / "run", checkpoint_every=60.0).save(
+        tmp_path / "run"
+    )
+    before = contents(tmp_path)
+    line = (
+        "offbeat: the run in run already ended after 1,600 samples; increase --budget.samples, "
+        "--budget.epochs or --budget.seconds to continue\n"
+    )
+    join = ["--join", f"127.0.0.1:{port}"]
+    first = started("--resume", "run", *join, cwd=tmp_path)
+    other = started("--resume", "run", *join, "--take-part", cwd=tmp_path)
+    for ended in (
+        [first.finish(), other.finish()],
+        as_ranks("--resume", "run", cwd=tmp_path, port=port),
+    ):
+        assert [(code, output) for code, output, _ in ended] == [(0, "")] * 2
+        assert ended[0][2] == line
+        assert ended[1][2].endswith(line)
+    assert contents(tmp_path) == before
+
+
+def test_the_number_of_ranks_must_be_that_of_the_processes(port: int, tmp_path: Path):
+    options = ["--method", "AsyncSGD", *SMALL, "--out", "run"]
+    ended = as_ranks(*options, cwd=tmp_path, port=port)
+    text = (
+        "offbeat: 2 workers and 1 servers of AsyncSGD need 3 processes, but there are 2 ranks: "
+        "start 3 ranks, or change --workers"
+    )
+    for code, _, errors in ended:
+        assert code != 0
+        assert text in errors
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_rendezvous_timeout_says_why_a_machine_was_rejected():
+    planned = experiment(AllReduceSGD())
+    unassigned = [Member(host=1, ranks=[1])]
+    remote = RemoteMachines(planned, unassigned, None, lambda agent, message: None, replaces=False)
+    other = to_config(replace(planned, seed=5))
+    remote.handle_message(1, control.Offer(slots=1, experiment=other, versions=versions()))
+    rendezvous = RendezvousSettings(listen="tcp:127.0.0.1:0", slots=1, secret=b"secret", timeout=9)
+    assert remote.is_waiting(rendezvous, since=time.monotonic())
+    text = "no machine joined to run node 1 within 9 s; a machine was rejected: the experiments dif"
+    with pytest.raises(RunError, match=text):
+        remote.is_waiting(rendezvous, since=time.monotonic() - 10)
+
+
+def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
+    late = "[{kind: join, rank: 1, at: 0.5}]"
+    options = ["--method", "ADPSGD", *SMALL, "--cluster.faults", late, "--out", "run"]
+    ended = as_ranks(*options, cwd=tmp_path, port=port)
+    text = (
+        "offbeat: cluster.faults makes worker 1 join late, but the launcher starts all ranks "
+        "together: remove its first join, or run without the launcher\n"
+    )
+    for code, _, errors in ended:
+        assert code != 0
+        assert text in errors
+        assert "are already assigned" not in errors
+    assert not (tmp_path / "run").exists()
+
+
+def test_machines_with_other_experiments_are_refused_by_name(port: int, tmp_path: Path):
+    join = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}", "--patience", "90"]
+    coordinator = started(*join, "--out", "a", cwd=tmp_path)
+    coordinator.come_to("a")
+    other = started(*join, "--optimizer.lr", "0.5", cwd=tmp_path)
+    code, _, errors = other.finish()
+    assert code == 1
+    assert errors == (
+        "offbeat: rejected by the coordinator: the experiments differ: optimizer.lr is 0.1 at the "
+        "coordinator and 0.5 here; use the same options on every machine\n"
+    )
+    stranger = started(*join, cwd=tmp_path, secret="another secret, long enough")
+    code, _, errors = stranger.finish()
+    assert code == 1
+    assert errors.startswith("offbeat: cannot join the run at tcp:127.0.0.1:")
+    assert "handshake refused (do both ends use the same secret?)" in errors
+    assert errors.count("\n") == 1
+    # The run is unharmed, and takes the one that fits.
+    code, _, errors = started(*join, cwd=tmp_path).finish()
+    assert code == 0, errors
+    assert coordinator.finish()[0] == 0
+
+
+def test_a_needed_machine_that_is_lost_ends_the_run_in_one_line(port: int, tmp_path: Path):
+    options = ["--method", "AllReduceSGD", "--workers", "2", "--budget.seconds", "60"]
+    options += ["--join", f"127.0.0.1:{port}"]
+    coordinator = started(*options, "--checkpoint", "0.2", "--out", "a", cwd=tmp_path)
+    coordinator.come_to("a")
+    other = started(*options, cwd=tmp_path)
+    coordinator.come_to("a/checkpoints/[0-9]*")
+    os.kill(other.pid, signal.SIGTERM)
+    assert other.finish()[0] == 128 + signal.SIGTERM
+    assert not folders_of(other.pid)
+    code, _, errors = coordinator.finish()
+    assert code == 1
+    last = errors.splitlines()[-1]
+    assert last.startswith("offbeat: node 1 was on a machine that disconnected and cannot be")
+    assert "Traceback" not in errors
+
+
+def test_a_machine_that_never_comes_is_named(port: int, tmp_path: Path):
+    options = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}"]
+    code, _, errors = started(*options, "--patience", "0.5", "--out", "a", cwd=tmp_path).finish()
+    assert code == 1
+    assert (
+        "offbeat: no machine joined to run node 1 within 0.5 s: start the same command on more "
+        in errors
+    )
+
+
+def test_journals_of_any_length_arrive_whole(tmp_path: Path):
+    sent, kept = tmp_path / "sent", tmp_path / "kept"
+    sent.mkdir()
+    kept.mkdir()
+    (sent / "node-0.journal").touch()  # Of one that was killed at once.
+    for rank, count in enumerate([0, 1, CHUNK_BYTES // 32, CHUNK_BYTES // 16, CHUNK_BYTES // 4], 1):
+        journal = Journal(sent / f"node-{rank}.journal")  # Never closed, as if killed.
+        for index in range(count):
+            journal.append(0, Cause(Kind.GRADIENT), index)
+        (kept / f"node-{rank}.journal").write_bytes(bytes(CHUNK_BYTES))  # Of an earlier run.
+    state = os.urandom(2 * CHUNK_BYTES + 5)
+    (sent / "node-5.safetensors").write_bytes(state)
+    remote = RemoteMachines(
+        experiment(ADPSGD()), [], kept, lambda agent, message: None, replaces=False
+    )
+    line = SimpleNamespace(flush=lambda: None, close=lambda: None)
+    sender = SimpleNamespace(
+        scratch=sent, channel=line, _send=lambda message: remote.handle_message(1, message)
+    )
+    Agent._send_journals(cast("Agent", sender))
+    assert len(remote.received) == 7
+    assert (kept / "node-5.safetensors").read_bytes() == state
+    for path in sorted(sent.glob("node-[1-5].journal")):
+        arrived = kept / path.name
+        assert read_journal(arrived) == read_journal(path)
+        # And nothing of the room that it had left.
+        assert arrived.stat().st_size < 100 + 32 * len(read_journal(path))
+
+
+def test_a_full_disk_costs_the_replay_and_not_the_run(tmp_path: Path, capsys):
+    for name in ("node-1.safetensors", "node-2.journal"):
+        (tmp_path / name).symlink_to("/dev/full")
+    remote = RemoteMachines(
+        experiment(ADPSGD()), [], tmp_path, lambda agent, message: None, replaces=False
+    )
+    for name in ("node-1.safetensors", "node-1.journal", "node-2.journal", "node-3.journal"):
+        for start, last in ((0, False), (CHUNK_BYTES, True)):
+            message = control.Journal(name=name, start=start, content=bytes(CHUNK_BYTES), last=last)
+            remote.handle_message(1, message)
+    # Without the state that it went on from, a node's journal is of no use.
+    assert remote.received == {"node-3.journal"}
+    assert capsys.readouterr().err.splitlines() == [
+        f"offbeat: cannot write {tmp_path}/{name}: No space left on device"
+        for name in ("node-1.safetensors", "node-2.journal")
+    ]
+
+
+def test_who_leaves_before_the_end_waits_for_no_coordinator_that_is_silent(monkeypatch):
+    coordinator = Host(COORDINATOR, "tcp:127.0.0.1:0", SECRET.encode())
+    gates: list[threading.Event] = []
+
+    def interrupted(it: Agent) -> control.RunEnded:
+        it._connect()
+        (it.scratch / "node-1.journal").write_bytes(b"what was recorded")
+        gates.append(held(coordinator))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(Agent, "_join", interrupted)
+    monkeypatch.setattr(agent, "LEAVING_TIMEOUT", 0.2)
+    joining = AgentSettings(
+        coordinator=coordinator.transport.address, slots=1, secret=SECRET.encode(), timeout=5.0
+    )
+    began = time.monotonic()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            Agent(experiment(ADPSGD()), joining).run()
+        assert time.monotonic() - began < 5.0
+    finally:
+        for gate in gates:
+            gate.set()
+        coordinator.transport.abort()
+
+
+def test_who_takes_part_says_what_is_wrong_and_ends_when_nothing_is_heard_any_more(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    said: queue.SimpleQueue[str] = queue.SimpleQueue()
+    monkeypatch.setattr(agent, "say", said.put)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    coordinator = Host(COORDINATOR, "tcp:127.0.0.1:0", SECRET.encode())
+    where = coordinator.transport.address
+    it = Agent(
+        experiment(ADPSGD()), AgentSettings(coordinator=where, slots=1, secret=SECRET.encode())
+    )
+
+    def fail() -> None:
+        raise KeyError("a bug")
+
+    try:
+        with ThreadPoolExecutor(1) as pool:
+            ended = pool.submit(it.run)
+            coordinator.wait(lambda: bool(coordinator.events))
+            coordinator.transport.send(coordinator.joined[0], b"no word")
+            assert said.get(timeout=60).startswith(
+                f"invalid control message from process {COORDINATOR}"
+            )
+            it.channel._open_transport._mesh.peers[COORDINATOR].receive = fail
+            coordinator.transport.send(coordinator.joined[0], b"no word")
+            assert said.get(timeout=60) == "KeyError: 'a bug'"
+            with pytest.raises(
+                RunError, match=f"lost the connection to the coordinator at {where}"
+            ):
+                ended.result(timeout=60)
+    finally:
+        coordinator.transport.abort()
+    assert it.scratch.parent == tmp_path, "where TMPDIR says"
+
+
+def test_every_login_shell_reads_the_line_that_starts_a_machine(tmp_path: Path, monkeypatch):
+    here = tmp_path / "it's here!"
+    here.mkdir()
+    monkeypatch.chdir(here)
+    show = "import os, sys; print(os.getcwd(), os.environ['OFFBEAT_LIFELINE'], *sys.argv[1:])"
+    line = nodes_file._shell_line([sys.executable, "-c", show, "{a: b}", "c!d", "$e"])
+    # csh, which is not on every machine, knows no `NAME=value command`, and no `!` in quotes.
+    assert "&& exec env OFFBEAT_LIFELINE=0 " in line
+    assert line.count("!") == line.count("'\\!'") == 2
+    for shell in filter(shutil.which, ("sh", "bash", "zsh", "csh", "tcsh")):
+        told = subprocess.run([shell, "-c", line], capture_output=True, text=True, check=True)
+        assert told.stdout == f"{here} 0 {{a: b}} c!d $e\n", shell
+
+
+@pytest.mark.parametrize(
+    ("names", "found"),
+    [
+        (["localhost", "198.51.100.7"], "192.0.2.1"),
+        (["198.51.100.7", "nowhere.invalid"], "192.0.2.1"),
+        (["localhost", "localhost"], "127.0.0.1"),
+    ],
+)
+def test_machines_are_told_an_address_that_all_can_reach(names, found, monkeypatch):
+    known = {"localhost": "127.0.0.1", "198.51.100.7": "192.0.2.1"}
+    monkeypatch.setattr(nodes_file, "_address_towards", known.__getitem__)
+    assert nodes_file._address_for(names) == found
+
+
+def test_settings_travel_as_text_whatever_they_are(tmp_path: Path):
+    """Among them faults, whose end is infinite."""
+    parser = experiment_parser("offbeat")
+    options = [
+        "--method",
+        "ADPSGD",
+        "--cluster.faults",
+        "[{kind: crash, rank: 1, at: 1}]",
+    ]
+    options += [
+        "--cluster.bandwidth",
+        ".inf",
+        "--cluster.slow",
+        "{0: 4.0}",
+        "--optimizer.lr",
+        "1e-5",
+    ]
+    config = to_config(build(parser, parse(parser, options)))
+    (tmp_path / "experiment.yaml").write_text(yaml.safe_dump(config))
+    sent = nodes_file._with_settings(["--config", str(tmp_path / "experiment.yaml")])
+    assert to_config(build(parser, parse(parser, sent))) == config
+
+
+def test_a_host_file_starts_a_run_and_resumes_it_on_machines_without_its_files(tmp_path: Path):
+    (tmp_path / "machines").write_text("localhost slots=1  # the first\n\nlocalhost slots=2\n")
+    shell = tmp_path / "shell"
+    shell.write_text('#!/bin/sh\ncase "$2" in *checkpoints*) exit 9;; esac\nexec sh -c "$2"\n')
+    shell.chmod(0o755)
+    options = ["--nodes", "machines", "--rsh", str(shell)]
+    first = ["--method", "AsyncSGD", *SMALL, "--checkpoint", "0.2", "--out", "run"]
+    code, output, errors = started(*options, *first, cwd=tmp_path, secret=None).finish()
+    assert code == 0, errors
+    assert "3 " not in errors
+    assert errors.count("ran process") == 2
+    assert "2 workers + 1 server" in output
+    (tmp_path / "machines").write_text("localhost slots=3\n")
+    further = ["--resume", "run", "--budget.samples", "3200"]
+    code, output, errors = started(*options, *further, cwd=tmp_path, secret=None).finish()
+    assert code == 0, errors
+    assert "3,200 samples" in output
+    assert "resumed from run/checkpoints/1600" in output
+
+
+def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: Path):
+    """At once, and not one after the other."""
+    (tmp_path / "machines").write_text("localhost\n127.0.0.1\n127.0.0.2\n")
+    shell = tmp_path / "shell"
+    shell.write_text(
+        "#!/bin/sh\nif [ $1 = localhost ]; then echo $$ > up; exec sleep 60; fi\n"
+        'echo $$ > up-$1; exec sh -c "$(echo "$2" | sed \'s/--join [^ ]*/--join 127.0.0.1:1/\')"\n'
+    )
+    shell.chmod(0o755)
+    options = ["--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", str(shell)]
+    job = started(*options, "--out", "run", cwd=tmp_path, secret=None)
+    for sign in ("up", "up-127.0.0.1", "up-127.0.0.2"):
+        job.come_to(sign)
+    time.sleep(1.0)  # Torch is being imported, and nobody answers.
+    began = time.monotonic()
+    job.send(signal.SIGINT)
+    code, _, errors = job.finish()
+    assert code == 130, errors
+    seconds = time.monotonic() - began
+    assert seconds < nodes_file.EXIT_TIMEOUT + 5
+    if seconds < nodes_file.EXIT_TIMEOUT:  # Else imports took so long that they were killed.
+        assert errors.count("ended during startup") == 2
+
+
+@pytest.mark.parametrize(
+    ("rsh", "line"),
+    [
+        (
+            "'unclosed",
+            '--rsh is "\'unclosed", which is not valid shell syntax: No closing quotation',
+        ),
+        ("", "--rsh is empty; specify a command such as ssh"),
+    ],
+)
+def test_a_remote_shell_that_makes_no_sense_is_named(
+    rsh, line, tmp_path: Path, monkeypatch, capsys
+):
+    monkeypatch.chdir(tmp_path)
+    Path("machines").write_text("localhost slots=3\n")
+    assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 2
+    assert capsys.readouterr().err == f"offbeat: {line}\n"
+
+
+@pytest.mark.parametrize(("rsh", "code"), [("false", 1), ("sh -c 'sleep 0.5; exit 255'", 255)])
+def test_a_remote_shell_that_ends_is_named(rsh, code, tmp_path: Path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("machines").write_text("localhost slots=2\nlocalhost\n")
+    assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    told = f"{rsh.split()[0]} (--rsh) exited on localhost with exit code {code}"
+    assert line.startswith("offbeat: no machine joined to run node ")
+    assert told in line
+
+
+def test_who_takes_part_never_coordinates(tmp_path: Path, monkeypatch, capsys):
+    """Whom `--nodes` starts may come when the run is over, and find the address free."""
+    monkeypatch.chdir(tmp_path)
+    Path("machines").write_text("localhost slots=3\n")
+    Path("shell").write_text('#!/bin/sh\nread secret\necho "$2" > started\n')
+    Path("shell").chmod(0o755)
+    options = ["run", "--method", "AsyncSGD", *SMALL, "--patience", "0.5"]
+    assert main([*options, "--nodes", "machines", "--rsh", "./shell", "--out", "out"]) == 1
+    Path("secret").write_text(SECRET)
+    Path("secret").chmod(0o600)
+    started = shlex.split(Path("started").read_text())
+    started = started[started.index("run") : started.index("--secret")]
+    capsys.readouterr()
+    assert main([*started, "--secret", "secret"]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("offbeat: cannot join the run at tcp:127.0.0.1:")
+    assert line.endswith(": [Errno 111] Connection refused")
+    assert {path.name for path in tmp_path.iterdir()} == {"machines", "secret", "shell", "started"}
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        (["--join", "here"], "--join is 'here'; it must be HOST:PORT, such as 10.0.0.1:29400"),
+        (["--join", "127.0.0.1:0"], "--join is '127.0.0.1:0'; it must be HOST:PORT"),
+        (
+            ["--join", "127.0.0.1:29400"],
+            "a multi-machine run requires a shared secret: pass --secret",
+        ),
+        (["--slots", "2"], "--slots requires --join HOST:PORT; omit it for a single-machine run"),
+        (["--nodes", "nowhere"], "--nodes nowhere does not exist"),
+        (["--join", "127.0.0.1:1", "--secret", "nowhere"], "--secret nowhere does not exist"),
+        (
+            ["--join", "a..b:29400"],
+            "--join a..b:29400: cannot resolve host a..b: invalid host name",
+        ),
+        (["--patience", "-1"], "--patience is -1; it must be a positive number of seconds"),
+        (["--take-part"], "--take-part requires --join HOST:PORT, the coordinator's address"),
+        (["--tls", "here"], "--tls requires --join HOST:PORT; omit it for a single-machine run"),
+    ],
+)
+def test_bad_options_are_one_line(
+    options: list[str],
+    text: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("OFFBEAT_SECRET", raising=False)
+    assert main(["run", "--method", "SGD", *options]) == 2
+    errors = capsys.readouterr().err
+    assert errors.startswith(f"offbeat: {text}")
+    assert errors.count("\n") == 1
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_input_that_is_no_secret_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
+    secret = tmp_path / "secret"
+    secret.write_bytes(b"\xff\xfe0123456789abcdef\n")
+    no_text = "the secret in the first line of stdin is not valid UTF-8"
+    with secret.open(encoding="utf-8") as strict, secret.open(errors="surrogateescape") as lenient:
+        for given, line in (
+            # As Python finds an input that was closed before it began.
+            (None, "the secret in the first line of stdin has 0 characters"),
+            (strict, no_text),
+            (lenient, no_text),
+        ):
+            monkeypatch.setattr(sys, "stdin", given)
+            options = ["--method", "SGD", "--join", "127.0.0.1:29400", "--secret", "-"]
+            assert main(["run", *options]) == 2
+            errors = capsys.readouterr().err
+            assert errors.startswith(f"offbeat: {line}")
+            assert errors.count("\n") == 1
+
+
+def test_a_secret_of_the_environment_that_is_no_text_is_named(monkeypatch, capsys):
+    monkeypatch.setitem(os.environb, b"OFFBEAT_SECRET", b"0123456789abcdef\xff")
+    assert main(["run", "--method", "SGD", "--join", "127.0.0.1:29400"]) == 2
+    errors = capsys.readouterr().err
+    assert errors == "offbeat: the secret in OFFBEAT_SECRET is not valid UTF-8\n"
+
+
+def test_what_a_remote_shell_started_does_not_outlive_the_run(tmp_path: Path, monkeypatch):
+    """Else a wrapper's own children would go on, and keep the command's output open."""
+    monkeypatch.chdir(tmp_path)
+    Path("machines").write_text("localhost slots=3\n")
+    Path("shell").write_text("#!/bin/sh\nsleep 600 &\necho $! > started\nwait\n")
+    Path("shell").chmod(0o755)
+    monkeypatch.setattr(nodes_file, "EXIT_TIMEOUT", 0.2)
+    options = ["--nodes", "machines", "--rsh", "./shell", "--patience", "1"]
+    assert main(["run", "--method", "AsyncSGD", *SMALL, *options, "--out", "out"]) == 1
+    state = Path("/proc", Path("started").read_text().strip(), "stat")
+    deadline = time.monotonic() + 30  # It was killed a moment ago.
+    with suppress(FileNotFoundError, ProcessLookupError):
+        while " Z " not in state.read_text():
+            assert time.monotonic() < deadline
+            time.sleep(0.01)
+
+
+@pytest.mark.parametrize("how", ["join", "coordinate", "first rank", "second rank"])
+def test_a_device_that_is_not_there_is_named_on_every_machine(
+    how: str,
+    port: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+):
+    monkeypatch.chdir(tmp_path)
+    options = ["--method", "AllReduceSGD", *SMALL, "--device", "cuda:77", "--out", "run"]
+    if how in ("join", "coordinate"):
+        monkeypatch.setenv("OFFBEAT_SECRET", "a secret that is long enough")
+        host = "127.0.0.1" if how == "coordinate" else "127.0.0.2"
+        options += ["--join", f"{host}:{port}", "--patience", "5"]
+    else:
+        rank = {"first rank": 0, "second rank": 1}[how]
+        ranks = {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_RANK": rank, "LOCAL_WORLD_SIZE": 2}
+        for name, value in (ranks | {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": port}).items():
+            monkeypatch.setenv(name, str(value))
+    assert main(["run", *options]) == 2
+    errors = capsys.readouterr().err
+    assert errors.startswith("offbeat: device 'cuda:77' cannot be used: ")
+    assert errors.count("\n") == 1
+    assert not list(tmp_path.iterdir())
+    assert not multiprocessing.active_children()

@@ -1,0 +1,111 @@
+"""The stored names of simulation checkpoints, and the migration of format 1."""
+
+import inspect
+import pickletools
+import re
+
+import pytest
+
+from offbeat.encoding import decode
+from offbeat.experiments.simulator.checkpoints import Checkpointing, schema
+from offbeat.experiments.simulator.membership import Membership
+from offbeat.experiments.training import checkpoint
+from offbeat.testing.experiments import fingerprint
+from offbeat.testing.resumption import is_same_run
+from tests.support.releases import unpack
+from tests.support.simulator_checkpoints import SIMULATIONS, Saved, SavingOnce, runs_of
+
+NOT_STORED = {
+    "simulation": "experiment method world matrix gradients inputs on_departure scheduler trace "
+    "clock metrics costs post meetings membership replicas _shared _all_reduce _progress _initial "
+    "_is_large _allowed _priced _interval _experiments _should_stop _stacked _running _histories "
+    "_losses _reductions _on_demand",
+    "scheduler": "executor method _ready _current _draining",
+    "clock": "_tie_break",
+    "trace": "rows",
+    "membership": "coordinator _cluster _simulation _whole_quota",
+    "coordinator": "_clock _scheduler _latency",
+    "meetings": "algorithm clock scheduler trace post _cluster _costs _hosts _outages _profiles "
+    "_staggered _candidates",
+    "post": "clock scheduler trace hosts network size_of lost _clone _outages _queues _servers "
+    "_ns_per_byte _costs build",
+    "queues": "_network _outages _clock _begin",
+    "network": "side_count _latency _ns_per_byte _hosts _up _down _site _sites _backbone "
+    "_backbone_latency",
+    "costs": "model _cluster _clock _trace _seconds",
+    "sizes": "shapes_known layout dtype itemsize nbytes differs cost_scale replicas _trained_size "
+    "_trained_dtype _workers _resized _declared",
+    "reductions": "_replicas _all_reduce _read",
+}
+"""What follows from the experiment, is saved separately, or does not affect the result."""
+
+
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    return unpack("0.3.0", tmp_path_factory.mktemp("format-1")) / "simulations"
+
+
+def resumed(name, directory):
+    resuming = Checkpointing.resuming(directory, 1e9, is_optional=True)
+    return runs_of(SIMULATIONS[name](), resuming.drive)
+
+
+def save(simulation, directory):
+    with pytest.raises(Saved):
+        runs_of(simulation, SavingOnce(directory, 0.04, is_optional=True).drive)
+
+
+@pytest.mark.parametrize("name", SIMULATIONS)
+def test_format_1_resumes_bitwise_identically(released, name):
+    expected = runs_of(SIMULATIONS[name]())
+    directories = sorted(path.parent for path in (released / name).glob("*/checkpoints"))
+    results = [resumed(name, directory) for directory in directories]
+    assert results
+    assert all(runs[0].seconds == expected[0].seconds for runs in results)
+    if fingerprint(expected[0]) != (released / name / "fingerprint").read_text():
+        pytest.skip("this machine rounds differently from the one that wrote the checkpoints")
+    assert all(all(map(is_same_run, runs, expected)) for runs in results)
+
+
+@pytest.mark.parametrize("name", SIMULATIONS)
+def test_all_state_is_stored_and_no_private_name_is(name, tmp_path):
+    save(simulation := SIMULATIONS[name](), tmp_path)
+    for key, part in simulation.parts().items():
+        stored = schema.declared(schema.FIELDS, type(part)).values()
+        assert vars(part).keys() - {*stored, *NOT_STORED[key].split()} == set(), key
+    for file in ("rounds", "simulator"):
+        [path] = tmp_path.glob(f"checkpoints/*/{file}.safetensors")
+        words = [word for _, word, _ in pickletools.genops(decode(path.read_bytes())["graph"])]
+        assert not [word for word in words if isinstance(word, str) and word.startswith("_")]
+
+
+def test_every_field_of_a_record_and_every_callback_is_declared():
+    for cls, fields in schema.FIELDS.items():
+        if cls in schema.CLASSES.values():
+            own = getattr(cls, "__dataclass_fields__", None) or getattr(cls, "__slots__", ["rank"])
+            assert set(fields.values()) == set(own), cls
+        pattern = r"(?:clock\.at\w*\(.*, |_send\(.*partial\()self\.(_\w+),"
+        scheduled = re.findall(pattern, inspect.getsource(cls))
+        assert set(scheduled) == set(schema.CALLBACKS[cls].values()), cls
+
+
+def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch):
+    expected = runs_of(SIMULATIONS["server"]())
+    save(SIMULATIONS["server"](), tmp_path)
+    source = inspect.getsource(Membership).replace("_lives", "_starts")
+    scope = dict(vars(inspect.getmodule(Membership)))
+    exec("from __future__ import annotations\n" + source.replace("_befall", "_fail"), scope)
+    renamed = scope["Membership"]
+    monkeypatch.setattr("offbeat.experiments.simulator.simulation.Membership", renamed)
+    monkeypatch.setitem(schema.FIELDS, renamed, schema.FIELDS[Membership] | {"lives": "_starts"})
+    callbacks = schema.CALLBACKS[Membership] | {"befall": "_fail"}
+    monkeypatch.setitem(schema.CALLBACKS, renamed, callbacks)
+    assert is_same_run(*resumed("server", tmp_path), *expected)
+
+
+def test_a_newer_format_is_refused(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint, "SIMULATOR_FORMAT", 3)
+        save(SIMULATIONS["shared"](), tmp_path)
+    with pytest.raises(checkpoint.CheckpointError, match="format version 3; expected 2"):
+        resumed("shared", tmp_path)

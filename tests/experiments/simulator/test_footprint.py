@@ -1,0 +1,80 @@
+"""Refusing simulations that cannot fit in memory."""
+
+import sys
+from dataclasses import dataclass, replace
+from functools import partial
+
+import pytest
+import torch
+
+from offbeat.experiments.simulator import footprint
+from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.world import World
+from offbeat.methods import AllReduceSGD, AsyncSGD, FedAvg
+from offbeat.system import capacity
+from offbeat.testing import Quadratic, small_experiment
+
+
+def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkeypatch):
+    monkeypatch.setattr(footprint, "memory_available", lambda: 1e7)
+    monkeypatch.setattr(World, "node", None)
+    many = small_experiment(AsyncSGD(), workers=5000, problem=Quadratic(samples=20_000))
+    text = r"5,000 workers .* at least 0\.06 GB of memory, but 0\.01 GB .* reduce cluster\.workers"
+    with pytest.raises(ValueError, match=text):
+        Simulation(many)
+    few_active = replace(
+        many, method=FedAvg(fraction=0.001), budget=replace(many.budget, samples=800)
+    )
+    assert Simulation(few_active).matrix.numel() == 0
+
+
+def test_the_estimate_counts_optimizer_state(monkeypatch):
+    plain = small_experiment(AllReduceSGD())
+    room = footprint.needed_bytes(World(plain), 1, False, 1)
+    monkeypatch.setattr(footprint, "memory_available", lambda: room)
+    Simulation(plain)
+    with pytest.raises(ValueError, match="needs at least"):
+        Simulation(replace(plain, optimizer=partial(torch.optim.Adam, lr=0.1)))
+
+
+def test_running_out_of_memory_later_keeps_the_results():
+    @dataclass(frozen=True, kw_only=True)
+    class Greedy(AllReduceSGD):
+        async def step(self, node):
+            await super().step(node)
+            torch.empty(1 << 60, dtype=torch.uint8)
+
+    run = Simulation(small_experiment(Greedy())).run()
+    assert run.error.startswith("the simulation ran out of memory; reduce cluster.workers")
+    assert run.metrics
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(
+    ("entry", "file"),
+    [
+        ("0::/jobs/7", "jobs/memory.max"),
+        ("4:memory:/jobs/7", "memory/jobs/7/memory.limit_in_bytes"),
+    ],
+)
+def test_nested_cgroups_and_the_address_space_limit_count(entry, file, tmp_path, monkeypatch):
+    import resource
+
+    page = resource.getpagesize()
+    (tmp_path / "cgroup").write_text(f"{entry}\n")
+    (tmp_path / "statm").write_text("300 10 0 0 0 20 0")
+    (tmp_path / file).parent.mkdir(parents=True)
+    (tmp_path / file).write_text(f"{100 * page}\n")
+    monkeypatch.setattr(capacity, "_PROCESS", tmp_path)
+    monkeypatch.setattr(capacity, "_CGROUPS", tmp_path)
+    assert (capacity.memory_capacity(), capacity.memory_available()) == (100 * page, 90 * page)
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: (350 * page, -1))
+    assert capacity.memory_available() == 50 * page
+
+
+def test_a_slow_start_is_announced(monkeypatch):
+    said = []
+    monkeypatch.setattr(footprint, "_NOTICE_FROM", 4)
+    monkeypatch.setattr(footprint, "say", said.append)
+    Simulation(small_experiment(AsyncSGD(), workers=4))
+    assert said == ["building 4 workers may take minutes, and at least 0.0 GB"]

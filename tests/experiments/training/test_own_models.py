@@ -1,0 +1,411 @@
+"""Models, losses and data such as users bring: trained rightly, or refused in one line."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import functools
+import re
+import threading
+from collections.abc import Callable
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+import offbeat
+from offbeat.experiments.runs import Run
+from offbeat.experiments.training.models import Models
+from offbeat.methods import AllReduceSGD
+from offbeat.problems import Split, Supervised
+
+INPUTS = torch.randn(300, 8, generator=torch.Generator().manual_seed(0))
+CLASSES = INPUTS[:, :3].argmax(1)
+IMAGES = INPUTS[:, None, None, :].expand(300, 1, 8, 8).contiguous()
+
+
+def problem(
+    make: Callable[[], nn.Module],
+    inputs: Tensor = INPUTS,
+    targets: Tensor = CLASSES,
+    loss: Callable[..., Tensor] = F.cross_entropy,
+) -> Supervised:
+    split = Split(inputs, targets)
+    return Supervised(
+        model_factory=make, train=split, test=split, loss_function=loss, batch_size=10
+    )
+
+
+def trained(of: Supervised, workers: int = 4, samples: int = 800, evaluator: str = "auto") -> Run:
+    run = offbeat.simulate(
+        AllReduceSGD(),
+        of,
+        cluster=offbeat.Cluster(workers=workers),
+        budget=offbeat.Budget(samples=samples),
+        evaluator=evaluator,
+        evaluate_every=samples // 2,
+    )
+    assert run.error is None, run.error
+    return run
+
+
+# Only a part of the model learns
+
+
+class Tuned(nn.Module):
+    """A body that is frozen and a head that is not."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.body = nn.Conv2d(1, 4, 3)
+        self.head = nn.Linear(4, 3)
+        self.body.requires_grad_(False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.head(self.body(inputs).relu().mean((2, 3)))
+
+
+def test_frozen_parameters_stay_as_they_are():
+    run = trained(problem(Tuned, IMAGES), samples=80)
+    torch.manual_seed(run.experiment.seed)
+    start = Tuned().state_dict()
+    assert run.state_dict.keys() == start.keys()
+    for name, value in start.items():
+        assert torch.equal(run.state_dict[name], value) == name.startswith("body"), name
+
+
+# What changes from call to call
+
+
+class Failing(nn.Module):
+    """Breaks down after some batches."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer, self.calls = nn.Conv2d(1, 3, 3), 0
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        self.calls += 1
+        if self.calls > 3 and self.training:
+            raise RuntimeError("out of order")
+        return self.layer(inputs).mean((2, 3))
+
+
+def test_an_error_in_a_pool_of_threads_ends_the_run():
+    with pytest.raises(RuntimeError, match="out of order"):
+        trained(problem(Failing, IMAGES), evaluator="pool")
+
+
+def test_an_error_in_a_real_run_says_where_it_was():
+    run = offbeat.run(
+        AllReduceSGD(),
+        problem(Failing, IMAGES),
+        cluster=offbeat.Cluster(workers=2),
+        budget=offbeat.Budget(samples=800),
+    )
+    assert run.error is not None
+    assert re.search(r"RuntimeError: out of order \(test_own_models\.py:\d+\)", run.error)
+
+
+ACTIVATION: type[nn.Module] = nn.ReLU
+WIDTH = 16
+
+
+def network() -> nn.Module:
+    return nn.Sequential(nn.Linear(8, WIDTH), ACTIVATION(), nn.Linear(WIDTH, 3))
+
+
+def test_a_model_that_was_changed_since_is_trained_as_it_is_now(monkeypatch: pytest.MonkeyPatch):
+    for name, value in ((None, None), ("ACTIVATION", nn.Tanh), ("WIDTH", 12)):
+        if name is not None:
+            monkeypatch.setitem(globals(), name, value)
+        together = trained(problem(network), evaluator="vmap")
+        alone = trained(problem(network), evaluator="serial")
+        torch.testing.assert_close(together.vector, alone.vector)
+
+
+class Hidden(nn.Module):
+    """Dropout that is no layer."""
+
+    def __init__(self, *, convolutional: bool) -> None:
+        super().__init__()
+        self.body = nn.Conv2d(1, 4, 3) if convolutional else nn.Linear(8, 4)
+        self.head = nn.Linear(4, 3)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        found = self.body(inputs)
+        found = found.mean((2, 3)) if found.ndim == 4 else found
+        return self.head(F.dropout(found, 0.5, self.training))
+
+
+@pytest.mark.parametrize("convolutional", [False, True])
+def test_dropout_repeats_wherever_it_hides(convolutional: bool):
+    make = functools.partial(Hidden, convolutional=convolutional)
+    runs = [trained(problem(make, IMAGES if convolutional else INPUTS)) for _ in range(2)]
+    assert torch.equal(runs[0].vector, runs[1].vector)
+    assert runs[0].resolved["evaluator"] == "serial"
+
+
+class Branching(nn.Linear):
+    """Goes one way or the other by what it has computed."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        found = super().forward(inputs)
+        return found if found.sum() > 0 else 2 * found
+
+
+def test_what_cannot_be_computed_together_is_computed_one_by_one():
+    make = functools.partial(Branching, 8, 3)
+    run = trained(problem(make))
+    assert run.resolved["evaluator"] == "serial"
+    assert torch.equal(run.vector, trained(problem(make), evaluator="serial").vector)
+    with pytest.raises(AssertionError, match=r"cannot be batched with vmap .*; use --evaluato"):
+        trained(problem(make), evaluator="vmap")
+
+
+def test_what_the_factory_keeps_stays_as_it_is():
+    """A backbone is loaded once, for all models; or it is always the same model."""
+    torch.manual_seed(0)
+    backbone = nn.Sequential(nn.Linear(8, 8), nn.Dropout()).requires_grad_(False)
+    kept = nn.Sequential(backbone, nn.Linear(8, 3))
+    before = copy.deepcopy(kept.state_dict())
+    found = [trained(problem(make)) for make in (lambda: kept, lambda: copy.deepcopy(kept))]
+    assert torch.equal(found[0].vector, found[1].vector)
+    assert not torch.equal(found[0].state_dict["1.weight"], before["1.weight"])
+    assert all(torch.equal(kept.state_dict()[name], value) for name, value in before.items())
+    assert all(layer.training for layer in kept.modules())
+    assert [p.requires_grad for p in kept.parameters()] == [False, False, True, True]
+
+
+def test_a_model_that_is_always_the_same_and_cannot_be_copied_is_refused():
+    kept = nn.Linear(8, 3)
+    kept.lock = threading.Lock()  # pyright: ignore[reportAttributeAccessIssue]
+    with pytest.raises(ValueError, match="the model factory reuses modules or parameters"):
+        trained(problem(lambda: kept))
+
+
+def test_frozen_values_of_what_the_factory_keeps_are_in_one_place():
+    backbone = nn.Linear(8, 8).requires_grad_(False)
+    of = problem(lambda: nn.Sequential(backbone, nn.Linear(8, 3)))
+    models = Models(of, seed=0, device=torch.device("cpu"))
+    one, two = models.make(), models.make()
+    places = [[p.data_ptr() for p in model.parameters()] for model in (one, two)]
+    assert places[0][:2] == places[1][:2] == [p.data_ptr() for p in backbone.parameters()]
+    assert not set(places[0][2:]) & set(places[1][2:])
+
+
+class Named(nn.Module):
+    """With a function that names the layer it is in."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layer = nn.Linear(8, 3)
+        self.function = lambda inputs: self.layer(inputs)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return self.function(inputs)
+
+
+def test_functions_may_name_the_layers_they_are_in_if_these_are_new():
+    run = trained(problem(Named))
+    assert run.metrics[-1].loss < 0.9 * run.metrics[0].loss
+    kept = Named()
+    with pytest.raises(ValueError, match="Supervised: the loss cannot compare the model's output"):
+        trained(problem(lambda: kept, targets=INPUTS))
+    with pytest.raises(ValueError, match=r"uses a parameter of shape \(3, 8\) from the original"):
+        trained(problem(lambda: kept))
+
+
+# Outputs and targets
+
+
+def test_one_output_for_two_classes_has_no_accuracy():
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.binary_cross_entropy_with_logits(outputs[:, 0], targets.float())
+
+    run = trained(
+        problem(functools.partial(nn.Linear, 8, 1), targets=CLASSES.clamp(max=1), loss=loss)
+    )
+    assert torch.tensor([row.accuracy for row in run.metrics]).isnan().all()
+
+
+def test_a_loss_may_leave_out_any_class():
+    mask = (IMAGES[:, 0] > 0).long()
+    mask[:, 0] = 255
+    loss = functools.partial(F.cross_entropy, ignore_index=255)
+    run = trained(problem(functools.partial(nn.Conv2d, 1, 2, 1), IMAGES, mask, loss))
+    assert run.metrics[-1].loss < run.metrics[0].loss
+    with pytest.raises(ValueError, match="targets contain class 255 but the model has 2 outputs"):
+        trained(problem(functools.partial(nn.Conv2d, 1, 2, 1), IMAGES, mask))
+
+
+def test_whole_numbers_may_be_a_regression_s_targets():
+    counts = (5 * INPUTS[:, 0].abs()).long()
+
+    def loss(outputs: Tensor, targets: Tensor) -> Tensor:
+        return F.gaussian_nll_loss(outputs[:, 0], targets.float(), outputs[:, 1].exp())
+
+    run = trained(problem(functools.partial(nn.Linear, 8, 2), targets=counts, loss=loss))
+    assert run.metrics[-1].loss < run.metrics[0].loss
+    assert torch.tensor(run.metrics[-1].accuracy).isnan()
+
+
+class Pair(nn.Linear):
+    def forward(self, inputs: Tensor) -> tuple[Tensor, dict[str, Tensor]]:  # pyright: ignore[reportIncompatibleMethodOverride]
+        return super().forward(inputs), {"inputs": inputs}
+
+
+def test_a_model_may_return_several_tensors():
+    def loss(outputs: tuple[Tensor, dict[str, Tensor]], targets: Tensor) -> Tensor:
+        return F.cross_entropy(outputs[0], targets) + 0 * outputs[1]["inputs"].sum()
+
+    run = trained(problem(functools.partial(Pair, 8, 3), loss=loss))
+    assert run.metrics[-1].loss < run.metrics[0].loss
+
+
+def test_data_that_is_none_is_named():
+    with pytest.raises(ValueError, match="inputs of a split must be tensors, got list; convert"):
+        Split([[1.0]], torch.ones(1))  # pyright: ignore[reportArgumentType]
+    nothing = dataclasses.replace(
+        problem(functools.partial(nn.Linear, 8, 3)), test=Split(INPUTS[:0], CLASSES[:0])
+    )
+    with pytest.raises(ValueError, match="Supervised: the test split is empty"):
+        trained(nothing)
+
+
+# Parameters and buffers
+
+
+class Typed(nn.Linear):
+    """Asks its own parameters what to compute with."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return super().forward(inputs.to(next(self.parameters()).dtype))
+
+
+def test_a_frozen_layer_still_has_its_parameters():
+    trained(problem(lambda: nn.Sequential(Typed(8, 8).requires_grad_(False), nn.Linear(8, 3))))
+
+
+class Masked(nn.Linear):
+    """Makes its mask when it sees the first minibatch."""
+
+    def __init__(self, *, declared: bool) -> None:
+        super().__init__(8, 3)
+        if declared:
+            self.register_buffer("mask", None)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if getattr(self, "mask", None) is None:
+            self.register_buffer("mask", torch.arange(8) < 6, persistent=False)
+        return super().forward(inputs * self.mask)
+
+
+@pytest.mark.parametrize("evaluator", ["serial", "vmap", "pool"])
+@pytest.mark.parametrize("declared", [False, True])
+def test_a_buffer_may_be_made_at_the_first_minibatch(evaluator: str, declared: bool):
+    run = trained(problem(functools.partial(Masked, declared=declared)), evaluator=evaluator)
+    assert run.metrics[-1].loss < run.metrics[0].loss
+
+
+class Trailing(nn.Linear):
+    """Keeps an average of its weight, or of its inputs from the first on."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(8, 3)
+        self.what = what
+        self.register_buffer("mean", None)
+        self.target = nn.Parameter(torch.zeros(3, 8), requires_grad=False)
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training and self.what == "target":
+            self.target.data.lerp_(self.weight.data, 0.1)
+        elif self.training and self.what == "mean":
+            mean = inputs.mean(0)
+            self.mean = mean if self.mean is None else 0.9 * self.mean + 0.1 * mean
+        return super().forward(inputs if self.mean is None else inputs - self.mean)
+
+
+@pytest.mark.parametrize("what", ["target", "mean"])
+def test_what_changes_in_training_without_being_trained_is_refused(what: str):
+    trained(problem(functools.partial(Trailing, "nothing")))
+    with pytest.raises(ValueError, match=f"Supervised: {what} changes during training"):
+        trained(problem(functools.partial(Trailing, what)))
+
+
+class Unready(nn.Linear):
+    """Makes its mask in training only."""
+
+    mask: Tensor | None = None
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        if self.training and self.mask is None:
+            self.mask = torch.arange(8) < 6
+        return super().forward(inputs * self.mask)  # pyright: ignore[reportOperatorIssue]
+
+
+def test_a_model_that_must_be_trained_to_be_evaluated_is_refused():
+    with pytest.raises(ValueError, match=r"cannot take inputs of shape \(10, 8\) in eval mode"):
+        trained(problem(functools.partial(Unready, 8, 3)))
+
+
+def hardest(outputs: Tensor, targets: Tensor) -> Tensor:
+    return F.cross_entropy(outputs, targets, reduction="none").topk(8).values.mean()
+
+
+def test_a_loss_may_need_a_whole_minibatch():
+    trained(problem(functools.partial(nn.Linear, 8, 3), loss=hardest))
+
+
+def test_a_loss_that_is_no_tensor_is_refused():
+    def loss(outputs: Tensor, targets: Tensor) -> float:
+        return F.cross_entropy(outputs, targets).item()
+
+    with pytest.raises(ValueError, match="Supervised: the loss is a float; it must be a tensor"):
+        trained(problem(functools.partial(nn.Linear, 8, 3), loss=loss))  # pyright: ignore[reportArgumentType]
+
+
+class Buffered(nn.Linear):
+    def __init__(self, constant: Tensor) -> None:
+        super().__init__(8, 3)
+        self.register_buffer("constant", constant)
+
+
+@pytest.mark.parametrize("constant", [torch.tensor(float("nan")), torch.eye(3).to_sparse()])
+def test_any_constant_may_be_a_buffer(constant: Tensor):
+    trained(problem(functools.partial(Buffered, constant)))
+
+
+def tied_by_memory() -> nn.Module:
+    model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+    model[1].weight.data = model[0].weight.data
+    return model
+
+
+def mixed() -> nn.Module:
+    return nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 3).double())
+
+
+@pytest.mark.parametrize(
+    ("make", "said"),
+    [
+        (functools.partial(nn.LazyLinear, 3), "weight is uninitialized: run a forward pass"),
+        (mixed, "parameters differ in dtype: 0.weight has torch.float32, 1.weight has torch.float"),
+        (tied_by_memory, "parameters 0.weight and 1.weight are distinct but share memory; assign"),
+        (lambda: nn.Linear(8, 3).requires_grad_(False), "the model has no parameter that requires"),
+    ],
+)
+def test_parameters_that_cannot_be_trained_are_named(make: Callable[[], nn.Module], said: str):
+    with pytest.raises(ValueError, match=f"^Supervised: {re.escape(said)}"):
+        trained(problem(make))
+
+
+class Größe(nn.Linear):
+    """Named as its author speaks."""
+
+
+def test_names_may_have_letters_of_any_language():
+    made = problem(functools.partial(Größe, 8, 3))
+    run = offbeat.run(AllReduceSGD(), made, budget=offbeat.Budget(samples=40))
+    assert run.error is None
