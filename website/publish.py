@@ -15,10 +15,10 @@ from pathlib import Path
 
 from PIL import Image
 
-from offbeat.exhibits.drawing import draw
-from offbeat.exhibits.images import save_figure
-from offbeat.exhibits.markup import markdown_text
-from offbeat.exhibits.model import Table
+from offbeat.charts.drawing import draw
+from offbeat.charts.images import save_figure
+from offbeat.charts.markup import markdown_text
+from offbeat.charts.model import Table
 from offbeat.studies import StudyError, StudyResult, Verdict, load_results, study_names
 from offbeat.studies.report.panels import chart_of
 from offbeat.studies.report.tables import part_table, published_table, tuning_table

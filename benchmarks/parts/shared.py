@@ -25,7 +25,7 @@ from common.figures import Part
 from common.workloads import Optimizer, RandomData
 
 import offbeat
-from offbeat.experiments.processes.coordination import membership, replicas
+from offbeat.experiments.processes.coordination import membership, shared_model
 from offbeat.methods import AllReduceSGD
 
 ADAMW = functools.partial(torch.optim.AdamW, fused=True)
@@ -65,8 +65,8 @@ def _run(
     sizes: list[float] = []
     sampler = threading.Timer(seconds / 2, lambda: sizes.append(_total_size()))
 
-    def may_share(world: Any) -> bool:
-        assert replicas.may_share(world), "this workload does not share its parameters"
+    def may_share(setup: Any) -> bool:
+        assert shared_model.may_share(setup), "this workload does not share its parameters"
         return share
 
     with mock.patch.object(membership, "may_share", may_share):

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import CIFAR100
 
@@ -59,7 +59,7 @@ def compare() -> None:
         evaluate_every=2 * epoch,
         evaluate_train=0,
     )
-    batches, train = World(run.experiment).batches[0], PROBLEM.data().train
+    batches, train = ExperimentSetup(run.experiment).batches[0], PROBLEM.data().train
 
     def trained(order: Tensor) -> Tensor:
         loop = Loop()

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 import offbeat
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import MNIST
 
@@ -32,7 +32,7 @@ def compare() -> None:
         delay=DELAY,
         evaluate_every=STEPS * BATCH_SIZE,
     )
-    batches, train = World(run.experiment).batches[0], problem.data().train
+    batches, train = ExperimentSetup(run.experiment).batches[0], problem.data().train
     torch.manual_seed(run.experiment.seed)
     model = problem.model()
     parameters = list(model.parameters())

@@ -16,7 +16,7 @@ from .experiments.progress import with_progress
 from .experiments.runs import Run
 from .experiments.simulator.default_rate import with_fitted_rate
 from .experiments.simulator.run_directory import checkpointed, clean_up, finished_run, simulate_in
-from .experiments.training.world import Progress
+from .experiments.training.experiment_setup import Progress
 from .problems import IID, Digits, Partition, Problem
 from .schedule import Constant, Schedule
 from .system.platforms import require_linux

@@ -12,9 +12,9 @@ from matplotlib import pyplot
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from .exhibits.drawing import draw, draw_on
-from .exhibits.look import Labels, Look, Scale, relabeled
-from .exhibits.model import Chart, Exhibits
+from .charts.drawing import draw, draw_on
+from .charts.look import Labels, Look, Scale, relabeled
+from .charts.model import Chart, Exhibits
 from .report.publication import refuse, saved_exhibits, with_figures
 from .report.runs.curves import chart_of
 from .report.runs.ranking import rankings

@@ -24,7 +24,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat.collectives import BACKENDS
-from offbeat.distributed.protocol import native
+from offbeat.distributed.protocol import torch_collectives
 from offbeat.runtime.host.process_groups import BACKEND_FACTORIES
 from tests.accelerators.stand_in import DEVICE, library, patience, violations
 
@@ -194,5 +194,5 @@ def _on_host(tensors):
 
 
 dist.Backend.register_backend(DEVICE, ProcessGroup, devices=[DEVICE])
-native.DEFAULT_BACKENDS[DEVICE] = BACKENDS["nccl"] = DEVICE
+torch_collectives.DEFAULT_BACKENDS[DEVICE] = BACKENDS["nccl"] = DEVICE
 BACKEND_FACTORIES[DEVICE] = BACKEND_FACTORIES["nccl"] = Backend

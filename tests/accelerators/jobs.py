@@ -14,9 +14,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import offbeat
 from offbeat import compression, methods
-from offbeat.distributed.protocol import saves
+from offbeat.distributed.protocol import snapshot_vote
 from offbeat.distributed.protocol.backends import Backends
-from offbeat.distributed.protocol.native import Native
+from offbeat.distributed.protocol.torch_collectives import TorchCollectives
 from offbeat.distributed.step import nodes, reducer
 from offbeat.integrations.ddp import hooks
 from offbeat.integrations.ddp.environment import Settings
@@ -107,7 +107,7 @@ def script(method, *, delay=0.02, **options):
 
 
 def connect(patience=60):
-    saves.GRACE, stand_in.patience.value = 0.05, patience
+    snapshot_vote.GRACE, stand_in.patience.value = 0.05, patience
     dist.init_process_group(DEVICE)
 
 
@@ -425,7 +425,7 @@ def served_during_a_collective(out):
         dist.all_reduce(step(model, inputs, optimizer))
         (out / ("done" if rank else "waiting")).touch()
         while not (out / "done").exists():
-            assert (failure := optimizer.host.monitor.failure) is None, failure
+            assert (failure := optimizer.host.host_lock.failure) is None, failure
             time.sleep(0.01)
 
 
@@ -462,12 +462,12 @@ def default_stream(*_):
     return torch.accelerator.current_stream()
 
 
-def gossip_with_everyone(self, *arguments, exchange=Native._exchange):
+def gossip_with_everyone(self, *arguments, exchange=TorchCollectives._exchange):
     wait, complete = self.start_mean(torch.zeros(1, device=DEVICE)), exchange(self, *arguments)
     return lambda: (wait(), complete())
 
 
-def advance_in_a_thread(self, *arguments, advance=Native.advance, **options):
+def advance_in_a_thread(self, *arguments, advance=TorchCollectives.advance, **options):
     with ThreadPoolExecutor(1) as pool:
         pool.submit(advance, self, *arguments, **options).result()
 
@@ -494,12 +494,12 @@ BROKEN = {
         "deadlock: the other ranks have not closed the backend",
     ),
     "gossip involves all ranks": (
-        mock.patch.object(Native, "_exchange", gossip_with_everyone),
+        mock.patch.object(TorchCollectives, "_exchange", gossip_with_everyone),
         steps_before_waiting_for_rank_2,
         "deadlock: no rank 0 has taken three steps",
     ),
     "another thread issues collectives": (
-        mock.patch.object(Native, "advance", advance_in_a_thread),
+        mock.patch.object(TorchCollectives, "advance", advance_in_a_thread),
         steps_before_waiting_for_rank_2,
         "two threads issue collectives",
     ),

@@ -8,7 +8,8 @@ import pytest
 import yaml
 
 from offbeat.cli import main
-from offbeat.cli.launch import machines, nodes_file
+from offbeat.cli.machines import nodes_file
+from offbeat.cli.machines import options as machine_options
 from offbeat.cli.training import add_checkpoint_options, training_parser, with_config_options
 from offbeat.experiments.config import load_experiment
 from offbeat.experiments.config_diff import settings
@@ -148,7 +149,7 @@ def test_launched_machines_receive_tls_but_not_the_coordinators_options(tmp_path
     path = tmp_path / "c.yaml"
     path.write_text("nodes: hosts\ncheckpoint: 5\ntls: certificates\nseed: 3")
     parser = training_parser("run")
-    machines.add_options(parser)
+    machine_options.add_options(parser)
     add_checkpoint_options(parser)
     options = with_config_options(parser, ["--config", str(path)])
     forwarded = nodes_file._without_coordinator_options(options)

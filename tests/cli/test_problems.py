@@ -10,7 +10,7 @@ from torch import nn
 from offbeat.cli import main
 from offbeat.cli.commands.problems import problems_tables
 from offbeat.experiments.runs import load_parameters
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD
 from offbeat.problems import PROBLEMS, LeastSquares, Split, Supervised
 from offbeat.testing import small_experiment
@@ -55,8 +55,8 @@ def test_least_squares_with_more_dimensions_than_samples_from_the_command_line(t
     arguments += ["--cluster.workers", "1", "--optimizer.lr", "1", "--budget.samples", "2000"]
     assert main([*arguments, "--out", str(out)]) == 0, capsys.readouterr().err
     problem = LeastSquares(dimension=30, samples=10, double=True, batch_size=10, condition=4)
-    world = World(small_experiment(SGD(), workers=1, problem=problem))
-    torch.testing.assert_close(load_parameters(out, world.layout), problem.optimum())
+    setup = ExperimentSetup(small_experiment(SGD(), workers=1, problem=problem))
+    torch.testing.assert_close(load_parameters(out, setup.layout), problem.optimum())
 
 
 def linear(targets, test=None):
@@ -83,12 +83,12 @@ def test_classes_that_the_model_has_no_output_for_are_refused(problem):
     with pytest.raises(
         ValueError, match=r"^Supervised: targets contain class 1[0-2] but the model has"
     ):
-        World(small_experiment(SGD(), problem=problem))
+        ExperimentSetup(small_experiment(SGD(), problem=problem))
 
 
 def test_the_line_says_which_classes_there_may_be():
     with pytest.raises(ValueError, match=r"has 10 outputs, for classes 0 to 9$"):
-        World(small_experiment(SGD(), problem=linear(torch.arange(40) % 11)))
+        ExperimentSetup(small_experiment(SGD(), problem=linear(torch.arange(40) % 11)))
 
 
 def test_problems_are_listed_with_their_networks_and_whether_they_are_here(

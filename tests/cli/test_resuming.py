@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from offbeat.cli import main
-from offbeat.cli.launch import resuming
+from offbeat.cli.machines import resuming
 from offbeat.experiments.runs import load_run
 from offbeat.experiments.training.checkpoint import Checkpoint, latest_checkpoint
 from offbeat.methods import SyncSGD

@@ -24,9 +24,9 @@ from offbeat.collectives import (
 from offbeat.core.messages import codec_of
 from offbeat.experiments.simulator.network import UniformNetwork
 from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import SerialEvaluator
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, RingAllReduceSGD
 from offbeat.problems import Digits
 from offbeat.tensors import vectors
@@ -451,8 +451,8 @@ def test_a_ring_is_for_members_that_are_not_on_one_machine():
 def test_hosts_and_replays_choose_by_the_machines(machines, chunks, tmp_path):
     steps = 5
     planned = small_experiment(AllReduceSGD(), workers=2, steps=steps, evaluator="serial")
-    world = World(planned)
-    evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
+    setup = ExperimentSetup(planned)
+    evaluator = SerialEvaluator(setup.models.make(), setup.problem.loss, setup.data.train)
     journals = tmp_path / "journals"
     journals.mkdir()
     with contextlib.ExitStack() as stack:
@@ -473,14 +473,14 @@ def test_hosts_and_replays_choose_by_the_machines(machines, chunks, tmp_path):
         for host in hosts:
             stack.callback(host.abort)
         meet(hosts)
-        nodes = [world.node(host.index, host, world.initial) for host in hosts]
+        nodes = [setup.node(host.index, host, setup.initial) for host in hosts]
         for host, node in zip(hosts, nodes, strict=True):
             host.add(node)
             host.begin(time.monotonic_ns())
         for _ in range(steps):
             asked = [host.serve_request(timeout=10.0) for host in hosts]
             for host, (task, request) in zip(hosts, asked, strict=True):
-                job = world.job(host.index, request)
+                job = setup.job(host.index, request)
                 evaluator.answer(job)
                 host.fulfil(task, request, job.vector, job.loss, 0)
         for host in hosts:

@@ -95,8 +95,8 @@ def test_a_new_worker_gets_inner_and_outer_optimizer_state(slice_bytes):
     donor, _, joiner = audit.nodes
     exact = functools.partial(torch.testing.assert_close, rtol=0, atol=0)
     exact(joiner.parameters, donor.parameters)
-    exact(joiner.optimizer.remembered(), donor.optimizer.remembered())
-    exact(*(node._outer["theta"]._optimizer.remembered() for node in (joiner, donor)))
+    exact(joiner.optimizer.states(), donor.optimizer.states())
+    exact(*(node._outer["theta"]._optimizer.states() for node in (joiner, donor)))
     assert (joiner.round, joiner.samples) == (8, donor.samples)
 
 

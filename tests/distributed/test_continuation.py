@@ -40,8 +40,8 @@ def leave_last(optimizer):
     """Hold back this rank's incoming messages until it has seen rank 0 exit its loop."""
     host, departures, channel = (
         optimizer.host,
-        optimizer._block.local.departures,
-        optimizer._block.channel,
+        optimizer._trainer.rank_host.departures,
+        optimizer._trainer.channel,
     )
     deliver, leave_loop, held = host.scheduler.deliver, departures.leave_loop, []
 
@@ -108,7 +108,7 @@ def a_worker_that_left_early_synchronizes_again(rank):
     model, method = mlp(), methods.DecoupledDiLoCo(local_steps=2, fragments=1, quorum=2)
     optimizer = adamw(model)
     with distribute(model, optimizer, method) as optimizer:
-        channel, server = optimizer._block.channel, optimizer.host.scheduler.nodes.get(2)
+        channel, server = optimizer._trainer.channel, optimizer.host.scheduler.nodes.get(2)
         if rank == 0:
             channel.wait(lambda: 1 in server.departed or None, "rank 1 to exit", interval=0.01)
             train(model, optimizer, rank, range(4))

@@ -25,7 +25,7 @@ from tests.support.loop_cases import (
     train,
 )
 from tests.support.loop_ranks import _rank
-from tests.support.runtime import Access, Delivery, Entry, Job, serve_store
+from tests.support.runtime import Access, Delivery, Entry, MembershipState, serve_store
 
 FAULT, RETURN, STEPS = 4, 7, 14
 SECRET = "0123456789abcdef"
@@ -61,7 +61,7 @@ def script(out, port, worker, name, is_sharded):
                 (out / "committed").touch()
             if (step, rank) == (RETURN, 0):
                 (out / "waiting").touch()
-                block = getattr(optimizer._block, "_leader", optimizer._block)
+                block = getattr(optimizer._trainer, "_leader", optimizer._trainer)
                 wait_until(lambda block=block: block.membership._member.log.job.quorum.waiting)
             train(model, optimizer, rank, [step])
     torch.save((first, optimizer.consensus_ranks, flat(model)), out / f"result-{rank}.pt")
@@ -159,7 +159,7 @@ def test_a_machine_that_loses_one_rank_leaves_and_rejoins(is_sharded, tmp_path):
 
 
 def test_a_reduction_commits_for_all_shards_or_for_none():
-    job, tag = Job(size=2, min_workers=1, shards=2), (7, 0)
+    job, tag = MembershipState(size=2, min_workers=1, shards=2), (7, 0)
     everyone = [(rank, shard) for rank in (0, 1) for shard in (0, 1)]
 
     def send(processes, *event):

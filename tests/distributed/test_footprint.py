@@ -44,7 +44,7 @@ def script_output():
 def test_a_script_imports_few_modules(script_output):
     modules = script_output[0]
     assert len(modules) <= MAX_MODULES, "\n".join(modules)
-    unused = ("experiments", "cluster", "distributed.elastic", "distributed.replicas")
+    unused = ("experiments", "cluster", "distributed.elastic", "distributed.ddp_group")
     assert not {f"offbeat.{name}" for name in (*unused, "methods.sgp")}.intersection(modules)
 
 

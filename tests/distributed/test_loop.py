@@ -18,7 +18,7 @@ from torch import nn
 from offbeat import methods
 from offbeat.core.method import Method
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DPSGD, METHODS, SGD, AsyncSGD
 from offbeat.optim import LAMB, Delayed
 from offbeat.problems import IID, Batches, Digits, shard
@@ -407,8 +407,8 @@ def test_a_failure_after_the_last_step_is_told(monkeypatch: pytest.MonkeyPatch):
 def test_a_rank_that_has_left_counts_in_the_rounds_that_it_took_part_in():
     # One that is slower hears of it in such a round, and must not do without it there.
     experiment = small_experiment(methods.StochasticGradientPush(), workers=3)
-    world = World(experiment)
-    node = world.node(0, Simulation(experiment), world.initial)
+    setup = ExperimentSetup(experiment)
+    node = setup.node(0, Simulation(experiment), setup.initial)
     node.round = 2
     before = node.peers(OnePeerExponential())
     node.departed.add(1)

@@ -104,12 +104,12 @@ def train(
             pass
         for step in range(first, STEPS):
             if step == first + FAULT:
-                optimizer._block.channel.timeout = optimizer._block.stepper.notice = timeout
+                optimizer._trainer.channel.timeout = optimizer._trainer.stepper.notice = timeout
                 if fault:
                     os.kill(os.getpid(), fault)
             if step == RETURN and waits:
                 (out / "waiting").touch()
-                quorum = optimizer._block.membership._member.log.job.quorum
+                quorum = optimizer._trainer.membership._member.log.job.quorum
                 wait_until(lambda quorum=quorum: quorum.waiting)
             x = next(iter(loader))
             try:
@@ -357,7 +357,7 @@ def train_with_nans(method, bad_steps, steps=18, **options):
                     assert model[2].weight.isfinite().all()
         assert optimizer.node.round == optimizer.completed_steps == steps
         if not options:
-            channel, answers = optimizer._block.channel, [True, None]
+            channel, answers = optimizer._trainer.channel, [True, None]
             assert channel.last_transfer_at > 0, "a transfer must restart the timeouts"
             channel.last_transfer_at = torch.inf
             assert channel.wait(answers.pop, "a slow transfer", interval=0, timeout=0)
@@ -395,7 +395,7 @@ def train_with_a_bad_link(method):
                 any(optimizer.step() for _ in iter(int, 1))
             assert optimizer.state_dict()["parameters"]
             return
-        while 0 in optimizer._block.membership._member.log.job.processes:
+        while 0 in optimizer._trainer.membership._member.log.job.processes:
             optimizer.step()
     assert optimizer.consensus_ranks == [1, 2]
 

@@ -171,7 +171,7 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         if rank == 1:
             time.sleep(0.3)
             os._exit(0)
-        channel = optimizer._block.channel
+        channel = optimizer._trainer.channel
         channel.wait(lambda: 1 not in channel.others or None, "rank 1 to exit")
         with pytest.raises(RunError, match=r"rank . (has )?disconnected"):
             optimizer.state_dict(exact=True)

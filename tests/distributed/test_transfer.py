@@ -30,7 +30,7 @@ def values_arrive_in_bounded_parts_and_tags_keep_transfers_apart(rank):
         distribute(model, sgd(model)) as optimizer,
         mock.patch.object(transfer, "SLICE_BYTES", 1000),
     ):
-        channel = optimizer._block.channel
+        channel = optimizer._trainer.channel
 
         def record(source, part):
             sizes.append(len(part.data))
@@ -81,7 +81,7 @@ def only_buffers_of_equal_shape_and_dtype_are_copied(rank):
             wrapped(torch.zeros(16))
             assert_copied()
             if not options:
-                broadcast_buffers(optimizer._block.channel, model, 0)
+                broadcast_buffers(optimizer._trainer.channel, model, 0)
                 assert_copied()
 
 

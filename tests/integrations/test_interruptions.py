@@ -34,7 +34,7 @@ def lose_rank_1(optimizer, model):
     if dist.get_rank() == 1:
         hooks.finish(succeeded=False)
     else:
-        wait_until(hooks._session()._blocks[0].lost_workers)
+        wait_until(hooks._session()._all_managed[0].lost_workers)
     return dist.get_rank() == 0
 
 
@@ -62,7 +62,7 @@ def interruptions(out):
             with pytest.raises(SystemExit):
                 signal.raise_signal(signal.SIGTERM)
         else:
-            wait_until(hooks._session()._blocks[0].lost_workers)
+            wait_until(hooks._session()._all_managed[0].lost_workers)
             hooks.finish(succeeded=False)
     assert signal.getsignal(signal.SIGTERM) is handler
 
@@ -89,7 +89,7 @@ def survive(out):
         dist.barrier()
         if dist.get_rank() == 3:
             os._exit(0)
-        wait_until(hooks._session()._blocks[0].lost_workers)
+        wait_until(hooks._session()._all_managed[0].lost_workers)
         scripts.train(model, optimizer)
         print("end of training", flush=True)
         dist.all_reduce(torch.ones(100))  # Rank 1 waits for ranks that have failed in it.

@@ -11,7 +11,7 @@ from offbeat.cluster import Cluster
 from offbeat.compression import QSGD, Compressed, Half, Identity, RandomK, Sign, TopK
 from offbeat.core.messages import codec_of
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD, CompressedAllReduceSGD, PowerSGD, RingAllReduceSGD
 from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.power_sgd import LowRank, orthonormal
@@ -49,7 +49,7 @@ class Watched(Simulation):
 
     def __init__(self, planned):
         super().__init__(planned)
-        self.sent = {rank: [] for rank in self.world.workers}
+        self.sent = {rank: [] for rank in self.setup.workers}
 
     def send(self, node, to, message):
         # The same to everyone: what goes to the next is enough.
@@ -217,8 +217,8 @@ def by_formula(planned, steps):
     Returns parameters (d,) after each step, the hook's memories by worker and matrix, what ours
     have over them, and what the sum of all mean gradients has over the sum of all steps (d,).
     """
-    world, method = World(planned), planned.method
-    module = world.models.make()
+    setup, method = ExperimentSetup(planned), planned.method
+    module = setup.models.make()
     layout, n = Layout.of(module), planned.cluster.workers
     matrices = method.matrices(layout)
     Qs = method.first_factors(layout, torch.zeros(1).double(), planned.seed)
@@ -229,8 +229,8 @@ def by_formula(planned, steps):
     for step in range(steps):
         gradients = []
         for rank in range(n):
-            rows = world.batches[rank].indices(step)
-            train = world.data.train
+            rows = setup.batches[rank].indices(step)
+            train = setup.data.train
             optimizer.zero_grad()
             nn.functional.mse_loss(module(train.inputs[rows]), train.targets[rows]).backward()
             gradients.append(layout.flatten([p.grad for p in module.parameters()]))

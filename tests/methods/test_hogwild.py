@@ -20,10 +20,10 @@ from offbeat.cluster import Constant as Equal
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.checkpoint import latest_checkpoint
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import SerialEvaluator
 from offbeat.experiments.training.replay import replay_run
 from offbeat.experiments.training.shared_parameters import CommonParameters, MappedParameters
-from offbeat.experiments.training.world import World
 from offbeat.methods import SGD, Hogwild
 from offbeat.problems import Digits
 from offbeat.runtime.engine.node_state import read_state
@@ -68,19 +68,19 @@ def digits(method, workers: int, *, samples=16_000, lr=LR, faults=()) -> Experim
 
 
 @contextlib.contextmanager
-def hosted(experiment, world, rank, shared):
+def hosted(experiment, setup, rank, shared):
     """A host that carries one worker of shared parameters."""
     with tempfile.TemporaryDirectory(prefix="offbeat-", dir="/tmp") as folder:
         host = Host(
             experiment.method,
-            world.hosts,
+            setup.hosts,
             rank,
             listen=f"unix:{folder}/socket",
             secret=b"hogwild",
             may_compute=lambda *_: True,
             on_failure=lambda error: None,
         )
-        host.add(world.node(rank, host, world.initial, shared=shared))
+        host.add(setup.node(rank, host, setup.initial, shared=shared))
         host.begin(time.monotonic_ns())
         try:
             yield host
@@ -118,17 +118,17 @@ def test_a_run_is_sgd_with_gradients_taken_when_they_were_asked_for(method: Hogw
         method, cluster=UNEVEN, lr=LR, momentum=MOMENTUM, budget=Budget(samples=400)
     )
     run = simulated(experiment)
-    world = World(experiment)
-    evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
-    versions = [world.initial.clone()]
+    setup = ExperimentSetup(experiment)
+    evaluator = SerialEvaluator(setup.models.make(), setup.problem.loss, setup.data.train)
+    versions = [setup.initial.clone()]
     buffers: dict[int, torch.Tensor] = {}
     taken = [0, 0, 0, 0]
     for step in run.trace.steps:
         rank, version, staleness = (int(step[k]) for k in ("node", "version", "staleness"))
         assert version == len(versions) - 1
         evaluator.buffer.flat.copy_(versions[version - staleness])
-        batch = world.data.train.take(world.batches[rank].indices(taken[rank]))
-        loss = world.problem.loss(evaluator.buffer.module(batch.inputs), batch.targets)
+        batch = setup.data.train.take(setup.batches[rank].indices(taken[rank]))
+        loss = setup.problem.loss(evaluator.buffer.module(batch.inputs), batch.targets)
         parts = torch.autograd.grad(loss, list(evaluator.buffer.module.parameters()))
         gradient = torch.cat([part.reshape(-1) for part in parts])
         taken[rank] += 1
@@ -222,20 +222,20 @@ def test_counts_and_vector_do_not_touch(workers: int, dtype: torch.dtype):
 
 def test_a_gradient_is_of_the_parameters_that_it_was_asked_at():
     experiment = digits(Hogwild(), 1)
-    world = World(experiment)
-    shared = CommonParameters(world.initial.clone())
-    evaluator = SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
-    with hosted(experiment, world, 0, shared) as host:
+    setup = ExperimentSetup(experiment)
+    shared = CommonParameters(setup.initial.clone())
+    evaluator = SerialEvaluator(setup.models.make(), setup.problem.loss, setup.data.train)
+    with hosted(experiment, setup, 0, shared) as host:
         task, request = host.serve_request()
         shared.vector.fill_(float("nan"))  # As another process may, at any time.
-        job = world.job(0, request)
+        job = setup.job(0, request)
         evaluator.answer(job)
         assert job.vector.isfinite().all()
-        shared.vector.copy_(world.initial)
+        shared.vector.copy_(setup.initial)
         shared.count(0)
         host.fulfil(task, request, job.vector, job.loss, host.elapsed)
         assert [row[3] for row in host.records.trace.rows["steps"]] == [1]
-        expected = world.initial - LR * job.vector
+        expected = setup.initial - LR * job.vector
         assert torch.allclose(shared.vector, expected, rtol=0, atol=1e-7)
 
 

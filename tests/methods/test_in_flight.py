@@ -11,8 +11,8 @@ from offbeat.cluster import Cluster, Constant
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.checkpoint import load_checkpoint
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import ADPSGD, METHODS, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum
 from offbeat.runtime.engine.causes import Kind
@@ -81,10 +81,10 @@ class LinearLoss(Quadratic):
 
 
 def exact_mean(experiment, steps):
-    world = World(experiment)
-    inputs = world.data.train.inputs
-    total = sum(inputs[b.indices(t)].mean(dim=0) for b in world.batches for t in range(steps))
-    return -0.05 * total / len(world.batches)
+    setup = ExperimentSetup(experiment)
+    inputs = setup.data.train.inputs
+    total = sum(inputs[b.indices(t)].mean(dim=0) for b in setup.batches for t in range(steps))
+    return -0.05 * total / len(setup.batches)
 
 
 def test_real_run_replay_and_resume_include_unread_shares(tmp_path):
@@ -99,7 +99,7 @@ def test_real_run_replay_and_resume_include_unread_shares(tmp_path):
         entries = [e for path in tmp_path.glob("journals/*.journal") for e in read_journal(path)]
         assert any(entry.cause.kind is Kind.UNREAD for entry in entries)
         checkpoint = load_checkpoint(max(tmp_path.rglob("checkpoint.json")).parent)
-        saved = saved_snapshots(checkpoint, range(2), World(experiment))
+        saved = saved_snapshots(checkpoint, range(2), ExperimentSetup(experiment))
         assert torch.equal(LATE.model(saved), run.vector)
 
 

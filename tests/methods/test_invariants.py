@@ -126,7 +126,7 @@ def test_a_worker_to_whom_nobody_sends_is_not_drained_nor_steps_ever_further(kin
     weight = drained.state(PushSum).weight
     assert LEAST / 2 <= weight < LEAST
     # Where it takes its gradients it has come as far as any worker.
-    assert simulation.world.evaluate(drained.parameters / weight)["loss"] < run.metrics[0].loss / 9
+    assert simulation.setup.evaluate(drained.parameters / weight)["loss"] < run.metrics[0].loss / 9
     assert run.metrics[-1].loss < run.metrics[0].loss / 150
 
 

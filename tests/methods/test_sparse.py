@@ -16,7 +16,7 @@ import offbeat
 from offbeat import Budget, Cluster, Method, Node
 from offbeat.core.suspensions import Gradient
 from offbeat.experiments.training.gradient_backends import (
-    Job,
+    PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
     choose_evaluator,
@@ -91,11 +91,11 @@ def test_a_sparse_gradient_s_vector_is_made_once():
     assert gradient.sparse()[0] is made.indices
 
 
-def jobs(count: int) -> list[Job]:
+def jobs(count: int) -> list[PendingGradient]:
     generator = torch.Generator().manual_seed(0)
     size = Layout.of(bag()).size
     return [
-        Job(
+        PendingGradient(
             torch.randn(size, generator=generator),
             torch.randint(len(TRAIN), (4,), generator=generator),
             seed,
@@ -197,7 +197,7 @@ class Hidden(nn.Module):
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 def test_a_hidden_sparse_gradient_under_vmap_is_one_line():
     evaluator = VmapEvaluator(Hidden(), PROBLEM.loss, TRAIN)
-    job = Job(torch.zeros(2 * WORDS), torch.arange(4), 0)
+    job = PendingGradient(torch.zeros(2 * WORDS), torch.arange(4), 0)
     evaluator.ask(job)
     with pytest.raises(offbeat.experiments.training.gradient_backends.EvaluatorError) as caught:
         evaluator.answer(job)

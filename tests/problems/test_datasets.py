@@ -15,8 +15,8 @@ from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import offbeat
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import ByLabel, Split, StreamSplit, Supervised, datasets
 
@@ -109,7 +109,7 @@ def test_one_worker_matches_a_plain_loop(name):
     if name == "stream":
         batches = list(DataLoader(data, batch_size=16, drop_last=True)) * 3
     else:
-        order = World(run.experiment).batches[0]
+        order = ExperimentSetup(run.experiment).batches[0]
         batches = [PAIRS[order.indices(step)] for step in range(30)]
     torch.manual_seed(0)
     model = nn.Linear(8, 3)
@@ -177,16 +177,16 @@ def test_a_stream_batch_does_not_depend_on_earlier_reads():
 
 @pytest.mark.parametrize("data", [PAIRS, Stream(PAIRS)], ids=type)
 def test_workers_and_validation_get_disjoint_samples(data):
-    world = World(train(problem(data, batch_size=10), workers=3).experiment)
-    batches = [world.data.train.batch(b.indices(k)) for b in world.batches for k in range(6)]
-    seen = torch.cat([inputs[:, 0] for inputs, _ in [*batches, *world.data.validation.batches(7)]])
+    setup = ExperimentSetup(train(problem(data, batch_size=10), workers=3).experiment)
+    batches = [setup.data.train.batch(b.indices(k)) for b in setup.batches for k in range(6)]
+    seen = torch.cat([inputs[:, 0] for inputs, _ in [*batches, *setup.data.validation.batches(7)]])
     assert sorted(seen.tolist()) == sorted(X[:, 0].tolist())
 
 
 def test_partitioning_by_label_needs_random_access():
     settings = {"workers": 3, "partition": ByLabel(classes_per_worker=1)}
-    world = World(train(problem(PAIRS), **settings).experiment)
-    labels = [world.data.train.batch(b.indices(0))[1].unique().item() for b in world.batches]
+    setup = ExperimentSetup(train(problem(PAIRS), **settings).experiment)
+    labels = [setup.data.train.batch(b.indices(0))[1].unique().item() for b in setup.batches]
     assert sorted(labels) == [0, 1, 2]
     with pytest.raises(ValueError, match="ByLabel needs random access"):
         train(problem(Stream(PAIRS)), **settings)

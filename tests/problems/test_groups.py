@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.digest import Digester
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import FedAvg, LocalSGD
 from offbeat.problems import ByGroup, DataError, Partition, Split, Supervised, shard
 from offbeat.testing import simulated, small_experiment
@@ -29,9 +29,9 @@ def experiment(partition, workers=4, method=None, train=DATA, **settings):
 
 def seen(experiment):
     """Return the first input's values in each worker's minibatches."""
-    world = World(experiment)
-    batches = (torch.cat([own.indices(step) for step in range(12)]) for own in world.batches)
-    return [set(world.data.train.batch(indices)[0][:, 0].tolist()) for indices in batches]
+    setup = ExperimentSetup(experiment)
+    batches = (torch.cat([own.indices(step) for step in range(12)]) for own in setup.batches)
+    return [set(setup.data.train.batch(indices)[0][:, 0].tolist()) for indices in batches]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,8 +56,8 @@ def test_a_users_partition_can_identify_its_samples(validation):
 def test_a_partition_that_ignores_the_hold_out_is_refused_or_noted():
     whole = [(k == CAMERAS).nonzero().flatten() for k in range(4)]
     with pytest.raises(ValueError, match=r"90 training samples after .* positions in `targets`"):
-        World(experiment(Given(parts=whole)))
-    [note] = World(experiment(Given(parts=[part[part < 90] for part in whole]))).notes
+        ExperimentSetup(experiment(Given(parts=whole)))
+    [note] = ExperimentSetup(experiment(Given(parts=[part[part < 90] for part in whole]))).notes
     assert "add a parameter `indices`" in note
 
 
@@ -100,7 +100,7 @@ def test_groups_beside_a_dataset_stay_whole(method):
 )
 def test_unusable_groups_are_refused(settings, text):
     with pytest.raises(ValueError, match=text):
-        World(experiment(ByGroup(), **settings))
+        ExperimentSetup(experiment(ByGroup(), **settings))
 
 
 def test_checksums_of_saved_inputs_cover_groups_but_not_indices():

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from offbeat.cluster import Cluster
 from offbeat.experiments.config import build, experiment_parser, load_experiment, parse
 from offbeat.experiments.serialization import to_config
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import LocalSGD
 from offbeat.problems import IID, Batches, ByLabel, Digits, Dirichlet, shard, top_up
 from offbeat.problems.partition import even_parts
@@ -194,8 +194,8 @@ def few_samples(partition, workers=6, **settings):
 
 def test_workers_that_got_nothing_are_topped_up_and_the_run_says_so():
     experiment = few_samples(Dirichlet(alpha=0.01), workers=16, steps=3)
-    world = World(experiment)
-    short = [batches.per_epoch for batches in world.batches].count(1)
+    setup = ExperimentSetup(experiment)
+    short = [batches.per_epoch for batches in setup.batches].count(1)
     run = simulated(experiment)
     note, unequal = run.notes
     assert short > 1
@@ -204,17 +204,17 @@ def test_workers_that_got_nothing_are_topped_up_and_the_run_says_so():
     assert note.endswith(
         "held fewer than batch_size 16 samples and were topped up from the largest shards"
     )
-    shards = shard(experiment.partition, world.data.train.targets, 16)
+    shards = shard(experiment.partition, setup.data.train.targets, 16)
     empty = [str(worker) for worker, part in enumerate(shards) if len(part) < 16]
     assert f" workers {', '.join(empty[:-1])} and {empty[-1]} held" in note
 
 
 def test_an_experiment_deals_out_by_its_partition_and_seed():
     experiment = few_samples(ByLabel(classes_per_worker=2), workers=5, seed=7)
-    world = World(experiment)
-    targets = world.data.train.targets
+    setup = ExperimentSetup(experiment)
+    targets = setup.data.train.targets
     for rank in range(5):
-        held = {int(t) for k in range(20) for t in targets[world.batches[rank].indices(k)]}
+        held = {int(t) for k in range(20) for t in targets[setup.batches[rank].indices(k)]}
         assert len(held) == 2
     assert simulated(experiment).notes == []
     assert to_config(experiment)["partition"] == {
@@ -242,7 +242,7 @@ def test_too_few_samples_altogether_are_an_error_of_one_line():
         LocalSGD(), cluster=Cluster(workers=16), problem=problem, partition=Dirichlet(alpha=0.1)
     )
     with pytest.raises(ValueError, match=r"^worker \d+ holds \d+ samples, fewer than batch_size"):
-        World(experiment)
+        ExperimentSetup(experiment)
 
 
 @pytest.mark.parametrize("workers", [0, 6, -1])

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from offbeat.charts.look import relabeled
 from offbeat.cli import main
 from offbeat.compare import compare, compare_runs
-from offbeat.exhibits.look import relabeled
 from offbeat.experiments.naming import group_runs
 from offbeat.methods import DPSGD, SGD, AsyncSGD, LocalSGD
 from offbeat.report.publication import saved_exhibits

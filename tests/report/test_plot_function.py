@@ -10,11 +10,11 @@ from matplotlib.colors import to_rgb
 from matplotlib.figure import Figure
 
 import offbeat
+from offbeat.charts.drawing import draw
+from offbeat.charts.images import PRINT_DPI, SCREEN_DPI
+from offbeat.charts.model import Chart, Mark, Panel, Series
+from offbeat.charts.palette import style_of
 from offbeat.core.trace import Trace
-from offbeat.exhibits.drawing import draw
-from offbeat.exhibits.images import PRINT_DPI, SCREEN_DPI
-from offbeat.exhibits.model import Chart, Mark, Panel, Series
-from offbeat.exhibits.palette import style_of
 from offbeat.experiments.reaching import time_to_target
 from offbeat.experiments.scripts import script_run
 from offbeat.methods import SGD

@@ -10,9 +10,9 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from offbeat import Budget, Cluster, simulate
+from offbeat.charts.palette import COLORS
 from offbeat.cli.output import nodes, summary
 from offbeat.core.trace import Trace
-from offbeat.exhibits.palette import COLORS
 from offbeat.methods import SGD, AllReduceSGD, AsyncSGD, LocalSGD
 from offbeat.problems import LeastSquares
 from offbeat.report import plots

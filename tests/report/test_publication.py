@@ -8,12 +8,12 @@ import pytest
 import yaml
 from PIL import Image
 
+from offbeat.charts.drawing import draw
+from offbeat.charts.interactive import plotly_figure
+from offbeat.charts.markup import latex_table, latex_text, markdown_text
+from offbeat.charts.model import Chart, Mark, Panel, Series, Table
 from offbeat.cli import main
 from offbeat.cli.output import summary
-from offbeat.exhibits.drawing import draw
-from offbeat.exhibits.interactive import plotly_figure
-from offbeat.exhibits.markup import latex_table, latex_text, markdown_text
-from offbeat.exhibits.model import Chart, Mark, Panel, Series, Table
 from offbeat.experiments.runs import load_run
 from offbeat.methods import DPSGD, SGD
 from offbeat.report.publication import export_results

@@ -18,8 +18,8 @@ class Held(Simulation):
         return task.node.round < self.at_round and super().next_round(task)
 
     def carry(self) -> dict[int, bytes]:
-        for rank in [*self.world.workers, *self.world.servers]:
-            self._place(rank, self.world.initial)
+        for rank in [*self.setup.workers, *self.setup.servers]:
+            self._place(rank, self.setup.initial)
             if self.saved:
                 restore(self.scheduler, read_state(self.saved[rank]))
         for node in self.nodes:

@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.experiment import Budget, Experiment
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import PowerSGD
 from offbeat.problems import Split, Supervised
 from offbeat.tensors.parameters import Layout
@@ -55,8 +55,8 @@ def experiment(rank: int, steps: int = STEPS) -> Experiment:
 def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Parameters (steps, d) after each step, and errors (d,) after the last."""
     planned = experiment(power_rank)
-    world = World(planned)
-    module = world.models.make()
+    setup = ExperimentSetup(planned)
+    module = setup.models.make()
     layout, names = Layout.of(module), {p: n for n, p in module.named_parameters()}
     method = planned.method
     first = method.first_factors(layout, torch.zeros(1).double(), planned.seed)
@@ -86,10 +86,10 @@ def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
     parallel = DistributedDataParallel(module)
     parallel.register_comm_hook(state, hook)
     optimizer = planned.optimizer(module.parameters())
-    train = world.data.train
+    train = setup.data.train
     after = []
     for step in (0, 0, *range(STEPS)):
-        rows = world.batches[rank].indices(step)
+        rows = setup.batches[rank].indices(step)
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(parallel(train.inputs[rows]), train.targets[rows])
         loss.backward()

@@ -3,7 +3,7 @@
 import torch
 
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.testing import simulated
 from tests.support.experiments import small_experiment
 
@@ -20,11 +20,11 @@ def close(one, other):
 
 def by_hand(experiment):
     """Minibatch gradients of a quadratic in closed form: A^T (A x - b) / batch."""
-    world = World(experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup = ExperimentSetup(experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
 
     def gradient(x, rank, step):
-        rows = world.batches[rank].indices(step)
+        rows = setup.batches[rank].indices(step)
         return A[rows].T @ (A[rows] @ x - b[rows]) / len(rows)
 
     return gradient

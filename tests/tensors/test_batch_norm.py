@@ -18,9 +18,13 @@ from offbeat import Budget, Cluster
 from offbeat.core.method import Method
 from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.runs import Run, load_run
-from offbeat.experiments.training.gradient_backends import Job, PoolEvaluator, SerialEvaluator
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
+from offbeat.experiments.training.gradient_backends import (
+    PendingGradient,
+    PoolEvaluator,
+    SerialEvaluator,
+)
 from offbeat.experiments.training.vmap import VmapEvaluator
-from offbeat.experiments.training.world import World
 from offbeat.methods import ADPSGD, METHODS, SGD, AllReduceSGD, AsyncSGD
 from offbeat.problems import Split, Supervised
 from offbeat.tensors.batch_norm import estimation_batches
@@ -102,7 +106,7 @@ def test_one_worker_is_a_plain_loop_and_update_bn_to_the_bit(method):
         method, problem, cluster=cluster, optimizer=MOMENTUM, budget=budget, evaluate_every=200
     )
 
-    world = World(
+    setup = ExperimentSetup(
         Experiment(
             method=method, problem=problem, cluster=cluster, optimizer=MOMENTUM, budget=budget
         )
@@ -112,7 +116,7 @@ def test_one_worker_is_a_plain_loop_and_update_bn_to_the_bit(method):
     module = network()
     optimizer = MOMENTUM(module.parameters())
     for step in range(400 // problem.batch_size):
-        batch = world.batches[0].indices(step)
+        batch = setup.batches[0].indices(step)
         torch.manual_seed(step)  # What dropout draws from: seed 0, worker 0.
         loss = F.cross_entropy(module(data.train.inputs[batch]), data.train.targets[batch])
         optimizer.zero_grad()
@@ -189,11 +193,11 @@ def test_samples_of_the_estimate_are_spread_over_the_data_and_its_minibatches():
     assert torch.equal(estimation_batches(torch.arange(7.0))[0], torch.arange(7.0))
 
 
-def jobs(module: nn.Module, count: int, samples: int) -> list[Job]:
+def jobs(module: nn.Module, count: int, samples: int) -> list[PendingGradient]:
     generator = torch.Generator().manual_seed(0)
     start = torch.cat([p.detach().reshape(-1) for p in module.parameters()])
     return [
-        Job(
+        PendingGradient(
             start * torch.empty_like(start).uniform_(0.5, 1.5, generator=generator),
             torch.randint(samples, (8,), generator=generator),
             seed,
@@ -202,7 +206,7 @@ def jobs(module: nn.Module, count: int, samples: int) -> list[Job]:
     ]
 
 
-def answers(evaluator, asked: list[Job]) -> list[Tensor]:
+def answers(evaluator, asked: list[PendingGradient]) -> list[Tensor]:
     for job in asked:
         evaluator.ask(job)
     for job in asked:
@@ -250,7 +254,7 @@ def test_it_is_chosen_for_threads_where_convolutional_and_serial_with_dropout():
 
 
 def test_evaluation_leaves_torch_s_generator_alone_and_repeats():
-    world = World(
+    setup = ExperimentSetup(
         Experiment(
             method=SGD(), problem=PROBLEM, cluster=Cluster(workers=1), optimizer=PLAIN,
             budget=Budget(samples=80),
@@ -258,11 +262,11 @@ def test_evaluation_leaves_torch_s_generator_alone_and_repeats():
     )  # fmt: skip
     torch.manual_seed(5)
     before = torch.get_rng_state()
-    first = world.evaluate(world.initial)
+    first = setup.evaluate(setup.initial)
     assert torch.equal(torch.get_rng_state(), before)
     torch.manual_seed(6)
-    world.evaluate(2.0 * world.initial)
-    assert world.evaluate(world.initial) == first, "nothing is kept from another model"
+    setup.evaluate(2.0 * setup.initial)
+    assert setup.evaluate(setup.initial) == first, "nothing is kept from another model"
 
 
 def simulated(*layers: nn.Module, batch_size: int = 8) -> Run:

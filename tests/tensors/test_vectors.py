@@ -83,7 +83,7 @@ def test_large_vectors_get_them_too_wherever_they_lie(way, offset):
     out = memory[:size]
     assert vectors.scaled(x, 1 / 3, out) is out
     assert same(out, x * (1 / 3))
-    assert vectors.join([x[:1000], x[1000:1001], x[1001:]], size, out) is out
+    assert vectors.concatenate([x[:1000], x[1000:1001], x[1001:]], size, out) is out
     assert same(out, x)
     assert same(vectors.mean_of([x, y]), mean)
     vectors.mean_of([x, y], y)
@@ -121,7 +121,7 @@ def test_tensors_of_every_layout_are_joined(way):
     for tensors in ([dense, image], [dense, sparse], [image], [dense], [sparse], [dense, dense]):
         size = sum(tensor.numel() for tensor in tensors)
         expected = torch.cat([tensor.to_dense().reshape(-1) for tensor in tensors])
-        found = vectors.join(tensors, size)
+        found = vectors.concatenate(tensors, size)
         assert same(found, expected)
         # It is new memory, whose owner may write to it.
         found.zero_()
@@ -153,10 +153,10 @@ def test_a_compiled_function_refuses_what_it_cannot_read():
     with pytest.raises(AttributeError):
         compiled.scale(None, 1.0, x)
     assert not compiled.mix(x, 1.0, torch.ones(3))
-    assert not compiled.join([x], torch.ones(3))
-    assert not compiled.join([x], torch.ones(5))
+    assert not compiled.concatenate([x], torch.ones(3))
+    assert not compiled.concatenate([x], torch.ones(5))
     assert not compiled.mean([x], x)
-    assert not compiled.join([x.view(2, 2).T], torch.ones(4))
+    assert not compiled.concatenate([x.view(2, 2).T], torch.ones(4))
     for second in (None, torch.ones(3), torch.ones(8)[::2], x.double(), x.to_sparse()):
         assert not compiled.descend([x, x], [x, second], None, 1, 0, 0, 0, False, 1)
         assert not compiled.descend([x, x], [x, x], [x, second], 1, 1, 0, 0, False, 1)
@@ -170,7 +170,7 @@ def test_tensors_without_storage_are_left_to_torch(offset):
     assert x.data_ptr() == 4 * offset
     assert torch.equal(vectors.scaled(x, 2).a, 2 * plain)
     assert torch.equal(vectors.mean_of([x, 3 * x]).a, 2 * plain)
-    assert torch.equal(vectors.join([x, x], 2 * len(x)).a, plain.repeat(2))
+    assert torch.equal(vectors.concatenate([x, x], 2 * len(x)).a, plain.repeat(2))
     assert vectors.are_finite(x)
     assert not vectors.descend([plain], [x], None, torch.optim.SGD([plain]).param_groups[0])
     vectors.mix(x, 2, x.clone())

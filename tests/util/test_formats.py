@@ -6,7 +6,7 @@ import pytest
 
 import offbeat
 from offbeat import hogwild
-from offbeat.exhibits.model import Exhibits
+from offbeat.charts.model import Exhibits
 from offbeat.experiments.config import load_cluster
 from offbeat.grid.manifest import read_flat
 from offbeat.methods import SGD

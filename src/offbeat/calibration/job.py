@@ -21,8 +21,8 @@ from torch.distributed import FileStore
 from ..cluster import Cluster
 from ..compression import Compressor
 from ..experiments.experiment import Experiment
-from ..experiments.processes.launch.pickling import SharedExperiment
-from ..experiments.training.world import World
+from ..experiments.processes.spawning.pickling import SharedExperiment
+from ..experiments.training.experiment_setup import ExperimentSetup
 from ..runtime.host.devices import own_device, set_current_device
 from ..runtime.rendezvous import torchrun
 from ..runtime.rendezvous.launchers import local_rank
@@ -153,14 +153,14 @@ def _measure(
     torch.set_num_threads(experiment.threads)
     keep_freed_memory()  # As in real runs.
     group = Group(rank, address, torch.device(device), options.timeout)
-    with closing(World(replace(experiment, device=device))) as world:
-        _require_same_job(group, world, options)
+    with closing(ExperimentSetup(replace(experiment, device=device))) as setup:
+        _require_same_job(group, setup, options)
         machines = _machines(group, address)
         latencies, bandwidths = measure_links(group, machines, LINK_SHARE * options.seconds)
         slowest = min(bandwidths.values(), default=0.0)
-        times, costs = measure_steps(group, world, slowest, (1 - LINK_SHARE) * options.seconds)
+        times, costs = measure_steps(group, setup, slowest, (1 - LINK_SHARE) * options.seconds)
         if options.compressor is not None:
-            costs |= measure_compression(world, options.compressor)
+            costs |= measure_compression(setup, options.compressor)
     all_costs = group.all_gather("costs", costs)
     network, notes = fit_network(machines, latencies, bandwidths)
     if len(machines) < group.size and not group.uses_nccl:
@@ -178,7 +178,7 @@ def _measure(
         **{name: max(0.0, fmean(own[name] for own in all_costs)) for name in costs},
         **network,
         "network": "measured",
-        **model_settings(world.layout, world.initial.dtype),
+        **model_settings(setup.layout, setup.initial.dtype),
     }
     source = (
         f"Measured {len(times):,} steps per worker of {type(experiment.problem).__name__} with "
@@ -188,14 +188,14 @@ def _measure(
     return Calibration(settings=settings, source=source, notes=notes)
 
 
-def _require_same_job(group: Group, world: World, options: Options) -> None:
-    shapes = world.layout.shapes
-    digest = hashlib.sha256(repr((shapes, world.initial.dtype)).encode()).hexdigest()[:8]
+def _require_same_job(group: Group, setup: ExperimentSetup, options: Options) -> None:
+    shapes = setup.layout.shapes
+    digest = hashlib.sha256(repr((shapes, setup.initial.dtype)).encode()).hexdigest()[:8]
     own = {
         "the model": f"{sum(map(math.prod, shapes)):,} parameters (layout {digest})",
         "--seconds": options.seconds,
         "--compressor": label(options.compressor),
-        "--device": world.initial.device.type,
+        "--device": setup.initial.device.type,
     }
     jobs = group.all_gather("job", own)
     for rank, job in enumerate(jobs):

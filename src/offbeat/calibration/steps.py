@@ -13,7 +13,7 @@ import torch
 
 from ..compression import Compressor
 from ..core.suspensions import GradientRequest
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import call_model
 from ..tensors.parameters import trained_parameters
 from ..tensors.vectors import mix
@@ -36,20 +36,20 @@ class Step(NamedTuple):
 class Trainer:
     """A plain PyTorch training loop over one worker's shard."""
 
-    def __init__(self, world: World, rank: int) -> None:
-        self._world, self._rank = world, rank
-        self._optimizer = world.make_optimizer(trained_parameters(world.module))
-        self._parameters = list(world.module.parameters())
+    def __init__(self, setup: ExperimentSetup, rank: int) -> None:
+        self._setup, self._rank = setup, rank
+        self._optimizer = setup.make_optimizer(trained_parameters(setup.module))
+        self._parameters = list(setup.module.parameters())
         self._node: Any = None  # Requests only select batches and are never awaited.
         self._count = itertools.count()
 
     def step(self) -> Step:
-        world, device = self._world, self._world.initial.device
-        request = GradientRequest(self._node, world.initial, None, None, next(self._count), (), 0)
+        setup, device = self._setup, self._setup.initial.device
+        request = GradientRequest(self._node, setup.initial, None, None, next(self._count), (), 0)
         start = clock(device)
-        job = world.job(self._rank, request)
-        inputs, targets = job.batch or world.data.train.batch(job.indices)
-        loss = world.problem.loss(call_model(world.module, inputs), targets)
+        job = setup.job(self._rank, request)
+        inputs, targets = job.batch or setup.data.train.batch(job.indices)
+        loss = setup.problem.loss(call_model(setup.module, inputs), targets)
         forward = clock(device)
         loss.backward()
         for parameter in self._parameters:
@@ -62,14 +62,14 @@ class Trainer:
 
     def average(self) -> float:
         """Return the seconds to copy a model for sending and to mix one in."""
-        vector = self._world.initial
+        vector = self._setup.initial
         start = clock(vector.device)
         mix(vector, 0.5, vector * 0.5)
         return clock(vector.device) - start
 
 
 def measure_steps(
-    group: Group, world: World, bandwidth: float, seconds: float
+    group: Group, setup: ExperimentSetup, bandwidth: float, seconds: float
 ) -> tuple[list[float], dict[str, float]]:
     """Return this worker's gradient times, and its other costs by `Cluster` field.
 
@@ -79,7 +79,7 @@ def measure_steps(
     Args:
         bandwidth: of the slowest link in bytes per second, or 0 for a single worker.
     """
-    trainer = Trainer(world, group.rank)
+    trainer = Trainer(setup, group.rank)
     warm = [trainer.step() for _ in range(WARM_UP)][-1]
     received_per_byte = 2 * (group.size - 1) / group.size
     # The all-reduce should end within the gradient, so that all of its cost is observed.
@@ -105,14 +105,14 @@ def measure_steps(
         "average_seconds": median(averages),
     }
     if delays:
-        models = received_per_byte * traffic.nbytes / world.initial.nbytes
+        models = received_per_byte * traffic.nbytes / setup.initial.nbytes
         costs["transfer_seconds"] = median(delays) / models
     return times, costs
 
 
-def measure_compression(world: World, compressor: Compressor) -> dict[str, float]:
+def measure_compression(setup: ExperimentSetup, compressor: Compressor) -> dict[str, float]:
     """Return the seconds to compress and decompress the whole model, by `Cluster` field."""
-    vector, layout, rng = torch.randn_like(world.initial), world.layout, random.Random(0)
+    vector, layout, rng = torch.randn_like(setup.initial), setup.layout, random.Random(0)
 
     def timed(work: Callable[[], object]) -> float:
         marks = [clock(vector.device)]

@@ -19,7 +19,7 @@ from ..experiments.progress import with_progress
 from ..experiments.runs import Metrics, Run
 from ..experiments.saved import announce_imports
 from ..experiments.training.checkpoint import Checkpoint
-from ..experiments.training.world import Progress, World
+from ..experiments.training.experiment_setup import ExperimentSetup, Progress
 from ..system.forks import start_fork_server_early
 from ..system.interrupts import set_sigterm_callback, uninterrupted
 from ..tensors.flat_optimizer import ParameterOptimizer
@@ -109,14 +109,14 @@ def parse_experiment(
         return parsed, build(parser, parsed)
 
 
-def checked(experiment: Experiment) -> World:
+def checked(experiment: Experiment) -> ExperimentSetup:
     """Build model, data and optimizer once, so that nothing is begun that cannot work."""
     with usage_errors():
-        world = World(experiment)
+        setup = ExperimentSetup(experiment)
         ParameterOptimizer(
-            world.initial.clone(), world.layout, lambda named: world.make_optimizer(list(named))
+            setup.initial.clone(), setup.layout, lambda named: setup.make_optimizer(list(named))
         )
-    return world
+    return setup
 
 
 def prepare_jobs(jobs: int, experiment: Experiment) -> None:

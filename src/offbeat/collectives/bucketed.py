@@ -10,7 +10,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..tensors.parameters import Dense
-from ..tensors.vectors import join
+from ..tensors.vectors import concatenate
 from .ring import chunk_bounds
 from .shared import parts_of
 
@@ -66,6 +66,8 @@ async def reduce_in_buckets(
             for part in parts_of(x, start + offset, min(start + offset + width, stop))
         ]
         sizes = [len(part) for part in parts]
-        mean = await all_reduce(join(parts, sum(sizes), node.runtime.buffer(parts[0], sum(sizes))))
+        mean = await all_reduce(
+            concatenate(parts, sum(sizes), node.runtime.buffer(parts[0], sum(sizes)))
+        )
         for part, values in zip(parts, mean.split(sizes), strict=True):
             part.copy_(values)

@@ -13,7 +13,7 @@ from torch import Tensor
 from ..core.node import Node
 from ..core.suspensions import Group
 from ..tensors.parameters import Dense, joined
-from ..tensors.vectors import join, mean_of
+from ..tensors.vectors import concatenate, mean_of
 from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean
@@ -80,7 +80,7 @@ async def _reduce_by_chunks(
         mean_of([part, *(other[span] for other in others)], out=mean[span])
         done = span.stop
     means = await exchange(node, Chunk(mean, *tag), group, tag)
-    return node.runtime.join([chunk.values for chunk in means], read_only)
+    return node.runtime.concatenate([chunk.values for chunk in means], read_only)
 
 
 def parts_of(x: Dense, start: int, stop: int) -> list[Tensor]:
@@ -98,7 +98,7 @@ def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
         return parts[0]
     size = sum(len(part) for part in parts)
     out = node.runtime.buffer(parts[0], size, at=at, given=True)
-    return join(parts, size, out)
+    return concatenate(parts, size, out)
 
 
 def is_whole(n: int, nbytes: float) -> bool:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from ..exhibits.summary import Summary
+from ..charts.summary import Summary
 from ..experiments.metrics import REQUIRED_COLUMNS
 from ..experiments.naming import RATE, group_runs
 from ..experiments.runs import Metrics, Run

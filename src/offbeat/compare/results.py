@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
-from ..exhibits.model import Table
+from ..charts.model import Table
 from ..experiments.curves import main_metric, plot_curves, recorded
 from ..experiments.runs import Run
 from ..experiments.saved import LazyExperiment

@@ -7,8 +7,8 @@ import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from ..exhibits.model import NONE, Table
-from ..exhibits.summary import Summary
+from ..charts.model import NONE, Table
+from ..charts.summary import Summary
 from ..experiments.curves import AXES, FRACTIONS, failure, metric_label, own_metrics, recorded
 from ..experiments.description import has_staleness
 from ..experiments.naming import setting_label

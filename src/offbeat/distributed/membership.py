@@ -7,13 +7,13 @@ import math
 from ..collectives import BACKENDS
 from ..methods.capabilities import is_built_in
 from ..runtime.rendezvous.rendezvous import Rendezvous
-from .block import Phase
 from .checkpointing.continuation import Continuation, agree, checksum, final_states
 from .checkpointing.optimizer_state import broadcast_states, gather_states
-from .method_block import Membership
+from .method_trainer import Membership
 from .protocol.absences import UNFINISHED
-from .protocol.native import Native, default_backend
 from .protocol.rank_host import RankHost
+from .protocol.torch_collectives import TorchCollectives, default_backend
+from .rank_trainer import Phase
 from .startup import broadcast_model, connected
 from .step.nodes import applies_mean_gradient
 from .worker.layout import shard_group
@@ -32,103 +32,103 @@ class FixedMembership(Membership):
     def rendezvous(self) -> Rendezvous:
         if self._leaders is not None:
             return self._leaders
-        options, trained = self.block.options, self.block.trained
+        options, trained = self.trainer.options, self.trainer.trained
         self.all_ranks = job = Rendezvous.of_job(options.timeout, options.access)
         if options.mesh is not None or trained.mesh is not None:
             job, trained.shard = shard_group(job, options.mesh, trained.mesh)
         return job
 
     def connect(self) -> RankHost:
-        block, options = self.block, self.block.options
-        algorithm = block.job_settings.all_reduce
+        trainer, options = self.trainer, self.trainer.options
+        algorithm = trainer.job_settings.all_reduce
         if algorithm in BACKENDS and options.allows_backend:
             algorithm = "ring"  # The backend computes all means, not the transport.
-        settings, device = block.job_settings, block.trained.device
-        local = connected(block.job, options, settings, block.record, algorithm, device)
+        settings, device = trainer.job_settings, trainer.trained.device
+        rank_host = connected(trainer.job, options, settings, trainer.record, algorithm, device)
         try:
-            if block.size > 1 and options.allows_backend:
-                self._connect_backend(local)
+            if trainer.size > 1 and options.allows_backend:
+                self._connect_backend(rank_host)
         except BaseException:
-            local.host.finish()
-            local.host.abort()
+            rank_host.host.finish()
+            rank_host.host.abort()
             raise
-        return local
+        return rank_host
 
-    def _connect_backend(self, local: RankHost) -> None:
+    def _connect_backend(self, rank_host: RankHost) -> None:
         """Use torch.distributed if the user asks for it or every rank has an accelerator."""
-        job, options, trained = self.block.job, self.block.options, self.block.trained
+        job, options, trained = self.trainer.job, self.trainer.options, self.trainer.trained
         name = default_backend(job, trained.device, allowed=not options.access.needs_transport)
         if options.all_reduce is not None:
             name = options.all_reduce if options.all_reduce in BACKENDS else None
         if name is not None:
-            local.use(Native(local.channel, job, name, trained.device))
+            rank_host.use(TorchCollectives(rank_host.channel, job, name, trained.device))
             trained.marks_missing = not applies_mean_gradient(options.method)
 
     def start(self) -> None:
-        block, trained, method = self.block, self.block.trained, self.block.options.method
-        block.uneven.open()
-        broadcast_model(block.channel, trained)
+        trainer, trained, method = self.trainer, self.trainer.trained, self.trainer.options.method
+        trainer.uneven.open()
+        broadcast_model(trainer.channel, trained)
         if method.replicated:
-            broadcast_states(block.channel, block.optimizer, trained.named)
+            broadcast_states(trainer.channel, trainer.optimizer, trained.named)
         previous, is_exact = agree(
-            block.job,
-            Continuation.take(block.optimizer, block.job_settings),
-            block.job_settings,
+            trainer.job,
+            Continuation.take(trainer.optimizer, trainer.job_settings),
+            trainer.job_settings,
             trained,
             synchronous=method.synchronous,
-            is_recorded=block.log is not None,
+            is_recorded=trainer.log is not None,
         )
-        if block.options.copy_reason is None:
-            block.stepper.use_this_thread()
+        if trainer.options.copy_reason is None:
+            trainer.stepper.use_this_thread()
         # Built-in synchronous methods need no copy: their background tasks only communicate.
-        block.host.executor.copies_snapshots = not (method.synchronous and is_built_in(method))
-        for node in block.new_nodes():
-            block.host.add(node)
-        if block.log is not None:
-            block.log.begin(block.node.parameters)
+        trainer.host.executor.copies_snapshots = not (method.synchronous and is_built_in(method))
+        for node in trainer.new_nodes():
+            trainer.host.add(node)
+        if trainer.log is not None:
+            trainer.log.begin(trainer.node.parameters)
         if previous is not None and is_exact:
-            previous.resume(block.local)
-            block.stepper.start(previous.elapsed)
+            previous.resume(trainer.rank_host)
+            trainer.stepper.start(previous.elapsed)
         else:
-            block.stepper.start()
+            trainer.stepper.start()
             if previous is not None:
-                previous.transfer_momentum(block.node)
+                previous.transfer_momentum(trainer.node)
 
     def enter_consensus(self) -> None:
-        quiescence = self.block.local.quiescence
+        quiescence = self.trainer.rank_host.quiescence
         quiescence.drain("consensus()")
-        self.block.load_consensus("consensus()", quiescence.pause_number())
+        self.trainer.load_consensus("consensus()", quiescence.pause_number())
 
     def finish(self) -> None:
-        block, local = self.block, self.block.local
-        block.stepper.release_roles()
-        block.channel.require_alive()
-        if block.stepper.pending is not None and block.phase is Phase.TRAINING:
-            if local.native is not None or not block.options.method.survives_loss:
-                block.uneven.join(math.inf)
-            if local.native is not None:
+        trainer, rank_host = self.trainer, self.trainer.rank_host
+        trainer.stepper.release_roles()
+        trainer.channel.require_alive()
+        if trainer.stepper.pending is not None and trainer.phase is Phase.TRAINING:
+            if rank_host.native is not None or not trainer.options.method.survives_loss:
+                trainer.uneven.join(math.inf)
+            if rank_host.native is not None:
                 # Finish all transfers first, so that peers get this rank's tensors before its exit.
-                with block.collective():
-                    local.native.advance()
-                    local.native.total([0])
-            block.stepper.take_writes()
-        block.phase = Phase.STOPPED
-        with block.checkpoints.collective():
-            local.departures.leave_loop()
-            if block.losses is not None:
-                block.losses.report(UNFINISHED)
-            local.quiescence.drain_last("the final synchronization")
-            block.load_consensus("the final synchronization", local.quiescence.pause_number())
-            states = final_states(local)
-            found = gather_states(block.channel)
-            local.departures.disconnect()
-        block.restore_optimizer(found)
+                with trainer.collective():
+                    rank_host.native.advance()
+                    rank_host.native.total([0])
+            trainer.stepper.take_writes()
+        trainer.phase = Phase.STOPPED
+        with trainer.checkpoints.collective():
+            rank_host.departures.leave_loop()
+            if trainer.losses is not None:
+                trainer.losses.report(UNFINISHED)
+            rank_host.quiescence.drain_last("the final synchronization")
+            trainer.load_consensus("the final synchronization", rank_host.quiescence.pause_number())
+            states = final_states(rank_host)
+            found = gather_states(trainer.channel)
+            rank_host.departures.disconnect()
+        trainer.restore_optimizer(found)
         if states is not None:
             Continuation(
-                settings=block.job_settings,
-                block=str(local.quiescence.pause_number()),
+                settings=trainer.job_settings,
+                trainer=str(rank_host.quiescence.pause_number()),
                 states=states,
-                checksum=checksum(block.trained),
-                elapsed=block.host.elapsed,
-            ).keep(block.optimizer)
-        block.phase = Phase.FINISHED
+                checksum=checksum(trainer.trained),
+                elapsed=trainer.host.elapsed,
+            ).keep(trainer.optimizer)
+        trainer.phase = Phase.FINISHED

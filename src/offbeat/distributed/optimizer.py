@@ -28,13 +28,13 @@ from ..util.private_names import require
 from ..util.torch_private import UNSCALES, enable_hooks, has_step_hooks, hooks_of, is_profiling
 from . import at_exit
 from .balancing.settings import Balance, require_balanceable
-from .block import Block, Phase
 from .membership import FixedMembership
-from .method_block import Membership, MethodBlock
+from .method_trainer import Membership, MethodTrainer
 from .model.dtensors import worker_mesh
 from .model.trained_parameters import require_types
 from .monitoring.counters import STEP_OBSERVERS, Counters
 from .options import Options
+from .rank_trainer import Phase, RankTrainer
 from .sharing.iterables import Shared
 from .sharing.job import SharingJob
 from .sharing.loop import LOOPS, require_outside_loop, stepping
@@ -77,12 +77,12 @@ class DistributedOptimizer(Optimizer):
         # The base class's constructor would create new groups and state.
         self.defaults = getattr(optimizer, "defaults", {})
         enable_hooks(self)
-        self._block, ranks = _open_block(module, optimizer, self, checked)
-        self.rank, self.world_size = self._block.rank, self._block.size
+        self._trainer, ranks = _open_trainer(module, optimizer, self, checked)
+        self.rank, self.world_size = self._trainer.rank, self._trainer.size
         self._sharing = SharingJob(
             method=method, ranks=ranks, worker=self.rank, workers=self.world_size
         )
-        self.local_rank, self.step_was_skipped = self._block.local_rank, False
+        self.local_rank, self.step_was_skipped = self._trainer.local_rank, False
         self._counters, self._monitor = Counters(), None
         self._balancer: Balancer | None = None
         if checked.output is not None and ranks is not None and self.local_rank == 0:
@@ -92,7 +92,7 @@ class DistributedOptimizer(Optimizer):
                 arguments = ranks, method, optimizer, checked.output, self.rank, self.world_size
                 self._monitor = Monitor(*arguments, has_resumed=self.completed_steps > 0)
             except BaseException:
-                self._block.end(succeeded=False)
+                self._trainer.end(succeeded=False)
                 raise
         at_exit.register(self._end)
 
@@ -117,31 +117,31 @@ class DistributedOptimizer(Optimizer):
         It continues from a loaded state dict or, with `min_workers`, from the job that this rank
         joined.
         """
-        return self._block.completed_steps
+        return self._trainer.completed_steps
 
     @completed_steps.setter
     def completed_steps(self, steps: int) -> None:
-        self._block.completed_steps = steps
+        self._trainer.completed_steps = steps
 
     @property
     def consensus_ranks(self) -> list[int]:
         """The workers that contributed to the latest consensus model."""
-        return self._block.consensus_ranks
+        return self._trainer.consensus_ranks
 
     @property
     def has_final_consensus(self) -> bool:
         """Whether the block has ended with the consensus model, rather than after an error."""
-        return self._block.phase is Phase.FINISHED
+        return self._trainer.phase is Phase.FINISHED
 
     @property
     def host(self) -> Host:
         """The runtime of this rank's worker and servers."""
-        return self._block.host
+        return self._trainer.host
 
     @property
     def node(self) -> Node:
         """The worker node of this rank."""
-        return self._block.node
+        return self._trainer.node
 
     @property
     def rendezvous(self) -> Rendezvous | None:
@@ -155,7 +155,7 @@ class DistributedOptimizer(Optimizer):
         Raises:
             ValueError: If it has not.
         """
-        if not self._block.has_ended:
+        if not self._trainer.has_ended:
             raise ValueError(
                 "this optimizer is already distributed; exit its with block or call close() first"
             )
@@ -190,9 +190,9 @@ class DistributedOptimizer(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        block = self._current("step()")
+        trainer = self._current("step()")
         if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):
-            self.step_was_skipped = not block.step(loss)
+            self.step_was_skipped = not trainer.step(loss)
             return loss
         with stepping(self._user, self._sharing) as is_surplus:
             if is_surplus:
@@ -200,7 +200,7 @@ class DistributedOptimizer(Optimizer):
                 return loss
             if STEP_OBSERVERS:
                 self._counters.before_step(self.host)
-            self.step_was_skipped = not block.step(loss)
+            self.step_was_skipped = not trainer.step(loss)
             if STEP_OBSERVERS:
                 figures = self._counters.after_step(self.host)
                 for observer in STEP_OBSERVERS:
@@ -209,16 +209,16 @@ class DistributedOptimizer(Optimizer):
 
     _observed_step = Optimizer.profile_hook_step(_step)
 
-    def _current(self, what: str) -> Block:
+    def _current(self, what: str) -> RankTrainer:
         """Return the open block, after restarting it if the optimizer has new parameters."""
-        self._block.require_training(what)
-        if self._block.trained.addition() is not None:
+        self._trainer.require_training(what)
+        if self._trainer.trained.addition() is not None:
             require_outside_loop("step() with new parameters")
             ended = self.host if self.local_rank == 0 else None
-            self._block = self._block.restarted()
+            self._trainer = self._trainer.restarted()
             if ended is not None:
                 self._counters.carry_over(ended)
-        return self._block
+        return self._trainer
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients.
@@ -226,7 +226,7 @@ class DistributedOptimizer(Optimizer):
         If the loop skips `step` because its gradients are not finite, and other ranks wait for that
         step, this call takes the step without gradients.
         """
-        self._block.discard_gradients()
+        self._trainer.discard_gradients()
         if not set_to_none:
             self._user.zero_grad(set_to_none=False)
         elif getattr(self._user.zero_grad, "__func__", None) is Optimizer.zero_grad:
@@ -243,11 +243,11 @@ class DistributedOptimizer(Optimizer):
         Raises:
             ValueError: If the job is recorded or has `min_workers`.
         """
-        if self._block.phase is Phase.FINISHED:
+        if self._trainer.phase is Phase.FINISHED:
             self._user.add_param_group(param_group)
             return
-        self._block.require_training("add_param_group()")
-        self._block.require_restartable("a new parameter group")
+        self._trainer.require_training("add_param_group()")
+        self._trainer.require_restartable("a new parameter group")
         self._user.add_param_group(param_group)
         self._current("add_param_group()")
 
@@ -267,7 +267,7 @@ class DistributedOptimizer(Optimizer):
             ValueError: If the loader has another sampler, or the method's workers wait for each
                 other.
         """
-        self._block.require_training("share()")
+        self._trainer.require_training("share()")
         return Shared(items, self._sharing)
 
     def balance(
@@ -299,12 +299,12 @@ class DistributedOptimizer(Optimizer):
         """
         from .balancing.balancer import Balancer
 
-        self._block.require_training("balance()")
+        self._trainer.require_training("balance()")
         if not isinstance(cast(object, loader), DataLoader):
             raise TypeError(f"balance() takes a DataLoader, got {type(loader).__name__}")
         fixed = None if speeds is None else tuple(speeds)
         settings = Balance(speeds=fixed, max_batch_size=max_batch_size, loss=loss)
-        options, trained, job = self._block.options, self._block.trained, self.rendezvous
+        options, trained, job = self._trainer.options, self._trainer.trained, self.rendezvous
         require_balanceable(options.method)
         if job is None or options.mesh is not None or trained.mesh is not None:
             raise ValueError("balance() does not support min_workers or a sharded model; omit it")
@@ -339,13 +339,13 @@ class DistributedOptimizer(Optimizer):
         Raises:
             ValueError: If `clip_norm` or `record` was passed to `distribute`.
         """
-        block = self._current("average_gradients()")
-        block.options.require_averageable()
-        block.average_gradients()
+        trainer = self._current("average_gradients()")
+        trainer.options.require_averageable()
+        trainer.average_gradients()
 
     def no_sync(self) -> contextlib.AbstractContextManager[None]:
         """Return a context in which backward accumulates locally despite `sync_gradients`."""
-        return self._block.no_sync()
+        return self._trainer.no_sync()
 
     def join(self) -> contextlib.AbstractContextManager[None]:
         """On exit, take steps without gradients until all ranks have run out of data.
@@ -353,16 +353,16 @@ class DistributedOptimizer(Optimizer):
         Wrap an epoch in this if loaders are uneven and a collective or a checkpoint follows.
         `consensus()` and the end of the block do not need it. Asynchronous methods ignore it.
         """
-        self._block.require_joinable()
+        self._trainer.require_joinable()
         return self._joining()
 
     @contextlib.contextmanager
     def _joining(self) -> Generator[None]:
         yield
-        self._block.require_training("join()")
+        self._trainer.require_training("join()")
         if self._balancer is not None:
             self._balancer.leave()
-        self._block.join()
+        self._trainer.join()
 
     @contextlib.contextmanager
     def consensus(self) -> Generator[nn.Module]:
@@ -375,8 +375,8 @@ class DistributedOptimizer(Optimizer):
             The module passed to `distribute`.
         """
         require_outside_loop("consensus()")
-        self._block.require_training("consensus()")
-        with self._block.consensus() as module:
+        self._trainer.require_training("consensus()")
+        with self._trainer.consensus() as module:
             yield module
 
     # Saving
@@ -384,8 +384,8 @@ class DistributedOptimizer(Optimizer):
     @property
     def state(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
         """The optimizer state of each parameter."""
-        block = self._block
-        return self._user.state if block.has_ended else block.live_state()
+        trainer = self._trainer
+        return self._user.state if trainer.has_ended else trainer.live_state()
 
     def state_dict(self, *, exact: bool | None = None) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return a copy of the training state, for `torch.save`. Any rank may call this.
@@ -406,13 +406,13 @@ class DistributedOptimizer(Optimizer):
             RunError: If a rank has timed out or, with `exact=True`, has failed. Training can
                 continue after a failure if the method tolerates node failure.
         """
-        if self._block.phase is Phase.FINISHED:
+        if self._trainer.phase is Phase.FINISHED:
             return self._user.state_dict()
         if exact:
             require_outside_loop("state_dict(exact=True)")
         for before in hooks_of(self, "state_dict", "pre"):
             before(self)
-        saved = self._block.state_dict(exact=exact)
+        saved = self._trainer.state_dict(exact=exact)
         for after in hooks_of(self, "state_dict", "post"):
             saved = after(self, saved) or saved
         return saved
@@ -429,15 +429,15 @@ class DistributedOptimizer(Optimizer):
                 does not match. This rank is left unchanged.
             RunError: If a rank has exited its loop or timed out.
         """
-        if self._block.phase is Phase.FINISHED:
+        if self._trainer.phase is Phase.FINISHED:
             self._user.load_state_dict(dict(state_dict))
             return
         require_outside_loop("load_state_dict()")
-        block = self._current("load_state_dict()")
+        trainer = self._current("load_state_dict()")
         for before in hooks_of(self, "load_state_dict", "pre"):
             state_dict = dict(state_dict)
             state_dict = before(self, state_dict) or state_dict
-        block.load_state_dict(state_dict)
+        trainer.load_state_dict(state_dict)
         if self._monitor is not None:
             self._monitor.note_resume()
         for after in hooks_of(self, "load_state_dict", "post"):
@@ -465,8 +465,8 @@ class DistributedOptimizer(Optimizer):
                 f"{name!r} is a {type(stateful).__name__}, which lacks state_dict() or "
                 "load_state_dict(); for a data loader, use torchdata's StatefulDataLoader"
             )
-        self._block.require_training("register_state()")
-        self._block.register_state(name, stateful)
+        self._trainer.require_training("register_state()")
+        self._trainer.register_state(name, stateful)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -503,7 +503,7 @@ class DistributedOptimizer(Optimizer):
                 self._balancer.leave()
             if self._monitor is not None and succeeded:
                 self._monitor.send_last_report()
-            self._sharing.finish(self._block, succeeded=succeeded)
+            self._sharing.finish(self._trainer, succeeded=succeeded)
             if self.has_final_consensus:
                 error = None
         finally:
@@ -514,9 +514,9 @@ class DistributedOptimizer(Optimizer):
                 balancer.close(succeeded=succeeded)
 
 
-def _open_block(
+def _open_trainer(
     module: nn.Module, optimizer: Optimizer, proxy: Optimizer, options: Options
-) -> tuple[Block, Rendezvous | None]:
+) -> tuple[RankTrainer, Rendezvous | None]:
     """Connect to the other ranks and start the method. This is a collective.
 
     Returns:
@@ -532,8 +532,8 @@ def _open_block(
 
             membership = ElasticMembership()
         if (ranks := options.ranks_per_worker or 1) == 1:
-            return MethodBlock(*arguments, options, membership), membership.all_ranks
-        from .replicas.block import ReplicaBlock
+            return MethodTrainer(*arguments, options, membership), membership.all_ranks
+        from .ddp_group.trainer import DDPGroupTrainer
 
         job = None
         if membership.is_elastic:
@@ -543,5 +543,7 @@ def _open_block(
             job = Rendezvous.of_job(options.timeout, options.access)
             within, across = split(job, ranks)
             worker, membership = across.rank, FixedMembership(across)
-        leader = functools.partial(MethodBlock, *arguments, options, membership)
-        return ReplicaBlock(*arguments, options, job=within, worker=worker, open_block=leader), job
+        leader = functools.partial(MethodTrainer, *arguments, options, membership)
+        return DDPGroupTrainer(
+            *arguments, options, job=within, worker=worker, open_trainer=leader
+        ), job

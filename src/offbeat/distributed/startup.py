@@ -26,9 +26,9 @@ from ..util.errors import RunError, Unreachable
 from ..util.labels import label
 from ..util.notices import noticed, say
 from .model.dtensors import local as local_tensor
-from .model.guard import is_distributed
 from .model.inner_optimizer import members
 from .model.trained_parameters import IMPLEMENTATION_FLAGS, TrainedParameters, settings_of
+from .model.write_guard import is_distributed
 from .options import Options
 from .protocol.channel import Channel
 from .protocol.rank_host import RankHost
@@ -159,22 +159,24 @@ def connected(
             "including the store at MASTER_PORT; keep those on a private network"
         )
     listen = listening(job, machines, f"{socket_names()}/{job.rank}", access)
-    local = RankHost(job, options, listen, numbered(machines), secret, record, device, all_reduce)
-    host = local.host
+    rank_host = RankHost(
+        job, options, listen, numbered(machines), secret, record, device, all_reduce
+    )
+    host = rank_host.host
     try:
         published = job.exchange("addresses", access.published(host.transport.addresses))
-        _connect(local, reachable(job.rank, machines, published), options.timeout)
+        _connect(rank_host, reachable(job.rank, machines, published), options.timeout)
         if is_spread:
             counts = job.exchange("streams", str(host.transport.most_streams))
             host.streams = max(map(int, counts.values()))
     except BaseException:
         host.abort()
         raise
-    return local
+    return rank_host
 
 
-def _connect(local: RankHost, addresses: dict[int, str], timeout: float) -> None:
-    rank, transport = local.host.index, local.host.transport
+def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> None:
+    rank, transport = rank_host.host.index, rank_host.host.transport
 
     def missing() -> dict[int, str]:
         return {other: at for other, at in addresses.items() if not transport.is_connected(other)}
@@ -185,7 +187,7 @@ def _connect(local: RankHost, addresses: dict[int, str], timeout: float) -> None
 
     try:
         with noticed(notice):
-            local.host.connect(addresses, timeout)
+            rank_host.host.connect(addresses, timeout)
     except ConnectionError as error:
         is_remote = any(address.startswith("tcp:") for address in missing().values())
         may_be_blocked = is_remote and not isinstance(error, HandshakeError)

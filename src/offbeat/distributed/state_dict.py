@@ -18,7 +18,7 @@ from ..core.messages import message
 from ..util.notices import named, say
 from .model.trained_parameters import changed_settings, settings_of
 from .protocol.channel import Channel
-from .protocol.saves import Part
+from .protocol.snapshot_vote import Part
 
 FORMAT = 3
 _HEADER = {"method", "rank", "world_size", "optimizer", "steps", "param_groups"}

@@ -6,9 +6,9 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from ..exhibits.look import Look
-from ..exhibits.model import Chart, Mark, Panel, Series
-from ..exhibits.summary import Summary
+from ..charts.look import Look
+from ..charts.model import Chart, Mark, Panel, Series
+from ..charts.summary import Summary
 from .description import SCRIPT_SPLIT
 from .metrics import Metrics, ceiling_of, higher_is_better
 from .outcome import History, tally
@@ -179,7 +179,7 @@ def plot_curves(
     # Imported here: training does not need Matplotlib.
     from matplotlib import pyplot
 
-    from ..exhibits.drawing import draw_on
+    from ..charts.drawing import draw_on
 
     names = [metrics] if isinstance(metrics, str) else list(metrics)
     chart = curve_chart(groups, names, x, overlay=True, targets=targets)

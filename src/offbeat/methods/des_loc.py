@@ -87,7 +87,7 @@ class DESLOC(LocalSGD):
 def _states(node: Node) -> dict[str, dict[int, Tensor]]:
     """Return views of the elementwise optimizer states, by state name and tensor number."""
     found: dict[str, dict[int, Tensor]] = {}
-    held, layout = node.optimizer.remembered_by_name(), node.layout
+    held, layout = node.optimizer.states_by_name(), node.layout
     for number, (tensor, shape) in enumerate(zip(layout.names, layout.shapes, strict=True)):
         for name, value in held.get(tensor, {}).items():
             if name != "step" and isinstance(value, Tensor) and value.shape == shape:

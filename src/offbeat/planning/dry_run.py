@@ -20,8 +20,8 @@ from ..core.suspensions import GradientRequest
 from ..experiments.experiment import Budget, Experiment
 from ..experiments.simulator.gradients import Gradients
 from ..experiments.simulator.simulation import Simulation
-from ..experiments.training.gradient_backends import Job
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
+from ..experiments.training.gradient_backends import PendingGradient
 from ..problems.problem import Data, Problem, Split
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..tensors.parameters import Dense, joined
@@ -79,11 +79,13 @@ class Placeholder(Problem):
 
 
 class _ConstantGradients(Gradients):
-    def __init__(self, world: World, weights: Sequence[int], optimizer_seconds: float) -> None:
-        super().__init__(world)
+    def __init__(
+        self, setup: ExperimentSetup, weights: Sequence[int], optimizer_seconds: float
+    ) -> None:
+        super().__init__(setup)
         self._weights = weights
         generator = torch.Generator().manual_seed(0)
-        self._gradient = torch.randn(world.layout.size, generator=generator)
+        self._gradient = torch.randn(setup.layout.size, generator=generator)
         self._optimizer_seconds = optimizer_seconds
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
@@ -91,8 +93,8 @@ class _ConstantGradients(Gradients):
         seconds = sum(islice(self._compute_times[rank], steps))
         return seconds + (steps - 1) * self._optimizer_seconds
 
-    def take(self, request: GradientRequest) -> Job:
-        job = Job(self._gradient, self._gradient, 0)
+    def take(self, request: GradientRequest) -> PendingGradient:
+        job = PendingGradient(self._gradient, self._gradient, 0)
         job.vector, job.loss, job.known_finite = self._gradient.clone(), 0.0, True
         return job
 
@@ -103,7 +105,7 @@ class _PlainSGD(ParameterOptimizer):
     states: Sequence[str] = ()
     """The states that it pretends to have, for methods that send them."""
 
-    def remembered_by_name(self) -> dict[str, dict[str, Any]]:
+    def states_by_name(self) -> dict[str, dict[str, Any]]:
         zeros = self._layout.views(torch.zeros_like(self._vector))
         pairs = zip(self._layout.names, zeros, strict=True)
         return {name: dict.fromkeys(self.states, tensor) for name, tensor in pairs}
@@ -152,9 +154,9 @@ class DryRun(Simulation):
         )
         scale = 1.0 if self.costs is None else self.costs.model.cost_scale
         self.optimizer_seconds: float = cluster.optimizer_seconds * scale
-        self.gradients = _ConstantGradients(self.world, weights, self.optimizer_seconds)
-        world = self.world
-        self._optimizer = _PlainSGD(world.initial.clone(), world.layout, world.make_optimizer)
+        self.gradients = _ConstantGradients(self.setup, weights, self.optimizer_seconds)
+        setup = self.setup
+        self._optimizer = _PlainSGD(setup.initial.clone(), setup.layout, setup.make_optimizer)
         self._optimizer.states = assumed_states(method)
 
     def _place(self, rank: int, start: Tensor) -> Node:

@@ -86,7 +86,7 @@ def _peak(
     sent = model_dtype(deployment.cluster)
     state = _optimizer_state(run, optimizer) * dtype.itemsize
     stepping = set(run.trace.steps["node"].tolist())
-    hosts = [h % workers for h in run.world.hosts] if runs_in_script(method) else run.world.hosts
+    hosts = [h % workers for h in run.setup.hosts] if runs_in_script(method) else run.setup.hosts
     totals, outer = [0.0] * len(hosts), 0.0
     for node in run.nodes:
         size = 2 * dtype.itemsize + (sent.itemsize if sent != dtype else 0)
@@ -135,12 +135,12 @@ def _optimizer_state(run: DryRun, factory: OptimizerClass) -> float:
         torch.ones(layout.size), layout, lambda named: make_optimizer(experiment, layout, named)
     )
     optimizer.step(torch.ones(layout.size))
-    return _elements(optimizer.remembered()) / layout.size
+    return _elements(optimizer.states()) / layout.size
 
 
 def _method_state(node: Node) -> tuple[int, int]:
     """Return the elements of the outer optimizers, and of all method state."""
-    outer = [(o.parameters, o._optimizer.remembered()) for o in node._outer.values()]
+    outer = [(o.parameters, o._optimizer.states()) for o in node._outer.values()]
     states = [
         s if dataclasses.is_dataclass(s) else getattr(s, "__dict__", s)
         for s in node.states.values()

@@ -133,19 +133,19 @@ class _SteadyRun(DryRun):
         is_costly = len(self.trace.rows["messages"]) > MAX_MESSAGES
         if not self.method.synchronous:
             self._unmeasured.discard(task.node.rank)
-            is_spent = self._granted >= (self._last + 1) * len(self.world.workers)
+            is_spent = self._granted >= (self._last + 1) * len(self.setup.workers)
             if not self._unmeasured and (is_spent or is_costly):
                 self._end("samples")
         elif step > self._newest:
             self._newest = step
             if is_costly and step < self._last:
                 self._last = step
-                self.membership.quota = dict.fromkeys(self.world.workers, step + 1)
+                self.fault_schedule.quota = dict.fromkeys(self.setup.workers, step + 1)
 
     def windows(self) -> _Windows:
         table = self.trace.gradients
-        start, end, steps = np.zeros((3, len(self.world.workers)))
-        for rank in self.world.workers:
+        start, end, steps = np.zeros((3, len(self.setup.workers)))
+        for rank in self.setup.workers:
             own = table[table["node"] == rank]
             count = (len(own) - 1 - self._first) // self._period * self._period
             if count > 0:
@@ -180,7 +180,7 @@ class _FaultRun(DryRun):
     def windows(self) -> _Windows:
         if not self._ended:
             raise RunError(f"training stops after {self.last_gradient / SECOND:.3g} s")
-        workers = len(self.world.workers)
+        workers = len(self.setup.workers)
         steps = np.bincount(self.trace.gradients["node"], minlength=workers).astype(float)
         end = max(self._ended, self.last_gradient)
         is_cut = end < last_event(self.experiment.cluster) * SECOND
@@ -197,7 +197,7 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
     durations = durations + steps_locally * run.optimizer_seconds
     busy = float(durations @ windows.frequency(gradients["node"], gradients["start_ns"]))
 
-    hosts = np.array(run.world.hosts)
+    hosts = np.array(run.setup.hosts)
     messages = messages[hosts[messages["source"]] != hosts[messages["to"]]]
     owner = np.where(messages["source"] < workers, messages["source"], messages["to"] % workers)
     # A message sent at the start of a gradient belongs to the step before it.
@@ -237,7 +237,7 @@ def _busiest_link(
     run: DryRun, messages: NDArray[np.void], traffic: NDArray[np.float64]
 ) -> tuple[str, float]:
     """Return the kind of the busiest link, and its traffic divided by its bandwidth."""
-    cluster, hosts = run.experiment.cluster, np.array(run.world.hosts)
+    cluster, hosts = run.experiment.cluster, np.array(run.setup.hosts)
     source, to = hosts[messages["source"]], hosts[messages["to"]]
     servers = set(hosts[cluster.workers :].tolist())
     loads = [("worker", 0.0)]

@@ -9,7 +9,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from ..experiments.training.evaluation import Evaluation
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
 from ..problems import Problem, Samples, Split, Supervised
 from ..problems.batch import IGNORED
 from ..problems.classification import Classification
@@ -22,15 +22,15 @@ _HOOKS = ("evaluate", "evaluation_weight", "accumulators", "derived_metrics", "m
 class ReplicaEvaluation(Evaluation):
     """Batches cross-entropy and accuracy. Other problems are evaluated one replica at a time."""
 
-    def __init__(self, world: World, model: StackedModel) -> None:
+    def __init__(self, setup: ExperimentSetup, model: StackedModel) -> None:
         super().__init__(
-            world.experiment, world.models.make(), world.data, world.initial, world.notes
+            setup.experiment, setup.models.make(), setup.data, setup.initial, setup.notes
         )
-        self._layout = world.layout
+        self._layout = setup.layout
         self._fuse = model.fuse
-        is_standard = model.is_cross_entropy and _has_standard_metrics(world.problem)
+        is_standard = model.is_cross_entropy and _has_standard_metrics(setup.problem)
         self._layers = model.layers if is_standard and self._optimum is None else None
-        self._sample_bytes = -(-model.working_bytes // world.batch_size)
+        self._sample_bytes = -(-model.working_bytes // setup.batch_size)
 
     def all_columns(self, models: Tensor) -> list[dict[str, float]]:
         """Return `columns` for each row of `models` (R, d)."""

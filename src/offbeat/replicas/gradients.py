@@ -12,8 +12,8 @@ from torch import Tensor
 
 from ..core.suspensions import GradientRequest
 from ..experiments.simulator.gradients import Gradients
-from ..experiments.training.gradient_backends import Evaluator, Job
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
+from ..experiments.training.gradient_backends import Evaluator, PendingGradient
 from ..system.cores import available_cores
 from ..tensors.fast_paths import gradients
 from ..tensors.vectors import are_finite
@@ -29,20 +29,20 @@ class ReplicaEvaluator(Evaluator):
     """
 
     def __init__(
-        self, world: World, model: StackedModel, stack: Stack, running: Sequence[int]
+        self, setup: ExperimentSetup, model: StackedModel, stack: Stack, running: Sequence[int]
     ) -> None:
         self._model = model
-        self.losses: dict[Job, list[float]] = {}
+        self.losses: dict[PendingGradient, list[float]] = {}
         """The loss of every replica, for each computed job."""
-        self._train = world.data.train
+        self._train = setup.data.train
         self._stack = stack
         self._running = running
         self._batch_jobs = max(1, BATCH_BYTES // (self._model.working_bytes * stack.replicas))
-        self._waiting: dict[Job, None] = {}
-        self._started: dict[Job, Future[None]] = {}
+        self._waiting: dict[PendingGradient, None] = {}
+        self._started: dict[PendingGradient, Future[None]] = {}
         self._pool = None
         # `vmap` swaps a module's parameters, which is not thread-safe.
-        if self._batch_jobs == 1 and self._model.layers and world.evaluator_name() == "pool":
+        if self._batch_jobs == 1 and self._model.layers and setup.evaluator_name() == "pool":
             self._pool = ThreadPoolExecutor(
                 available_cores(),
                 "offbeat-gradient",
@@ -50,19 +50,19 @@ class ReplicaEvaluator(Evaluator):
                 initargs=(1,),
             )
 
-    def ask(self, job: Job) -> None:
+    def ask(self, job: PendingGradient) -> None:
         if self._pool is None:
             self._waiting[job] = None
         else:
             self._started[job] = self._pool.submit(self._compute, [job], list(self._running))
 
-    def drop(self, job: Job) -> None:
+    def drop(self, job: PendingGradient) -> None:
         if job in self._started and not (future := self._started.pop(job)).cancel():
             future.result()
         self._waiting.pop(job, None)
         self.losses.pop(job, None)
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         if job in self._started:
             self._started.pop(job).result()
         elif job.vector is None:
@@ -81,7 +81,7 @@ class ReplicaEvaluator(Evaluator):
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
 
-    def _compute(self, jobs: Sequence[Job], running: list[int]) -> None:
+    def _compute(self, jobs: Sequence[PendingGradient], running: list[int]) -> None:
         count, layout = len(jobs), self._stack.layout
         snapshots = torch.stack([j.snapshot for j in jobs]) if count > 1 else jobs[0].snapshot[None]
         parts = snapshots.split_with_sizes(layout.sizes, dim=1)
@@ -100,7 +100,7 @@ class ReplicaEvaluator(Evaluator):
         for job, vector, row in zip(jobs, flat.unbind(), losses.tolist(), strict=True):
             job.vector, job.known_finite, self.losses[job] = vector, finite, row
 
-    def _batch(self, jobs: Sequence[Job]) -> tuple[Tensor, Tensor]:
+    def _batch(self, jobs: Sequence[PendingGradient]) -> tuple[Tensor, Tensor]:
         augmented = [job.batch for job in jobs if job.batch is not None]
         if not augmented:
             return self._train.batch(torch.stack([job.indices for job in jobs]))
@@ -117,13 +117,13 @@ class ReplicaGradients(Gradients):
 
     def __init__(
         self,
-        world: World,
+        setup: ExperimentSetup,
         backend: ReplicaEvaluator,
-        inspect: Callable[[GradientRequest, Job, list[float]], None],
+        inspect: Callable[[GradientRequest, PendingGradient, list[float]], None],
     ) -> None:
         self._backend = backend
         self._inspect = inspect
-        super().__init__(world)
+        super().__init__(setup)
 
     def _make_evaluator(self) -> Evaluator:
         return self._backend
@@ -138,7 +138,7 @@ class ReplicaGradients(Gradients):
         super().load(saved)
         self._backend.losses.update({self._jobs[request]: row for request, row in saved["losses"]})
 
-    def take(self, request: GradientRequest) -> Job:
+    def take(self, request: GradientRequest) -> PendingGradient:
         job = super().take(request)
         self._inspect(request, job, self._backend.losses.pop(job))
         job.loss, job.known_finite = 0.0, True

@@ -15,7 +15,7 @@ from ..cluster import Cluster
 from ..compression import Compressor
 from ..core.method import Method
 from ..experiments.experiment import Experiment, OptimizerClass
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
 from ..methods import SGD
 from ..problems import IID, Problem
 from ..problems.seeding import GlobalRandomState
@@ -128,7 +128,7 @@ def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
             alone = replace(
                 experiment, method=SGD(), cluster=Cluster(workers=1), partition=IID(), device="cpu"
             )
-            return size, StackedModel(World(alone)).working_bytes
+            return size, StackedModel(ExperimentSetup(alone)).working_bytes
     except Exception as error:  # If the problem itself is invalid, each run reports that.
         _log.info("%s runs without replicas: %s", type(experiment.problem).__name__, error)
         return None

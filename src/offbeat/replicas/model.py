@@ -11,9 +11,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call, vmap
 
+from ..experiments.training.experiment_setup import ExperimentSetup
 from ..experiments.training.gradient_backends import SERIAL_UNDER_VMAP, has_sparse_gradients
 from ..experiments.training.vmap import MISMATCH
-from ..experiments.training.world import World
 from ..problems import Problem, Split, Supervised
 from ..problems.batch import IGNORED
 from ..problems.classification import Classification
@@ -34,17 +34,17 @@ class StackedModel:
         ValueError: if the problem cannot be batched, or would be slower if it were.
     """
 
-    def __init__(self, world: World) -> None:
-        train, module = world.data.train, world.models.make()
+    def __init__(self, setup: ExperimentSetup) -> None:
+        train, module = setup.data.train, setup.models.make()
         if not (isinstance(train, Split) and torch.is_tensor(train.inputs)):
             raise ValueError("replicas require training inputs in one in-memory tensor")
-        if world.behavior.draws:
+        if setup.behavior.draws:
             raise ValueError("replicas require a model that draws no random numbers")
-        if world.model_dtype not in (torch.float32, torch.float64):
-            raise ValueError(f"replicas require float32 or float64, got {world.model_dtype}")
-        if world.behavior.untraceable:
-            raise ValueError(f"replicas cannot be used: {world.behavior.untraceable}")
-        if unused := world.behavior.unused:
+        if setup.model_dtype not in (torch.float32, torch.float64):
+            raise ValueError(f"replicas require float32 or float64, got {setup.model_dtype}")
+        if setup.behavior.untraceable:
+            raise ValueError(f"replicas cannot be used: {setup.behavior.untraceable}")
+        if unused := setup.behavior.unused:
             raise ValueError(f"replicas cannot skip the unused parameter {unused[0]}")
         self.layers = stackable_layers(module, train.inputs.ndim)
         slow = (*SERIAL_UNDER_VMAP, Convolution)
@@ -52,23 +52,23 @@ class StackedModel:
             has_sparse_gradients(module) or any(isinstance(m, slow) for m in module.modules())
         ):
             raise ValueError("vmap cannot batch this model's layers efficiently")
-        self.fuse = world.fused_conv
+        self.fuse = setup.fused_conv
         self._module = module
-        self._names = world.layout.names
-        self._loss = world.problem.loss
-        self.is_cross_entropy = _uses_cross_entropy(world.problem)
-        inputs, targets = train.batch(torch.arange(world.batch_size) % len(train))
+        self._names = setup.layout.names
+        self._loss = setup.problem.loss
+        self.is_cross_entropy = _uses_cross_entropy(setup.problem)
+        inputs, targets = train.batch(torch.arange(setup.batch_size) % len(train))
         with torch.no_grad():
-            self.working_bytes = world.initial.nbytes + _activation_bytes(module, inputs.clone())
+            self.working_bytes = setup.initial.nbytes + _activation_bytes(module, inputs.clone())
             """The size of one replica's parameters and its activations for one minibatch."""
         if self.layers is None or not self.is_cross_entropy:
-            self._check_gradient(world, inputs, targets)
+            self._check_gradient(setup, inputs, targets)
 
-    def _check_gradient(self, world: World, inputs: Tensor, targets: Tensor) -> None:
+    def _check_gradient(self, setup: ExperimentSetup, inputs: Tensor, targets: Tensor) -> None:
         """Fail now if `vmap` rejects the model or changes its gradient."""
         trained = [parameter for _, parameter in trained_parameters(self._module)]
         loss = self._loss(self._module(inputs.clone()), targets.clone())
-        expected = world.layout.flatten(gradients(loss, trained))
+        expected = setup.layout.flatten(gradients(loss, trained))
         drop_running_statistics(self._module)  # After a forward pass, which may freeze layers.
         one = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
         losses = self.losses(one, inputs[None], targets[None])

@@ -22,7 +22,7 @@ from ..experiments.runs import Metrics, Run
 from ..experiments.simulator.checkpoints.schema import declare
 from ..experiments.simulator.simulation import LARGE_BYTES, Series, Simulation, _judged
 from ..experiments.training.divergence import Diverged, divergence, require_finite, risen_loss
-from ..experiments.training.gradient_backends import Job
+from ..experiments.training.gradient_backends import PendingGradient
 from ..experiments.training.shared_parameters import CommonParameters
 from ..runtime.engine.clock import SECOND
 from ..runtime.engine.in_flight import with_in_flight
@@ -30,8 +30,8 @@ from ..tensors.parameters import Dense, joined
 from ..util.errors import RunError
 from .gradients import ReplicaEvaluator, ReplicaGradients
 from .optimizers import ReplicaOptimizer, load_optimizer, save_optimizer
+from .replica_setup import ReplicaSetup
 from .traffic import Reductions, message_size
-from .world import ReplicaWorld
 
 StopRule = Callable[[int, Sequence[Metrics]], bool]
 """Given an experiment's index and its evaluations so far, returns whether to stop it."""
@@ -53,7 +53,7 @@ class ReplicaSimulation(Simulation):
     ) -> None:
         self.replicas = len(experiments)
         super().__init__(experiments[0])
-        single = self.world
+        single = self.setup
         self._experiments = experiments
         self._should_stop = should_stop
         self._running = list(range(self.replicas))
@@ -63,10 +63,10 @@ class ReplicaSimulation(Simulation):
         self._models = [single.initial] * self.replicas
         self._losses = array("d")
         """Minibatch losses, (gradients, R) flattened."""
-        self.world = self._stacked = ReplicaWorld(single, experiments, self._running)
+        self.setup = self._stacked = ReplicaSetup(single, experiments, self._running)
         if self.matrix.nbytes * self.replicas >= LARGE_BYTES // 4:
             gc.collect()  # Earlier simulations hold their tensors in reference cycles.
-        self.matrix = self.matrix.new_empty(len(self.matrix), self.world.layout.size)
+        self.matrix = self.matrix.new_empty(len(self.matrix), self.setup.layout.size)
         if self.method.shares_parameters:
             self._shared = CommonParameters(self.matrix[0])
         backend = ReplicaEvaluator(single, self._stacked.model, self._stacked.stack, self._running)
@@ -148,12 +148,12 @@ class ReplicaSimulation(Simulation):
                 changed.append(replica)
         return changed
 
-    def _inspect(self, request: GradientRequest, job: Job, losses: list[float]) -> None:
+    def _inspect(self, request: GradientRequest, job: PendingGradient, losses: list[float]) -> None:
         """Record a gradient's losses, and end the replicas whose single runs would fail on it."""
         if not job.known_finite:
             assert isinstance(job.vector, Tensor)
             rows = self._stacked.stack.rows(job.vector)
-            own = Job(job.snapshot, job.indices, job.seed)
+            own = PendingGradient(job.snapshot, job.indices, job.seed)
             for replica in list(self._running):
                 own.vector, own.loss = rows[replica], losses[replica]
                 try:

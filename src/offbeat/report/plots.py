@@ -15,11 +15,11 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
+from ..charts.drawing import draw
+from ..charts.images import PAGE_WIDTH, STYLE, literal, save_figure
+from ..charts.palette import VERMILION
 from ..compare import Comparison
 from ..compare.target import Target
-from ..exhibits.drawing import draw
-from ..exhibits.images import PAGE_WIDTH, STYLE, literal, save_figure
-from ..exhibits.palette import VERMILION
 from ..experiments.curves import recorded
 from ..experiments.runs import Run
 from ..util.labels import file_name

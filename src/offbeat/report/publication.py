@@ -9,11 +9,11 @@ from typing import Literal, get_args
 
 from matplotlib.figure import Figure
 
-from ..exhibits.drawing import draw
-from ..exhibits.images import PRINT_DPI, save_figure
-from ..exhibits.look import Labels, Look, Scale, relabeled
-from ..exhibits.markup import latex_document, latex_table
-from ..exhibits.model import EXHIBITS, Chart, Exhibits, Table
+from ..charts.drawing import draw
+from ..charts.images import PRINT_DPI, save_figure
+from ..charts.look import Labels, Look, Scale, relabeled
+from ..charts.markup import latex_document, latex_table
+from ..charts.model import EXHIBITS, Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
 from ..sweep.execute import MANIFEST as SWEEP
 from ..util.files import whole

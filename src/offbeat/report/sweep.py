@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from ..exhibits.model import Exhibits
+from ..charts.model import Exhibits
 from ..experiments.description import describe_saved
 from ..experiments.parsing.config_file import read_settings
 from ..grid.manifest import read_flat

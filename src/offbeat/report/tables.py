@@ -8,13 +8,13 @@ from collections.abc import Sequence
 from rich.markup import escape
 from rich.table import Table
 
+from ..charts.model import NONE
 from ..compare import Comparison, Entry, Trial
 from ..compare.directory import write_csv as write_csv
 from ..compare.entries import entry_names
 from ..compare.settings import shown
 from ..compare.table import EDGE
 from ..compare.target import MODES
-from ..exhibits.model import NONE
 from ..grid.early_stopping import is_stopped
 from .columns import Column, fitted
 

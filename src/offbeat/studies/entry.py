@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from ..exhibits.model import Exhibits, Table
+from ..charts.model import Exhibits, Table
 from ..grid.executor import Execution
 from ..util.progress import count_runs
 from .adapting.parts import with_parts

@@ -10,7 +10,7 @@ from pathlib import PurePath
 import numpy as np
 from numpy.typing import NDArray
 
-from ..exhibits.summary import Summary
+from ..charts.summary import Summary
 from ..experiments.outcome import tally
 from ..util.call_syntax import config_of, is_call
 from ..util.labels import label

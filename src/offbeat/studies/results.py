@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pandas as pd
 
-from ..exhibits.model import Table
+from ..charts.model import Table
 from ..experiments.outcome import MISSED_TARGET
 from ..util.labels import label
 from .claims import Finding, Verdict, remedy

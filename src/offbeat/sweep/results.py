@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from ..exhibits.summary import Summary
+from ..charts.summary import Summary
 from ..experiments.metrics import COLUMNS
 from ..experiments.outcome import stop_text, tally
 from ..experiments.runs import Run, load_run, read_metrics

@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import starmap
 from typing import TYPE_CHECKING
 
-from ..exhibits.model import Chart, Exhibits, Mark, Panel, Series, Table
+from ..charts.model import Chart, Exhibits, Mark, Panel, Series, Table
 from ..experiments.config_diff import within
 from ..experiments.curves import FRACTIONS, metric_label
 from ..experiments.description import Description

@@ -326,7 +326,7 @@ static PyObject *mean(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssi
     return say(fit);
 }
 
-static PyObject *join(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
+static PyObject *concatenate(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
     Vector out, piece;
     if (!takes(count, 2, "(pieces, out)"))
         return NULL;
@@ -392,7 +392,7 @@ static PyMethodDef functions[] = {
     {"mean", (PyCFunction)(void (*)(void))mean, METH_FASTCALL, NULL},
     {"mix", (PyCFunction)(void (*)(void))mix, METH_FASTCALL, NULL},
     {"descend", (PyCFunction)(void (*)(void))descend, METH_FASTCALL, NULL},
-    {"join", (PyCFunction)(void (*)(void))join, METH_FASTCALL, NULL},
+    {"concatenate", (PyCFunction)(void (*)(void))concatenate, METH_FASTCALL, NULL},
     {NULL},
 };
 

@@ -63,7 +63,7 @@ class ParameterOptimizer:
         """Whether neighbouring tensors are worth stepping as one."""
         self._arrange(joined=self._may_join and not self.inner.state)
         if self._may_join and not self.joined:
-            self.remember(self.remembered())
+            self.load_states(self.states())
         self._step = _fast_step(self.inner)
         self._is_simple_sgd = is_simple_sgd(self.inner)
         refusal = self.unusable.get(type(self.inner).__name__)
@@ -120,7 +120,7 @@ class ParameterOptimizer:
         """Whether nothing writes to the gradient that a step is made along, hooks neither."""
         return self._only_reads and is_untouched(self.inner)
 
-    def remembered(self) -> tuple[dict[str, Any] | None, ...]:
+    def states(self) -> tuple[dict[str, Any] | None, ...]:
         """What the optimizer has of each tensor, in the order of its groups; None of those without.
 
         Of a tensor that is cut by `part`, of that part. What is large is not copied.
@@ -132,11 +132,11 @@ class ParameterOptimizer:
             for tensor in tensors
         )
 
-    def remembered_by_name(self) -> dict[str, dict[str, Any]]:
+    def states_by_name(self) -> dict[str, dict[str, Any]]:
         """The same by the layout's names, of those of which it has something."""
         names = dict(zip(self._tensors, self._layout.names, strict=True))
         order = [names[tensor] for tensors in self._groups for tensor in tensors]
-        pairs = zip(order, self.remembered(), strict=True)
+        pairs = zip(order, self.states(), strict=True)
         return {name: state for name, state in pairs if state is not None}
 
     def counted(self) -> dict[int, dict[str, Any]]:
@@ -154,8 +154,8 @@ class ParameterOptimizer:
             }
         return found
 
-    def remember(self, states: Sequence[dict[str, Any] | None]) -> None:
-        """Forget what it has, and go on from what was `remembered` of whole tensors.
+    def load_states(self, states: Sequence[dict[str, Any] | None]) -> None:
+        """Forget what it has, and go on from what was `states` of whole tensors.
 
         Neighbouring tensors are stepped as one where they have the like of each other to say.
         """
@@ -190,7 +190,7 @@ class ParameterOptimizer:
         }
 
     @property
-    def remembers_more(self) -> bool:
+    def has_extra_state(self) -> bool:
         """Whether the optimizer keeps state of anything but what it steps."""
         return not {s.parameter for s in self._stepped}.issuperset(self.inner.state)
 
@@ -219,7 +219,7 @@ class ParameterOptimizer:
         if not self.is_separate:
             self.is_separate, self._may_join = True, False
             if self.joined:
-                self.remember(self.remembered())
+                self.load_states(self.states())
             else:
                 self._arrange(joined=False)
             self._let_go()

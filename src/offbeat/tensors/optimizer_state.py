@@ -41,14 +41,14 @@ class OptimizerState:
         if isinstance(optimizer, ExternalOptimizer):
             return optimizer.capture()
         inner = optimizer.inner
-        if optimizer.remembers_more:
+        if optimizer.has_extra_state:
             raise CaptureError(
                 f"{type(inner).__name__} has state not tied to a parameter, which cannot be saved"
             )
         groups = [{k: v for k, v in g.items() if k != "params"} for g in inner.param_groups]
         return cls(
             groups=tuple(groups),
-            buffers=optimizer.remembered(),
+            buffers=optimizer.states(),
             own=inner.state_dict() if type(inner).state_dict is not Optimizer.state_dict else None,
             base_rates=tuple(optimizer._base_rates),
             scale=optimizer._scale,
@@ -64,7 +64,7 @@ class OptimizerState:
             optimizer.restore(self)
             return
         inner = optimizer.inner
-        parameters = optimizer.remembered()
+        parameters = optimizer.states()
         if (len(inner.param_groups), len(parameters)) != (len(self.groups), len(self.buffers)):
             raise CaptureError(
                 f"the saved optimizer state has {len(self.groups)} groups and {len(self.buffers)} "
@@ -74,7 +74,7 @@ class OptimizerState:
             inner.load_state_dict(self.own)
         else:
             # Not load_state_dict, which casts whatever it finds to the parameter's type.
-            optimizer.remember(self.buffers)
+            optimizer.load_states(self.buffers)
         for group, saved in zip(inner.param_groups, self.groups, strict=True):
             group.update(saved)
         optimizer._base_rates = list(self.base_rates)

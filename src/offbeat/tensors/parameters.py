@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 import torch
 from torch import Tensor, nn
 
-from .vectors import join
+from .vectors import concatenate
 
 ALIGNMENT = 64
 """Bytes: that of all memory that torch allocates. The bits of a matrix product may depend on it."""
@@ -76,7 +76,7 @@ class Layout:
 
     def flatten(self, tensors: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
         """A vector (d,) of one tensor per parameter, dense or sparse; new if `out` is not given."""
-        return join(tensors, self.size, out)
+        return concatenate(tensors, self.size, out)
 
     def flatten_sparse(self, tensors: Sequence[Tensor]) -> SparseVector:
         """The same, keeping what sparse COO tensors leave out; dense ones give every coordinate."""

@@ -46,7 +46,7 @@ def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
 
 def copy_into(out: Tensor, x: Tensor) -> None:
     """Copy a vector (d,) without autograd. The version counter of `out` may stay unchanged."""
-    if _vectors is None or out.nbytes > SMALL or not _vectors.join((x,), out):
+    if _vectors is None or out.nbytes > SMALL or not _vectors.concatenate((x,), out):
         out.copy_(x.detach())
 
 
@@ -66,7 +66,7 @@ class Cloner:
     def clone(self, x: Tensor) -> Tensor:
         if _vectors is not None and type(x) is Tensor and x.ndim == 1 and not x.requires_grad:
             spare = self._spare.get(x.numel()) or self._allocate(x)
-            if spare and _vectors.join((x,), spare[-1]):
+            if spare and _vectors.concatenate((x,), spare[-1]):
                 return spare.pop()
         return x.clone()
 
@@ -154,14 +154,14 @@ def is_reduced_in_parts(vector: Tensor) -> bool:
     return vector.nbytes >= LARGE and vector.is_cpu and torch.get_num_threads() == 1
 
 
-def join(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Tensor:
+def concatenate(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Tensor:
     """All numbers of some tensors, dense or sparse, one after the other (size,); new without `out`.
 
     It is a copy, also of a single tensor.
     """
     if _vectors is not None:
         whole = tensors[0].new_empty(size) if out is None else out
-        if _vectors.join(tensors, whole):
+        if _vectors.concatenate(tensors, whole):
             return whole
     dense = [tensor.to_dense() if tensor.is_sparse else tensor for tensor in tensors]
     return torch.cat([tensor.reshape(-1) for tensor in dense], out=out)

@@ -63,8 +63,8 @@ class ElasticAudit(Simulation):
         slice_bytes: int | None = None,
     ) -> None:
         super().__init__(experiment)
-        assert self.membership.coordinator is not None
-        self.quorum = self.membership.coordinator.quorum
+        assert self.fault_schedule.coordinator is not None
+        self.quorum = self.fault_schedule.coordinator.quorum
         self._poisons, self._cut, self._slice_bytes = list(poisons), cut, slice_bytes
         self._severed: list[tuple[Node, Node]] = []
         """Both directions of each connection that is cut."""

@@ -104,7 +104,7 @@ class _Stopping(Checkpointing):
     def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
         super()._restore(simulation, history, saved)
         assert not self.notes, self.notes[0]
-        types, workers = simulation.method.messages, simulation.world.workers
+        types, workers = simulation.method.messages, simulation.setup.workers
         rounds = [
             node.round + 1 - read_state(saved.node(rank), types).round
             for rank, node in simulation.scheduler.nodes.items()

@@ -118,7 +118,7 @@ class Mesh:
         (seconds, end), now = self._pause, time.monotonic()
         return max(now - self._ticked, seconds if now - end < PAUSE_SECONDS else 0.0)
 
-    def join(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
+    def concatenate(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
         """Concatenate flat shared-memory tensors without copying, or return None if impossible."""
         places: list[Place] = []
         for piece in pieces:
@@ -129,7 +129,7 @@ class Mesh:
             if found is None:
                 return None
             places.append(found)
-        return self._mapper.join(pieces, places, read_only=read_only)
+        return self._mapper.concatenate(pieces, places, read_only=read_only)
 
     def close_descriptors(self) -> None:
         """Close the inherited descriptors in a forked child, which has no transport thread.

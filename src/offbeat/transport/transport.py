@@ -250,7 +250,7 @@ class Transport:
         """
         return self.pool.changed_after_send()
 
-    def join(self, pieces: Sequence[Tensor], *, read_only: bool = False) -> Tensor | None:
+    def concatenate(self, pieces: Sequence[Tensor], *, read_only: bool = False) -> Tensor | None:
         """Concatenate flat tensors of one dtype without copying, or return None if impossible.
 
         Each piece must be a whole payload received in shared memory or a tensor from `pool`, and
@@ -258,7 +258,9 @@ class Transport:
         result keeps the pieces alive. It is writable unless `read_only` is set, which saves a later
         check for modified pages.
         """
-        return self._mesh.join(pieces, read_only=read_only)
+        return self._mesh.concatenate(pieces, read_only=read_only)
+
+    join = concatenate  # The released name.
 
     def is_given(self, tensor: Tensor) -> bool:
         """Return whether the sender transferred ownership of a received tensor to this process.
@@ -348,9 +350,9 @@ class Transport:
         """Make `serve` check its condition again."""
         self._mesh.reactor.waker.wake()
 
-    def set_patience(self, patience: Callable[[int], float]) -> None:
+    def set_liveness_timeout(self, liveness_timeout: Callable[[int], float]) -> None:
         """Replace `patience` with a function of the peer's ID. Call it before any peer connects."""
-        self._mesh.timeout_of = patience
+        self._mesh.timeout_of = liveness_timeout
 
     def silence_before_loss(self, host: int) -> tuple[float, float]:
         """Return for how long a peer that was just lost, and this process, had been silent."""

@@ -8,7 +8,7 @@ import pytest
 
 from offbeat.encoding import decode
 from offbeat.experiments.simulator.checkpoints import Checkpointing, schema
-from offbeat.experiments.simulator.membership import Membership
+from offbeat.experiments.simulator.fault_schedule import FaultSchedule
 from offbeat.experiments.training import checkpoint
 from offbeat.testing.experiments import fingerprint
 from offbeat.testing.resumption import is_same_run
@@ -16,10 +16,10 @@ from tests.support.releases import unpack
 from tests.support.simulator_checkpoints import SIMULATIONS, Saved, SavingOnce, runs_of
 
 NOT_STORED = {
-    "simulation": "experiment method world matrix gradients inputs on_departure scheduler trace "
-    "clock metrics costs post meetings membership replicas _shared _all_reduce _progress _initial "
-    "_is_large _allowed _priced _interval _experiments _should_stop _stacked _running _histories "
-    "_losses _reductions _on_demand",
+    "simulation": "experiment method setup matrix gradients inputs on_departure scheduler trace "
+    "clock metrics costs post meetings fault_schedule replicas _shared _all_reduce _progress "
+    "_initial _is_large _allowed _priced _interval _experiments _should_stop _stacked _running "
+    "_histories _losses _reductions _on_demand",
     "scheduler": "executor method _ready _current _draining",
     "clock": "_tie_break",
     "trace": "rows",
@@ -92,13 +92,13 @@ def test_every_field_of_a_record_and_every_callback_is_declared():
 def test_a_checkpoint_resumes_after_attributes_are_renamed(tmp_path, monkeypatch):
     expected = runs_of(SIMULATIONS["server"]())
     save(SIMULATIONS["server"](), tmp_path)
-    source = inspect.getsource(Membership).replace("_lives", "_starts")
-    scope = dict(vars(inspect.getmodule(Membership)))
+    source = inspect.getsource(FaultSchedule).replace("_lives", "_starts")
+    scope = dict(vars(inspect.getmodule(FaultSchedule)))
     exec("from __future__ import annotations\n" + source.replace("_befall", "_fail"), scope)
-    renamed = scope["Membership"]
-    monkeypatch.setattr("offbeat.experiments.simulator.simulation.Membership", renamed)
-    monkeypatch.setitem(schema.FIELDS, renamed, schema.FIELDS[Membership] | {"lives": "_starts"})
-    callbacks = schema.CALLBACKS[Membership] | {"befall": "_fail"}
+    renamed = scope["FaultSchedule"]
+    monkeypatch.setattr("offbeat.experiments.simulator.simulation.FaultSchedule", renamed)
+    monkeypatch.setitem(schema.FIELDS, renamed, schema.FIELDS[FaultSchedule] | {"lives": "_starts"})
+    callbacks = schema.CALLBACKS[FaultSchedule] | {"befall": "_fail"}
     monkeypatch.setitem(schema.CALLBACKS, renamed, callbacks)
     assert is_same_run(*resumed("server", tmp_path), *expected)
 

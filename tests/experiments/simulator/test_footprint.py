@@ -9,7 +9,7 @@ import torch
 
 from offbeat.experiments.simulator import footprint
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD, AsyncSGD, FedAvg
 from offbeat.system import capacity
 from offbeat.testing import Quadratic, small_experiment
@@ -17,7 +17,7 @@ from offbeat.testing import Quadratic, small_experiment
 
 def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkeypatch):
     monkeypatch.setattr(footprint, "memory_available", lambda: 1e7)
-    monkeypatch.setattr(World, "node", None)
+    monkeypatch.setattr(ExperimentSetup, "node", None)
     many = small_experiment(AsyncSGD(), workers=5000, problem=Quadratic(samples=20_000))
     text = r"5,000 workers .* at least 0\.06 GB of memory, but 0\.01 GB .* reduce cluster\.workers"
     with pytest.raises(ValueError, match=text):
@@ -30,7 +30,7 @@ def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkey
 
 def test_the_estimate_counts_optimizer_state(monkeypatch):
     plain = small_experiment(AllReduceSGD())
-    room = footprint.needed_bytes(World(plain), 1, False, 1)
+    room = footprint.needed_bytes(ExperimentSetup(plain), 1, False, 1)
     monkeypatch.setattr(footprint, "memory_available", lambda: room)
     Simulation(plain)
     with pytest.raises(ValueError, match="needs at least"):

@@ -24,7 +24,7 @@ from offbeat.experiments.training.divergence import (
     divergence,
     require_finite,
 )
-from offbeat.experiments.training.gradient_backends import Job, choose_evaluator
+from offbeat.experiments.training.gradient_backends import PendingGradient, choose_evaluator
 from offbeat.methods import METHODS, SGD, AsyncSGD
 from offbeat.problems import Digits, Split
 from offbeat.tensors.parameters import Layout, PiecewiseVector, SparseVector, Values
@@ -160,8 +160,8 @@ def test_a_gradient_that_is_not_finite_ends_the_run_though_its_loss_is(evaluator
     assert len(run.metrics) == 1
 
 
-def job(vector: Values, loss: float = 0.0) -> Job:
-    made = Job(torch.zeros(2), torch.zeros(1), 0)
+def job(vector: Values, loss: float = 0.0) -> PendingGradient:
+    made = PendingGradient(torch.zeros(2), torch.zeros(1), 0)
     made.vector, made.loss = vector, loss
     return made
 

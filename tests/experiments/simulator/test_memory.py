@@ -12,7 +12,7 @@ from torch import nn
 from offbeat.cluster import Cluster, Fault
 from offbeat.encoding import decode, encode_spooled
 from offbeat.experiments.simulator import simulation
-from offbeat.experiments.training import world
+from offbeat.experiments.training import experiment_setup
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, BackupSyncSGD, DiLoCo, Hogwild
 from offbeat.problems import Split, Supervised
 from offbeat.tensors import vectors
@@ -91,11 +91,11 @@ def test_means_in_parts_are_bitwise_identical(treat_as_large, count, size):
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        distance = world.consensus_distance(rows)
+        distance = experiment_setup.consensus_distance(rows)
         treat_as_large()
         assert vectors.is_reduced_in_parts(rows[0])
         assert torch.equal(vectors.stacked_mean(rows), torch.stack(rows).mean(dim=0))
-        assert world.consensus_distance(rows) == distance
+        assert experiment_setup.consensus_distance(rows) == distance
     finally:
         torch.set_num_threads(threads)
 
@@ -111,10 +111,13 @@ def test_a_large_model_resumes_from_spooled_checkpoints(treat_as_large, monkeypa
 
 def test_a_very_large_model_is_computed_serially(monkeypatch):
     experiment = small_experiment(AsyncSGD(), problem=WIDE, evaluator="auto")
-    assert world.World(experiment).evaluator_name() == "pool"
-    monkeypatch.setattr(world, "MAX_POOL_MODEL_BYTES", 1 << 20)
-    assert world.World(experiment).evaluator_name() == "serial"
-    assert world.World(replace(experiment, evaluator="pool")).evaluator_name() == "pool"
+    assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "pool"
+    monkeypatch.setattr(experiment_setup, "MAX_POOL_MODEL_BYTES", 1 << 20)
+    assert experiment_setup.ExperimentSetup(experiment).evaluator_name() == "serial"
+    assert (
+        experiment_setup.ExperimentSetup(replace(experiment, evaluator="pool")).evaluator_name()
+        == "pool"
+    )
 
 
 def test_a_large_simulation_frees_the_previous_one(monkeypatch):

@@ -19,8 +19,8 @@ from offbeat.core.suspensions import PeerLost
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.network import UniformNetwork
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.gradient_backends import Job, SerialEvaluator
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
+from offbeat.experiments.training.gradient_backends import PendingGradient, SerialEvaluator
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, LocalSGD, StochasticGradientPush
 from offbeat.problems import Digits, Split, Supervised
 from offbeat.runtime.engine.clock import VirtualClock
@@ -146,8 +146,8 @@ def gradients_under_interference(script):
 
 def require_gradients_of_the_snapshots(script):
     simulation, computed = gradients_under_interference(script)
-    world = World(simulation.experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup = ExperimentSetup(simulation.experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
     x = torch.zeros(8, dtype=torch.double)
     mixes = 0
     assert len(computed) == 5
@@ -156,7 +156,7 @@ def require_gradients_of_the_snapshots(script):
         while (mixes + 1) * 4.1 <= step * 10:
             x = 0.5 * x + 1
             mixes += 1
-        rows = world.batches[0].indices(step)
+        rows = setup.batches[0].indices(step)
         expected = A[rows].T @ (A[rows] @ x - b[rows]) / len(rows)
         torch.testing.assert_close(gradient, expected, rtol=0, atol=1e-12)
 
@@ -197,11 +197,11 @@ def test_parameters_that_change_between_forward_and_backward_do_not_spoil_a_grad
     start = torch.randn(31, generator=torch.Generator().manual_seed(1))
     indices = torch.arange(6)
 
-    quiet = Job(start.clone(), indices, 0)
+    quiet = PendingGradient(start.clone(), indices, 0)
     evaluator_with_meddling_hook(torch.zeros(31)).answer(quiet)
 
     live = start.clone()
-    disturbed = Job(live, indices, 0)
+    disturbed = PendingGradient(live, indices, 0)
     evaluator_with_meddling_hook(live).answer(disturbed)
     assert live.eq(7).all()
     assert torch.equal(disturbed.vector, quiet.vector)
@@ -213,7 +213,7 @@ def test_parameters_that_change_between_forward_and_backward_do_not_spoil_a_grad
         aliased.buffer.parameters, aliased.buffer.layout.views(live), strict=True
     ):
         parameter.data = view
-    wrong = Job(live, indices, 0)
+    wrong = PendingGradient(live, indices, 0)
     aliased.answer(wrong)
     assert not torch.allclose(wrong.vector, quiet.vector, atol=1e-3)
 
@@ -360,7 +360,7 @@ def test_a_round_that_ends_when_an_evaluation_is_due_is_in_it():
 def test_the_last_evaluation_is_of_the_model_that_the_run_returns(method):
     simulation = Simulation(small_experiment(method, steps=20))
     run = simulation.run()
-    assert run.metrics[-1].loss == simulation.world.evaluate(run.vector)["loss"]
+    assert run.metrics[-1].loss == simulation.setup.evaluate(run.vector)["loss"]
     assert run.metrics[-1].bytes == simulation.bytes_sent
 
 

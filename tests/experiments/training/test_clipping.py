@@ -11,8 +11,8 @@ import offbeat
 from offbeat.api import run_experiment
 from offbeat.cli import main
 from offbeat.experiments.serialization import to_config
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import (
     AllReduceSGD,
     AsyncSGD,
@@ -37,15 +37,15 @@ NORM, H = 1.3, 3
 
 def plain_loop(planned, *, clip=None, is_local=False, warmup=STEPS):
     """Train as a DDP script does, or with local steps and an outer Nesterov step after `warmup`."""
-    world = World(planned)
-    models = [world.models.make() for _ in world.workers]
+    setup = ExperimentSetup(planned)
+    models = [setup.models.make() for _ in setup.workers]
     optimizers = [planned.optimizer(model.parameters()) for model in models]
-    theta = nn.Parameter(world.initial.clone())
+    theta = nn.Parameter(setup.initial.clone())
     outer = torch.optim.SGD([theta], lr=0.7, momentum=0.9, nesterov=True)
     norms = []
     for step in range(STEPS):
         for rank, model in enumerate(models):
-            inputs, targets = world.data.train.batch(world.batches[rank].indices(step))
+            inputs, targets = setup.data.train.batch(setup.batches[rank].indices(step))
             model.zero_grad()
             nn.functional.mse_loss(model(inputs), targets).backward()
             if clip == "worker":
@@ -122,8 +122,8 @@ def test_clipped_runs_share_neither_a_simulation_nor_an_optimizer_step():
     assert not can_share([replace(planned, clip_norm=1.0)] * 2)
     wide = replace(experiment(1).problem, model_factory=wide_network)
     planned = replace(planned, problem=wide)
-    assert may_share(World(replace(planned, clip_norm=1.0)))
-    assert not may_share(World(replace(planned, clip_norm=1.0, clip_mean=True)))
+    assert may_share(ExperimentSetup(replace(planned, clip_norm=1.0)))
+    assert not may_share(ExperimentSetup(replace(planned, clip_norm=1.0, clip_mean=True)))
 
 
 def wide_network():

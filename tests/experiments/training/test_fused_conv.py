@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import nn
 
 import offbeat
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import AsyncSGD, LocalSGD
 from offbeat.problems import Split, Supervised
 from offbeat.replicas import group_experiments
@@ -55,7 +55,7 @@ def test_fusion_changes_only_rounding_and_leaves_the_users_model_alone(tmp_path)
     assert fused.metrics[-1].loss == pytest.approx(plain.metrics[-1].loss, rel=1e-5)
     assert "forward" not in vars(model)
     assert (offbeat.load_run(tmp_path).fused_conv, plain.fused_conv) == (True, False)
-    assert not World(dataclasses.replace(fused.experiment, threads=3)).fused_conv
+    assert not ExperimentSetup(dataclasses.replace(fused.experiment, threads=3)).fused_conv
     assert "fuse_conv" not in (tmp_path / "experiment.yaml").read_text()
 
     summary = json.loads((tmp_path / "run.json").read_text())

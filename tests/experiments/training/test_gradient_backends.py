@@ -14,7 +14,7 @@ from offbeat.core.suspensions import Gradient
 from offbeat.experiments.training import gradient_backends
 from offbeat.experiments.training.gradient_backends import (
     EvaluationBuffer,
-    Job,
+    PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
 )
@@ -33,7 +33,7 @@ def jobs(count):
     generator = torch.Generator().manual_seed(0)
     size = Layout.of(PROBLEM.model()).size
     return [
-        Job(
+        PendingGradient(
             0.1 * torch.randn(size, generator=generator),
             torch.randint(len(TRAIN), (4,), generator=generator),
             seed,
@@ -245,7 +245,7 @@ def test_a_gradient_that_is_no_piece_of_memory_is_joined(monkeypatch):
     monkeypatch.setattr(gradient_backends, "COPIED", 0)
     train = Split(torch.ones(4, 2), torch.zeros(4))
     evaluator = SerialEvaluator(Repeated(), lambda out, _: out, train, torch.empty_like)
-    job = Job(torch.ones(6), torch.arange(4), 0)
+    job = PendingGradient(torch.ones(6), torch.arange(4), 0)
     evaluator.answer(job)
     assert torch.equal(job.vector, torch.ones(6))
 

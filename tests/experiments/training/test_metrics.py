@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from offbeat.cli.output import summary
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import ADPSGD, SGD, AllReduceSGD, AsyncSGD, Hogwild, LocalSGD
 from offbeat.optim import Delayed, NormalDelay
 from offbeat.problems import Digits, Dirichlet
@@ -41,7 +41,7 @@ def test_a_random_delay_is_reported_as_each_gradient_waited():
 @pytest.mark.parametrize(("alpha", "count"), [(0.05, 1), (100.0, 0)])
 def test_very_unequal_shards_are_noted_once(alpha, count):
     of = partial(small_experiment, LocalSGD(), workers=8, problem=Digits())
-    notes = World(of(partition=Dirichlet(alpha=alpha))).notes
+    notes = ExperimentSetup(of(partition=Dirichlet(alpha=alpha))).notes
     assert sum("samples count equally" in note for note in notes) == count
 
 

@@ -10,7 +10,7 @@ from torch.optim import SGD, Adagrad, AdamW, Muon
 
 import offbeat
 from offbeat.cli import main
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AsyncSGD
 from offbeat.optim import LAMB, Delayed, without_decay
 from offbeat.optim.combined import Combined
@@ -50,7 +50,7 @@ def test_one_worker_matches_a_plain_loop(factory, delay, servers):
         evaluate_every=NEVER,
     )
     torch.manual_seed(0)
-    model, order = problem.model(), World(run.experiment).batches[0]
+    model, order = problem.model(), ExperimentSetup(run.experiment).batches[0]
     made = factory(list(model.named_parameters()))
     parts = made if isinstance(made, list) else getattr(made, "optimizers", [made])
     optimizers = [Delayed(part, delay) for part in parts]

@@ -16,8 +16,8 @@ import offbeat
 from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training import full_batch
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import AllReduceSGD, AsyncSGD, CompressedAllReduceSGD
 from offbeat.problems import Split, Supervised, evaluation
 from offbeat.replicas.simulation import ReplicaSimulation
@@ -189,7 +189,7 @@ def experiment_of(make, loss=F.cross_entropy, lr=0.04, **settings):
 
 def plain_loop(experiment):
     """Return the trained model and its outputs in eval mode."""
-    problem, batches = experiment.problem, World(experiment).batches[0]
+    problem, batches = experiment.problem, ExperimentSetup(experiment).batches[0]
     torch.manual_seed(experiment.seed)
     model = problem.model()
     if model is KEPT:
@@ -316,11 +316,13 @@ def with_accumulation_hook():
 )
 def test_what_would_have_no_effect_is_refused_by_name(make, message):
     with pytest.raises(ValueError, match=message):
-        World(experiment_of(make))
+        ExperimentSetup(experiment_of(make))
 
 
 def test_reading_a_parameter_through_data_is_allowed():
-    assert World(experiment_of(partial(Writing, lambda w: w.data.abs().mul_(2)))).notes == []
+    assert (
+        ExperimentSetup(experiment_of(partial(Writing, lambda w: w.data.abs().mul_(2)))).notes == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -328,7 +330,8 @@ def test_reading_a_parameter_through_data_is_allowed():
 )
 def test_vmap_is_not_chosen_for_what_a_trace_leaves_out(make):
     assert (
-        World(experiment_of(make, cluster=offbeat.Cluster(workers=4))).evaluator_name() == "serial"
+        ExperimentSetup(experiment_of(make, cluster=offbeat.Cluster(workers=4))).evaluator_name()
+        == "serial"
     )
 
 
@@ -368,8 +371,8 @@ class Routed(nn.ModuleList):
 def test_a_parameter_is_skipped_in_the_steps_that_do_not_use_it():
     experiment = experiment_of(Routed, optimizer=partial(torch.optim.AdamW, lr=0.05))
     assert_equals_plain_loop(Simulation(experiment).run(), experiment)
-    assert not World(experiment, legacy=True).marks
-    assert not World(experiment_of(MODELS["batch norm"])).marks
+    assert not ExperimentSetup(experiment, legacy=True).marks
+    assert not ExperimentSetup(experiment_of(MODELS["batch norm"])).marks
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), AsyncSGD(servers=2), CompressedAllReduceSGD()])
@@ -397,7 +400,7 @@ def test_a_loss_that_is_not_a_known_mean_is_noted_once(monkeypatch):
     assert note.startswith("evaluation depends on the batch size: loss is")
     torch.testing.assert_close(run.state_dict, dict(plain_loop(experiment)[0].state_dict()))
     monkeypatch.setattr(full_batch, "MAX_SAVED_BYTES", 0)
-    (note,) = World(experiment).notes
+    (note,) = ExperimentSetup(experiment).notes
     assert note.startswith("full_batch: the gradient depends on its chunks of 9 samples: loss is")
 
 

@@ -11,7 +11,11 @@ from torch.utils.data import StackDataset
 
 import offbeat
 from offbeat.experiments.training import gradient_backends
-from offbeat.experiments.training.gradient_backends import Job, PoolEvaluator, SerialEvaluator
+from offbeat.experiments.training.gradient_backends import (
+    PendingGradient,
+    PoolEvaluator,
+    SerialEvaluator,
+)
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Split, Supervised
 
@@ -53,7 +57,7 @@ def assert_matches_serial(make_layer, *, concurrent):
     pool = PoolEvaluator(make, F.cross_entropy, TRAIN, 3)
     for backend in pool, SerialEvaluator(make(), F.cross_entropy, TRAIN):
         random.seed(0)
-        jobs = [Job(start.clone(), torch.arange(2 + seed), seed) for seed in range(7)]
+        jobs = [PendingGradient(start.clone(), torch.arange(2 + seed), seed) for seed in range(7)]
         for job in jobs:
             job.batch = TRAIN.batch(job.indices)
             backend.ask(job)

@@ -2,7 +2,7 @@ import torch
 from torch import nn
 
 import offbeat
-from offbeat.experiments.training.gradient_backends import Job, SerialEvaluator
+from offbeat.experiments.training.gradient_backends import PendingGradient, SerialEvaluator
 from offbeat.experiments.training.vmap import VmapEvaluator
 from offbeat.methods import AsyncSGD
 from offbeat.problems import Digits
@@ -17,7 +17,9 @@ def test_snapshots_may_change_after_a_request_and_batch_sizes_may_differ():
     live, pairs = serial.buffer.flat.clone(), []
     for k in range(7):
         indices = k + torch.arange(2 + k % 2)
-        pairs.append((Job(live, indices.numpy(), k), Job(live.clone(), indices, k)))
+        pairs.append(
+            (PendingGradient(live, indices.numpy(), k), PendingGradient(live.clone(), indices, k))
+        )
         batched.ask(pairs[-1][0])
         live.mul_(1.1)
     batched.drop(pairs.pop(2)[0])

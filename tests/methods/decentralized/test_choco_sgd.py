@@ -20,7 +20,7 @@ from offbeat.compression import (
 from offbeat.core.messages import codec_of
 from offbeat.core.method import Method
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DPSGD, ChocoSGD, StochasticGradientPush
 from offbeat.methods.choco_sgd import Copies
 from offbeat.testing import Quadratic, simulated
@@ -67,11 +67,11 @@ def ended(simulation):
 
 
 def gradients_by_hand(planned):
-    world = World(planned)
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup = ExperimentSetup(planned)
+    A, b = setup.data.train.inputs, setup.data.train.targets
 
     def gradients(x, step):
-        rows = [world.batches[rank].indices(step) for rank in range(len(x))]
+        rows = [setup.batches[rank].indices(step) for rank in range(len(x))]
         pairs = zip(rows, x, strict=True)
         return torch.stack([A[r].T @ (A[r] @ y - b[r]) / len(r) for r, y in pairs])
 

@@ -11,8 +11,8 @@ from offbeat.cluster import Cluster, Constant, Fault, Lognormal
 from offbeat.core.suspensions import PeerLost
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import SGD, SlowMo, StochasticGradientPush
 from offbeat.methods.sgp import PushSum, Share
 from offbeat.problems import Digits
@@ -108,8 +108,8 @@ def test_overlap_sgp_is_its_matrix_form_with_delayed_shares(overlap, latency, de
     """On a slow line every share is waited for, tau rounds late; on a fast one it is one late."""
     steps = 15
     simulation = carried_out(push(overlap), equal_workers(latency), steps=steps)
-    world = World(simulation.experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup = ExperimentSetup(simulation.experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
     P = torch.from_numpy(mixing_matrix(IRREGULAR, 5))
     own, others = torch.diag(torch.diag(P)), P - torch.diag(torch.diag(P))
     x, w, sent = STARTS, torch.ones(5, 1, dtype=torch.double), []
@@ -117,7 +117,7 @@ def test_overlap_sgp_is_its_matrix_form_with_delayed_shares(overlap, latency, de
         z = x / w
         slopes = []
         for rank in range(5):
-            rows = world.batches[rank].indices(step)
+            rows = setup.batches[rank].indices(step)
             slopes.append(A[rows].T @ (A[rows] @ z[rank] - b[rows]) / len(rows))
         x = x - 0.05 * torch.stack(slopes)
         sent.append((others @ x, others @ w))

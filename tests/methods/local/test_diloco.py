@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DiLoCo, StreamingDiLoCo
 from offbeat.testing import fingerprint, simulated, small_experiment
 from tests.support.power_sgd_ranks import experiment
@@ -55,9 +55,9 @@ def test_it_is_the_update_that_torchft_documents():
         method=DiLoCo(local_steps=H, outer_lr=0.7, outer_momentum=0.9),
         optimizer=functools.partial(torch.optim.AdamW, lr=0.01, weight_decay=0.1),
     )
-    run, world = simulated(planned), World(planned)
-    train, ranks = world.data.train, range(planned.cluster.workers)
-    models = [world.models.make() for _ in ranks]
+    run, setup = simulated(planned), ExperimentSetup(planned)
+    train, ranks = setup.data.train, range(planned.cluster.workers)
+    models = [setup.models.make() for _ in ranks]
     inner = [planned.optimizer(model.parameters()) for model in models]
     outer = [
         torch.optim.SGD(model.parameters(), lr=0.7, momentum=0.9, nesterov=True) for model in models
@@ -65,7 +65,7 @@ def test_it_is_the_update_that_torchft_documents():
     saved = [[p.detach().clone() for p in model.parameters()] for model in models]
     for step in range(H * blocks):
         for rank in ranks:
-            rows = world.batches[rank].indices(step)
+            rows = setup.batches[rank].indices(step)
             inner[rank].zero_grad()
             loss = nn.functional.mse_loss(models[rank](train.inputs[rows]), train.targets[rows])
             loss.backward()
@@ -82,7 +82,7 @@ def test_it_is_the_update_that_torchft_documents():
             outer[rank].step()
             saved[rank] = [p.detach().clone() for p in models[rank].parameters()]
     theirs = torch.cat([p.detach().flatten() for p in models[0].parameters()])
-    assert (theirs - world.initial).abs().max() > 0.01
+    assert (theirs - setup.initial).abs().max() > 0.01
     close(run.vector, theirs)
 
 

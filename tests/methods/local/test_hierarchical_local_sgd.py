@@ -9,7 +9,7 @@ from torch import Tensor
 
 from offbeat.cluster import Cluster
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import HierarchicalLocalSGD, LocalSGD, PostLocalSGD
 from offbeat.testing import fingerprint, simulated
 from tests.support import averaging_job
@@ -37,10 +37,10 @@ RUNS = [*product(PLANS, (0.0, 0.9), (1,)), *product(FROM_ZERO, (0.0,), (0,))]
 def torch_s(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[LocalSGD, float, int], Tensor]:
     """Parameters (workers, steps, d) of each of RUNS."""
     folder = tmp_path_factory.mktemp("averaged")
-    world = World(small_experiment(LocalSGD()))
-    train = world.data.train
+    setup = ExperimentSetup(small_experiment(LocalSGD()))
+    train = setup.data.train
     rows = torch.stack(
-        [torch.stack([batches.indices(t) for t in range(STEPS)]) for batches in world.batches]
+        [torch.stack([batches.indices(t) for t in range(STEPS)]) for batches in setup.batches]
     )
     plans = [replace(PLANS[method], momentum=m, first=first) for method, m, first in RUNS]
     ended = run_ranks(averaging_job.main, 4, folder, train.inputs[rows], train.targets[rows], plans)

@@ -119,7 +119,7 @@ def test_desloc_averages_unnamed_states_with_the_parameters():
     assert spec_of(label(method), Method) == method
     simulation = Simulation(small_experiment(method, workers=2, steps=4, optimizer=ADAM))
     assert simulation.run().error is None
-    one, other = (node.optimizer.remembered()[0] for node in simulation.nodes)
+    one, other = (node.optimizer.states()[0] for node in simulation.nodes)
     assert torch.equal(one["exp_avg"], other["exp_avg"])
     assert not torch.equal(one["exp_avg_sq"], other["exp_avg_sq"])
 

@@ -8,7 +8,7 @@ import torch
 from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SGD, NoLoCo, SlowMo
 from offbeat.methods.noloco import SlowWeights, pulled_momentum
 from offbeat.testing import simulated
@@ -44,13 +44,13 @@ def test_noloco_is_its_pseudocode(workers, topology):
     simulation = Simulation(experiment, initial=lambda rank: STARTS[rank])
     assert simulation.run().error is None
 
-    world = World(experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup = ExperimentSetup(experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
     phi = STARTS[:workers].clone()
     x, delta, met = phi.clone(), torch.zeros(workers, 8, dtype=torch.double), set()
     for step in range(steps):
         for rank in range(workers):
-            rows = world.batches[rank].indices(step)
+            rows = setup.batches[rank].indices(step)
             x[rank] -= lr * A[rows].T @ (A[rows] @ x[rank] - b[rows]) / len(rows)
         if (step + 1) % H == 0:
             partners = topology.partners(workers, step // H)

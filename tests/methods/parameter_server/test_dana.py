@@ -8,7 +8,7 @@ import torch
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import DANA, SGD, AsyncSGD
 from offbeat.methods.dana import Momenta
 from offbeat.schedule import Cosine
@@ -43,13 +43,13 @@ def test_many_workers_by_the_formula(beta):
     experiment = small_experiment(
         DANA(momentum=beta), workers=n, steps=40, lr=lr, cluster=cluster, schedule=schedule
     )
-    run, world = simulated(experiment), World(experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    run, setup = simulated(experiment), ExperimentSetup(experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
     x, points = torch.zeros(8, dtype=torch.double), [torch.zeros(8, dtype=torch.double)] * n
     v, counts = [torch.zeros(8, dtype=torch.double)] * n, [0] * n
     sources = run.trace.messages["source"][run.trace.messages["to"] == n].tolist()
     for k, i in enumerate(sources):
-        rows = world.batches[i].indices(counts[i])
+        rows = setup.batches[i].indices(counts[i])
         counts[i] += 1
         v[i] = beta * v[i] + A[rows].T @ (A[rows] @ points[i] - b[rows]) / len(rows)
         rate = lr * schedule.factor(4 * k)

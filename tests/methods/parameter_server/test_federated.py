@@ -15,7 +15,7 @@ from offbeat.cluster import Cluster, Fault
 from offbeat.experiments.serialization import to_config
 from offbeat.experiments.simulator import simulation as simulator
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import SCAFFOLD, FedAvg, FedBuff, FedProx
 from offbeat.methods.scaffold import Controls
 from offbeat.problems import Partition, Split, Supervised
@@ -187,8 +187,8 @@ def test_clients_built_on_demand_resume(method, monkeypatch):
 def calls(experiment):
     """Count the Python and C calls of a simulation after its data is partitioned."""
     simulation, count = Simulation(experiment), 0
-    simulation.world.data = replace(
-        simulation.world.data, test=simulation.world.data.test.sample(8)
+    simulation.setup.data = replace(
+        simulation.setup.data, test=simulation.setup.data.test.sample(8)
     )
 
     def profile(*_):
@@ -220,7 +220,9 @@ def test_a_round_is_linear_in_its_clients():
 
 def test_other_methods_still_refuse_too_little_data():
     with pytest.raises(ValueError, match="fewer than batch_size"):
-        World(small_experiment(offbeat.methods.LocalSGD(), problem=Quadratic(samples=8), workers=4))
+        ExperimentSetup(
+            small_experiment(offbeat.methods.LocalSGD(), problem=Quadratic(samples=8), workers=4)
+        )
 
 
 def test_new_settings_are_not_saved_at_their_defaults():

@@ -5,7 +5,7 @@ import torch
 
 from offbeat.cluster import Cluster, Constant, Fault, Pareto
 from offbeat.experiments.experiment import Budget
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import RoundRobinSGD
 from offbeat.testing import simulated, small_experiment
 
@@ -22,14 +22,14 @@ def test_it_is_sgd_on_gradients_delayed_by_a_turn():
     n, lr = 3, 0.05
     cluster = Cluster(workers=n, compute=Pareto(shape=1.3), slow={0: 4.0})
     experiment = small_experiment(RoundRobinSGD(), workers=n, cluster=cluster, lr=lr)
-    run, world = simulated(experiment), World(experiment)
-    A, b = world.data.train.inputs, world.data.train.targets
+    run, setup = simulated(experiment), ExperimentSetup(experiment)
+    A, b = setup.data.train.inputs, setup.data.train.targets
     x = [torch.zeros(8, dtype=torch.double)]
     for k in range(len(run.staleness)):
         worker, turn = k % n, k // n
         # What the worker was answered with in its last turn.
         at = x[k - n + 1] if turn else x[0]
-        rows = world.batches[worker].indices(turn)
+        rows = setup.batches[worker].indices(turn)
         x.append(x[-1] - lr * A[rows].T @ (A[rows] @ at - b[rows]) / len(rows))
     assert len(run.staleness) >= 150 - n
     torch.testing.assert_close(run.vector, x[-1], rtol=0, atol=1e-10)

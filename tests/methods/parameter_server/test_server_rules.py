@@ -16,7 +16,7 @@ from offbeat.experiments.config import build, experiment_parser, parse
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.serialization import to_config
 from offbeat.experiments.simulator.simulation import Simulation
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import (
     SGD,
     AccumulatedAsyncSGD,
@@ -122,12 +122,12 @@ def by_hand(experiment, sources, *, count, weight, local=1, total=False):
 
     `sources` are the workers in the order in which the server received their pushes.
     """
-    world, n = World(experiment), experiment.cluster.workers
-    A, b = world.data.train.inputs, world.data.train.targets
+    setup, n = ExperimentSetup(experiment), experiment.cluster.workers
+    A, b = setup.data.train.inputs, setup.data.train.targets
     lr, momentum = (experiment.optimizer.keywords[key] for key in ("lr", "momentum"))
 
     def gradient(x, rank, number):
-        rows = world.batches[rank].indices(number)
+        rows = setup.batches[rank].indices(number)
         return A[rows].T @ (A[rows] @ x - b[rows]) / len(rows)
 
     x, version = torch.zeros(8, dtype=torch.double), 0

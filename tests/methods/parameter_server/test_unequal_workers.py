@@ -8,7 +8,7 @@ import torch
 
 from offbeat import testing
 from offbeat.cluster import Cluster, Constant
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AsyncSGD, FedAvg, FedBuff, MaleniaSGD, RingleaderASGD
 from offbeat.problems import Partition
 from offbeat.testing import Quadratic, simulated, small_experiment
@@ -29,11 +29,11 @@ def run_of(method, steps=20):
     experiment = small_experiment(
         method, workers=N, steps=steps, lr=LR, cluster=CLUSTER, partition=Unequal()
     )
-    world = World(experiment)
+    setup = ExperimentSetup(experiment)
 
     def gradient(x, rank, k):
-        x, batch = x.clone().requires_grad_(), world.batches[rank].indices(k)
-        train = world.data.train
+        x, batch = x.clone().requires_grad_(), setup.batches[rank].indices(k)
+        train = setup.data.train
         loss = experiment.problem.loss(train.inputs[batch] @ x, train.targets[batch])
         return torch.autograd.grad(loss, x)[0]
 
@@ -95,7 +95,7 @@ def test_equal_weights_find_the_minimizer_of_the_mean_loss_and_async_sgd_does_no
     experiment = small_experiment(
         AsyncSGD(), workers=N, steps=160, evaluate_every=10**6, **settings
     )
-    train = World(experiment).data.train
+    train = ExperimentSetup(experiment).data.train
     weights = torch.cat([torch.full((size, 1), size**-0.5, dtype=torch.double) for size in SIZES])
     best = torch.linalg.lstsq(weights * train.inputs, weights * train.targets[:, None]).solution
     methods = {MaleniaSGD(): 0.9, RingleaderASGD(): 0.4, AsyncSGD(): 0.3}

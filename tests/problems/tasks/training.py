@@ -4,7 +4,7 @@ import torch
 from torch.nn.utils import parameters_to_vector
 
 import offbeat
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD
 
 
@@ -25,7 +25,7 @@ def simulate(problem, steps, **settings):
 def assert_matches_plain_loop(problem, make_model, loss_of, steps=5):
     """Return the run and the loop's model. `loss_of(model, rows)` is the loss of a batch."""
     run = simulate(problem, steps)
-    order = World(run.experiment).batches[0]
+    order = ExperimentSetup(run.experiment).batches[0]
     torch.manual_seed(0)
     model = make_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

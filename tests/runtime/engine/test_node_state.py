@@ -22,9 +22,9 @@ from offbeat.core.node import Node
 from offbeat.encoding import EncodingError, encode
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.training.checkpoint import next_pause
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.gradient_backends import SerialEvaluator
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import (
     METHODS,
     SGD,
@@ -166,7 +166,7 @@ class Team:
         journals: Path | None = None,
         allowed: int = 1_000_000,
     ) -> None:
-        self.world = World(experiment)
+        self.setup = ExperimentSetup(experiment)
         self.method = experiment.method
         self.failures: list[BaseException] = []
         self.ticked = threading.Event()
@@ -175,7 +175,7 @@ class Team:
         self.hosts = [
             Host(
                 experiment.method,
-                self.world.hosts,
+                self.setup.hosts,
                 index,
                 listen=f"unix:{folder}/{index}",
                 secret=b"secret",
@@ -184,21 +184,21 @@ class Team:
                 on_tick=self.ticked.set,
                 journals=journals,
             )
-            for index in range(self.world.host_count())
+            for index in range(self.setup.host_count())
         ]
         self.seats = [
-            Member(host=i, ranks=[r for r, at in enumerate(self.world.hosts) if at == i])
+            Member(host=i, ranks=[r for r, at in enumerate(self.setup.hosts) if at == i])
             for i in range(len(self.hosts))
         ]
         addresses = {host.index: host.transport.address for host in self.hosts}
         self.each(lambda host: host.connect(addresses, timeout=30.0))
-        for rank, at in enumerate(self.world.hosts):
-            node = self.world.node(rank, self.hosts[at], self.world.initial)
+        for rank, at in enumerate(self.setup.hosts):
+            node = self.setup.node(rank, self.hosts[at], self.setup.initial)
             self.hosts[at].add(node, saved.get(rank))
         # Made in one thread: PyTorch's fork_rng can deadlock when two threads call it at once.
-        world = self.world
+        setup = self.setup
         self.evaluators = [
-            SerialEvaluator(world.models.make(), world.problem.loss, world.data.train)
+            SerialEvaluator(setup.models.make(), setup.problem.loss, setup.data.train)
             for _ in self.hosts
         ]
         self.threads = [threading.Thread(target=self._compute, args=(host,)) for host in self.hosts]
@@ -232,7 +232,7 @@ class Team:
         try:
             while (asked := host.serve_request()) is not None:
                 task, request = asked
-                job = self.world.job(task.node.rank, request)
+                job = self.setup.job(task.node.rank, request)
                 evaluator.evaluate_unseeded(job)
                 host.fulfil(task, request, job.vector, job.loss, host.elapsed)
         except BaseException as error:
@@ -327,7 +327,7 @@ def test_any_method_can_be_paused_anywhere_and_its_run_still_replays(name: str, 
         assert {host.status().pausing for host in team.hosts} == {None}
         team.settle()
         vector = experiment.method.model([n for h in team.hosts for n in h.snapshots()])
-    assert len(held) == len(team.world.hosts)
+    assert len(held) == len(team.setup.hosts)
     assert torch.equal(replay_run(experiment, journals).vector, vector)
 
 
@@ -369,7 +369,7 @@ def test_workers_that_wait_for_paused_ones_are_brought_to_one_round(name: str, t
         assert next_pause(statuses, team.method) == 4
         assert team.pause(4) == [4]
         assert team.rounds() == {4}
-        assert len(team.capture()) == len(team.world.hosts)
+        assert len(team.capture()) == len(team.setup.hosts)
 
 
 def test_a_worker_that_waits_for_those_who_are_further_is_helped_by_one_more_round(tmp_path: Path):
@@ -421,7 +421,7 @@ def test_what_a_worker_started_must_have_ended(tmp_path: Path):
         assert team.pause(3) == [3]
         (kept,) = read_state(team.hosts[0].capture()[0]).states
         assert [type(task) for task in kept.pending.values()] == [Finished]
-        assert kept.pending[0].result.shape == team.world.initial.shape
+        assert kept.pending[0].result.shape == team.setup.initial.shape
 
 
 def quota_team(experiment: Experiment, folder: Path, allowed: int, saved=None) -> Team:
@@ -605,7 +605,7 @@ def test_a_pause_outlives_neither_the_stop_nor_a_departure(tmp_path: Path):
         team.begin()
         team.settle()
         team.hosts[0].leave()
-        assert team.hosts[0].monitor.finished
+        assert team.hosts[0].host_lock.finished
         team.hosts[1].stop()
         status = team.hosts[1].status()
         assert (status.parked, status.stuck, status.paused) == (True, False, set())
@@ -638,7 +638,7 @@ def test_everything_that_a_node_knows_comes_back():
     assert (
         restored.rng.random()
         == node.rng.random()
-        != simulation.world.node(0, simulation, simulation.world.initial).rng.random()
+        != simulation.setup.node(0, simulation, simulation.setup.initial).rng.random()
     )
     for name in ("departed", "first_round", "versions", "round", "requests", "samples", "states"):
         assert getattr(restored, name) == getattr(node, name), name
@@ -731,12 +731,12 @@ def test_a_node_s_file_is_read_as_the_documentation_says(tmp_path: Path, monkeyp
     folder.mkdir(parents=True)
     (folder / "node-0.safetensors").write_bytes(data)
     monkeypatch.chdir(tmp_path)
-    model = simulation.world.models.make()
+    model = simulation.setup.models.make()
     blocks = re.findall(r"```py\n(.*?)```", page, re.DOTALL)
     blocks = [block for block in blocks if "node-0.safetensors" in block]
     assert len(blocks) == 2
     for block in blocks:
         exec(block, {"model": model})
     assert capsys.readouterr().out == "2 (2,) 0.05\n"
-    layout = simulation.world.layout
+    layout = simulation.setup.layout
     assert torch.equal(layout.flatten(list(model.parameters())), simulation.nodes[0].parameters)

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 
 from offbeat import distribute
-from offbeat.experiments.training.world import World, process_count
+from offbeat.experiments.training.experiment_setup import ExperimentSetup, process_count
 from offbeat.methods import AllReduceSGD
 from offbeat.util.errors import RunError
 from tests.support.loop_ranks import assert_fine, run_ranks
@@ -87,7 +87,7 @@ def test_processes_are_numbered_per_machine(monkeypatch):
 
 def test_counting_processes_does_not_use_the_gpu():
     on_cpu = experiment(AllReduceSGD())
-    assert process_count(replace(on_cpu, device="cuda:99")) == World(on_cpu).host_count()
+    assert process_count(replace(on_cpu, device="cuda:99")) == ExperimentSetup(on_cpu).host_count()
 
 
 def train_under_each_launcher(out):

@@ -48,12 +48,12 @@ def test_what_was_received_and_what_is_one_s_own_are_joined_in_place(hosts) -> N
     (received,) = b.take(1)
     own = b.pool.tensor(half, torch.float32)
     own.copy_(torch.arange(half, 2 * half))
-    whole = b.transport.join([received, own])
+    whole = b.transport.concatenate([received, own])
     assert whole is not None
     assert torch.equal(whole, torch.arange(2 * half, dtype=torch.float32))
     assert "memfd:offbeat" in mapped(whole)
     # Ordinary memory is in no slot, and the same payload is found no more when it is garbage.
-    assert b.transport.join([received, torch.zeros(half)]) is None
+    assert b.transport.concatenate([received, torch.zeros(half)]) is None
     # Lent until the whole is garbage, though the payload itself is not referred to.
     del received
     gc.collect()
@@ -430,7 +430,7 @@ def test_a_killed_sender_leaves_its_payloads_readable_and_nothing_else(hosts, tm
         assert files_shared() == shared
     finally:
         process.kill()
-        process.join(PATIENCE)
+        process.concatenate(PATIENCE)
         process.close()
         receiver.transport.abort()
 

@@ -30,10 +30,10 @@ def pieces_of(pool: Pool, sizes: list[int], dtype: torch.dtype = torch.float32):
     return pieces
 
 
-def join(mapper: ContiguousMapper, pool: Pool, pieces):
+def concatenate(mapper: ContiguousMapper, pool: Pool, pieces):
     places = [pool.place(piece) for piece in pieces]
     assert None not in places
-    return mapper.join(pieces, places)
+    return mapper.concatenate(pieces, places)
 
 
 @given(st.lists(st.integers(1, 9000), min_size=1, max_size=5), st.sampled_from((4, 8)))
@@ -41,7 +41,7 @@ def test_the_whole_is_the_pieces_one_after_the_other(sizes, width):
     dtype = {4: torch.float32, 8: torch.float64}[width]
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, sizes, dtype)
-    whole = join(mapper, pool, pieces)
+    whole = concatenate(mapper, pool, pieces)
     if sum(sizes) * width < PAGE:
         assert whole is None
     else:
@@ -53,7 +53,7 @@ def test_the_whole_is_the_pieces_one_after_the_other(sizes, width):
 def test_whole_pages_are_not_copied():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [5 * PAGE, 5 * PAGE + 100])
-    whole = join(mapper, pool, pieces)
+    whole = concatenate(mapper, pool, pieces)
     # Written after the join: who reads in place sees it.
     pieces[0][17] = -1.0
     pieces[1][PAGE] = -2.0
@@ -65,7 +65,7 @@ def test_writing_to_the_whole_changes_nobody_else_s_and_no_later_one():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [40_000, 40_000])
     for _ in range(3):
-        whole = join(mapper, pool, pieces)
+        whole = concatenate(mapper, pool, pieces)
         assert torch.equal(whole, torch.arange(80_000.0))
         whole.mul_(2.0)
         assert torch.equal(whole, 2 * torch.arange(80_000.0))
@@ -78,7 +78,7 @@ def test_pages_that_the_program_locks_do_not_keep_what_was_written():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [40_000, 40_000])
     for _ in range(3):
-        whole = join(mapper, pool, pieces)
+        whole = concatenate(mapper, pool, pieces)
         assert torch.equal(whole, torch.arange(80_000.0))
         whole.mul_(2.0)
         lock(whole.data_ptr(), whole.nbytes)
@@ -120,22 +120,22 @@ def test_a_region_is_used_again_and_shows_what_the_slots_hold_now(monkeypatch):
     for k in range(4):
         for piece in pieces:
             piece += 1
-        whole = join(mapper, pool, pieces)
+        whole = concatenate(mapper, pool, pieces)
         assert torch.equal(whole, torch.arange(11_000.0) + k + 1)
         del whole
     assert len(made) == 1
     # Two that live at once have a region each, and not too many are kept.
-    held = [join(mapper, pool, pieces) for _ in range(contiguous.REGIONS_KEPT + 5)]
+    held = [concatenate(mapper, pool, pieces) for _ in range(contiguous.REGIONS_KEPT + 5)]
     assert all(torch.equal(one, held[0]) for one in held)
     del held
     others = pieces_of(pool, [20_000])
-    join(mapper, pool, others)
+    concatenate(mapper, pool, others)
     assert len(mapper._idle) <= contiguous.REGIONS_KEPT
 
 
 def test_pieces_are_kept_while_the_whole_lives():
     pool, mapper = Pool(), ContiguousMapper()
-    whole = join(mapper, pool, pieces_of(pool, [40_000, 40_000]))
+    whole = concatenate(mapper, pool, pieces_of(pool, [40_000, 40_000]))
     gc.collect()
     for _ in range(4):
         pool.tensor(40_000, torch.float32).fill_(-1.0)
@@ -149,7 +149,7 @@ def test_a_slot_is_kept_as_long_as_a_region_goes_by_its_name():
     pool, mapper, name = Pool(), ContiguousMapper(), Name()
     (piece,) = pieces_of(pool, [5000])
     place = pool.place(piece)
-    mapper.join([piece], [Place(name, place.fd, place.offset)])
+    mapper.concatenate([piece], [Place(name, place.fd, place.offset)])
     alive = weakref.ref(name)
     del name
     gc.collect()
@@ -159,14 +159,14 @@ def test_a_slot_is_kept_as_long_as_a_region_goes_by_its_name():
 def test_what_cannot_be_mapped_is_left_to_others(monkeypatch):
     pool, mapper = Pool(), ContiguousMapper()
     first, second = pool.tensor(3000, torch.float32), pool.tensor(3000, torch.float32)
-    assert join(mapper, pool, [first, second]) is None  # 3000 numbers are no whole pages.
+    assert concatenate(mapper, pool, [first, second]) is None  # 3000 numbers are no whole pages.
     good = pieces_of(pool, [3000, 3000])
     places = [pool.place(piece) for piece in good]
     closed = os.memfd_create("closed")
     os.close(closed)
     broken = [Place(place.buffer, closed, place.offset) for place in places]
-    assert mapper.join(good, broken) is None
-    assert mapper.join(good, places) is not None
+    assert mapper.concatenate(good, broken) is None
+    assert mapper.concatenate(good, places) is not None
     assert pool.place(torch.zeros(5000)) is None
 
 

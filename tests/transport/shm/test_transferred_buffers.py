@@ -123,7 +123,7 @@ def test_what_came_back_is_joined_in_place(hosts) -> None:
     (back,) = a.take(1)
     own = a.pool.tensor(half, torch.float32).fill_(3)
     for host, pieces in ((a, [back, own]), (b, [received])):
-        whole = host.transport.join(pieces)
+        whole = host.transport.concatenate(pieces)
         assert whole is not None
         assert "memfd:offbeat" in mapped(whole)
         assert torch.equal(whole, torch.cat(pieces))

@@ -128,7 +128,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
     # Fitting a saved run works on platforms without the real runtime.
     from ...calibration.job import Options, calibrate_launched, calibrate_locally
     from ...experiments.processes.coordination.processes import require_fits_one_machine
-    from ...experiments.processes.launch.pickling import require_sendable
+    from ...experiments.processes.spawning.pickling import require_sendable
     from ...experiments.training.validation import require_device
     from ...runtime.host.devices import own_device
     from ...runtime.rendezvous import torchrun

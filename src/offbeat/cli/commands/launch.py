@@ -40,7 +40,7 @@ from ...util.call_syntax import nearest
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line
-from ..launch import credentials
+from ..machines import credentials
 from ..parsers import command_parser, numbers
 from ..spec import spec_of
 

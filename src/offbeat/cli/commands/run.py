@@ -20,8 +20,9 @@ from ...util.errors import NotResumed
 from ...util.notices import say
 from ..directories import claimed, existing_directory, output_directory
 from ..errors import one_line, usage_errors
-from ..launch import machines, resuming
-from ..launch.joining import NotCoordinator
+from ..machines import options as machine_options
+from ..machines import resuming
+from ..machines.joining import NotCoordinator
 from ..main import is_alone
 from ..training import (
     Execute,
@@ -39,16 +40,16 @@ from ..training import (
 def run(options: Sequence[str]) -> int:
     """Run `offbeat run` and return its exit code."""
     parser = training_parser("run")
-    machines.add_options(parser)
+    machine_options.add_options(parser)
     add_checkpoint_options(parser)
     resumed, options = resuming.resumption(with_config_options(parser, options))
     parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
     with usage_errors():
         require_device(own_device(experiment.device, local_rank()))
-        if parsed.nodes is None and not machines.awaits_agents(parsed):
+        if parsed.nodes is None and not machine_options.awaits_agents(parsed):
             require_fits_one_machine(experiment)
     over = resumed.over(parsed.resume or parsed.out, experiment)
-    if over is not None and not machines.awaits_agents(parsed):
+    if over is not None and not machine_options.awaits_agents(parsed):
         say(over.line)
         return over.code
     checkpointing = resuming.CheckpointSettings(
@@ -59,7 +60,7 @@ def run(options: Sequence[str]) -> int:
     if is_alone() and parsed.nodes is None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
     try:
-        with machines.machines(parsed, experiment, options, checkpointing) as execute:
+        with machine_options.machines(parsed, experiment, options, checkpointing) as execute:
             return _coordinate(parsed, experiment, execute, resumed)
     except NotCoordinator as done:
         return done.code

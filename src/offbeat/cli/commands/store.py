@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from ...runtime.rendezvous.store import serve_store
 from ...util.notices import say
 from ..errors import UsageError
-from ..launch.credentials import HELP, access_of
+from ..machines.credentials import HELP, access_of
 from ..parsers import command_parser, parse_command
 
 

@@ -21,11 +21,11 @@ from ...runtime.engine.scheduler import Scheduler
 from ...util.errors import RunError
 from ...util.notices import say
 from ..model.dtensors import local
-from ..model.guard import Guard
 from ..model.trained_parameters import EMBEDDED, TrainedParameters, hyperparameters, settings_of
+from ..model.write_guard import WriteGuard
 from ..protocol.channel import RankGone
 from ..protocol.rank_host import RankHost
-from ..protocol.saves import Part, Saves, Vote
+from ..protocol.snapshot_vote import Part, SnapshotVote, Vote
 from ..protocol.transfer import broadcast
 from ..state_dict import all_have_parts, as_bytes, exact_part, header, own_part, require_loadable
 from ..step.gradients import UserGradients
@@ -67,11 +67,11 @@ class LoadError:
 class Checkpoints:
     """Implements `state_dict` and `load_state_dict` of a `DistributedOptimizer`."""
 
-    local: RankHost
+    rank_host: RankHost
     trained: TrainedParameters
     optimizer: Optimizer
     """The wrapped optimizer."""
-    guard: Guard
+    guard: WriteGuard
     settings: Hyperparameters
     gradients: UserGradients
     is_recorded: bool
@@ -83,12 +83,15 @@ class Checkpoints:
     """Ends training on this rank if its block raises `RunError`."""
 
     def __post_init__(self) -> None:
-        self._channel, self._host = self.local.channel, self.local.host
+        self._channel, self._host = self.rank_host.channel, self.rank_host.host
         self._method = self._host.scheduler.method
         self._shard = self.trained.shard
-        self._states = StateService(self._channel, self.local.await_step)
-        self.stepping = self._saves = Saves(
-            self._channel, self.local.quiescence, self.local.checkpointer, self.local.await_step
+        self._states = StateService(self._channel, self.rank_host.await_step)
+        self.stepping = self._saves = SnapshotVote(
+            self._channel,
+            self.rank_host.quiescence,
+            self.rank_host.checkpointer,
+            self.rank_host.await_step,
         )
         """The context in which to take a step."""
         self.collective = self._saves.collective
@@ -123,7 +126,7 @@ class Checkpoints:
         with self._host.lock:
             for node in self._host.scheduler.nodes.values():
                 if node._optimizer is not None and node._optimizer.has_stepped:
-                    found.states |= node._optimizer.remembered_by_name()
+                    found.states |= node._optimizer.states_by_name()
         state.update(self.optimizer.state)
         state.update(as_optimizer(self.optimizer, named, found).state)
         return state
@@ -188,7 +191,7 @@ class Checkpoints:
         own, rank, layout = self._worker.own, self._channel.rank, self.trained.layout
         if own is None or (self.trained.binding.is_direct and not self._saves.was_cached):
             return part
-        state = self.local.checkpointer.read(part.nodes[rank])
+        state = self.rank_host.checkpointer.read(part.nodes[rank])
         x = layout.flatten(list(state.parameters.values()))
         self.trained.binding.add_writes(x)
         parameters = dict(zip(layout.names, layout.views(x), strict=True))
@@ -199,7 +202,7 @@ class Checkpoints:
         named, source = self.trained.named, self._channel.rank
         if not self._method.replicated:
             source = 0
-            if self._method.synchronous and self.local.checkpointer.is_supported:
+            if self._method.synchronous and self.rank_host.checkpointer.is_supported:
                 self._saves.attempt()  # Waits until rank 0 has reached this step.
         gathered = self._gather(source)
         if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
@@ -294,11 +297,13 @@ class Checkpoints:
         if not self._custom(state_dict) or "offbeat" in state_dict:
             require_loadable(state_dict, self._channel, self.optimizer, self._shard)
         part = own_part(state_dict, self._channel) if exact else None
-        return None if part is None else self.local.checkpointer.restored(self.new_nodes(), part)
+        return (
+            None if part is None else self.rank_host.checkpointer.restored(self.new_nodes(), part)
+        )
 
     def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
         """With `keeps_weights`, the module's parameters take precedence over the saved ones."""
-        checkpointer, paused = self.local.checkpointer, self.local.quiescence.paused
+        checkpointer, paused = self.rank_host.checkpointer, self.rank_host.quiescence.paused
         restored = self._restored(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
@@ -367,7 +372,7 @@ class Checkpoints:
         if not portable.custom:
             portable.read_standard(saved, self.optimizer, self.trained.named)
         if "nodes" in saved:
-            read = self.local.checkpointer.read
+            read = self.rank_host.checkpointer.read
             states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
             portable.read_worker(states[0], self._method)
             if "params" not in saved["param_groups"][0]:
@@ -384,8 +389,8 @@ class Checkpoints:
 
     def _load_portable(self, portable: Portable) -> None:
         """Start the method again from the same state on all ranks."""
-        checkpointer = self.local.checkpointer
-        with self.local.quiescence.paused(_LOAD):
+        checkpointer = self.rank_host.checkpointer
+        with self.rank_host.quiescence.paused(_LOAD):
             self._load_optimizer(portable)
             nodes = self.new_nodes()
             for node in nodes:

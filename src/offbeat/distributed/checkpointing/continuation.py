@@ -51,14 +51,14 @@ class Continuation:
     def keep(self, optimizer: Optimizer) -> None:
         vars(members(optimizer)[0])[_ATTRIBUTE] = self
 
-    def resume(self, local: RankHost) -> None:
+    def resume(self, rank_host: RankHost) -> None:
         """Load the state into nodes that have not started."""
         assert not isinstance(self.states, str)
-        scheduler = local.host.scheduler
-        with local.host.lock:
+        scheduler = rank_host.host.scheduler
+        with rank_host.host.lock:
             for rank, state in self.states.items():
                 restore(scheduler, state)
-                renumber(scheduler.mailboxes[rank], rank, local.host.records.received)
+                renumber(scheduler.mailboxes[rank], rank, rank_host.host.records.received)
 
     def transfer_momentum(self, node: Node) -> None:
         """Copy the outer momentum, by name, to a worker that started from other parameters."""
@@ -69,7 +69,7 @@ class Continuation:
             if buffers and (saved := buffers.get("momentum_buffer")) is not None:
                 momentum = torch.zeros_like(outer.parameters)
                 _transfer(saved, layout, momentum, node.layout)
-                outer._optimizer.remember([{"momentum_buffer": momentum}])
+                outer._optimizer.load_states([{"momentum_buffer": momentum}])
         for held in state.states:
             old, new = (getattr(s, "momentum", None) for s in (held, node.states.get(type(held))))
             if isinstance(old, Tensor) and isinstance(new, Tensor):
@@ -131,34 +131,34 @@ def agree(
     return (previous if is_usable else None), is_exact
 
 
-def final_states(local: RankHost) -> dict[int, NodeState] | str | None:
+def final_states(rank_host: RankHost) -> dict[int, NodeState] | str | None:
     """Return this rank's node states after all loops have ended. This is a collective.
 
     The result is None if the method has no state to carry over. If the state cannot be captured,
     the result is an error message, which is reported only if another block follows.
     """
-    method = local.host.scheduler.method
+    method = rank_host.host.scheduler.method
     # Under `keeps_pace`, the method's state only orders the steps within one block.
     if method.keeps_pace or applies_mean_gradient(method):
         return None
     try:
-        return dict(_rewound_states(local))
+        return dict(_rewound_states(rank_host))
     except (RunError, CaptureError) as error:
         return str(error)
 
 
-def _rewound_states(local: RankHost) -> Iterator[tuple[int, NodeState]]:
-    channel, scheduler = local.channel, local.host.scheduler
+def _rewound_states(rank_host: RankHost) -> Iterator[tuple[int, NodeState]]:
+    channel, scheduler = rank_host.channel, rank_host.host.scheduler
     sent = {channel.rank: Sent(torch.empty(0, 3, dtype=torch.int64))}
-    if local.checkpointer.is_in_round:
+    if rank_host.checkpointer.is_in_round:
         try:
-            sent[channel.rank] = local.checkpointer.sent_before_request()
+            sent[channel.rank] = rank_host.checkpointer.sent_before_request()
         finally:  # The other ranks wait for this message.
             channel.send_to_others(sent[channel.rank])
         for rank in channel.all_others:
             sent[rank] = channel.receive(Sent, rank, f"rank {rank}'s last round")
     for rank in scheduler.nodes:
-        with local.host.lock, local.checkpointer.rewound(rank, sent):
+        with rank_host.host.lock, rank_host.checkpointer.rewound(rank, sent):
             # The user's optimizer carries the inner optimizer's state.
             state = state_of(scheduler, rank, with_optimizer=False)
             unread = tuple((s, n, codec_of(type(m)).copy(m)) for s, n, m in state.unread)

@@ -29,5 +29,5 @@ def initial_states(worker: LoopNode) -> dict[str, dict[str, Any]]:
     zeros = torch.zeros_like(worker.parameters)
     scratch = worker.copy_optimizer(zeros.clone())
     scratch.step(zeros)
-    states = scratch.remembered_by_name()
+    states = scratch.states_by_name()
     return {name: before_first_step(states.get(name, {})) for name in worker.layout.names}

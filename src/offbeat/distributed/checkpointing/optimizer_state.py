@@ -48,7 +48,7 @@ class OptimizerStates:
             optimizer = node._optimizer
             if optimizer is None or not optimizer.has_stepped:
                 continue
-            for name, state in optimizer.remembered_by_name().items():
+            for name, state in optimizer.states_by_name().items():
                 found.states[name] = {
                     key: value.detach().clone()
                     if isinstance(value, Tensor) and (copy or _is_view(value))

@@ -50,13 +50,13 @@ def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
         if key in saved:
             tensor.copy_(saved[key])
     for name, (_, buffers) in outers.items():
-        worker._outer[name]._optimizer.remember([buffers or None])
+        worker._outer[name]._optimizer.load_states([buffers or None])
 
 
 def _flatten(
     round: int, states: Iterable[Any], outers: Mapping[str, tuple[Tensor, Mapping[str, Any]]]
 ) -> dict[str, Tensor]:
-    kinds = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
+    kinds = methods.bmuf.RankTrainer, methods.slowmo.Slow, methods.noloco.SlowWeights
     tables = {type(held).__name__: vars(held) for held in states if isinstance(held, kinds)}
     tables |= {name: {"parameters": x, **buffers} for name, (x, buffers) in outers.items()}
     return {ROUND: torch.tensor(round)} | {
@@ -69,7 +69,7 @@ def _flatten(
 
 def _buffers(outer: OuterOptimizer) -> dict[str, Any]:
     """Return an outer optimizer's buffers, or their initial values before its first step."""
-    if buffers := outer._optimizer.remembered()[0]:
+    if buffers := outer._optimizer.states()[0]:
         return buffers
     with marked(OWN_OPTIMIZERS):
         scratch = copy.deepcopy(outer._optimizer.inner)

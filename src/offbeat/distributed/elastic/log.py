@@ -2,7 +2,7 @@
 
 entry/N      written once with `claim`, so a writer that dies leaves no gap
 floor        the first entry that has not been deleted
-snapshot/N   the `Job` before entry N
+snapshot/N   the `MembershipState` before entry N
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch.distributed import Store
 from ...encoding import decode, encode
 from ...runtime.rendezvous.store import claim, discard, follow
 from ...util.errors import RunError
-from .job import Effect, Entry, Job
+from .membership_state import Effect, Entry, MembershipState
 
 SNAPSHOT_INTERVAL = 512
 """Entries between two snapshots."""
@@ -44,7 +44,7 @@ class JobLog:
     def __init__(
         self,
         connect: Callable[[], Store],
-        job: Job,
+        job: MembershipState,
         rank: int,
         *,
         shard: int,

@@ -30,8 +30,8 @@ from ..protocol.channel import POLL_INTERVAL
 from ..protocol.rank_host import RankHost
 from ..startup import JobSettings
 from ..worker.siblings import Siblings
-from .job import FINISHED, Barrier, Effect, Job, Process, Removal
 from .log import MISSED_HEARTBEATS, JobLog
+from .membership_state import FINISHED, Barrier, Effect, MembershipState, Process, Removal
 from .shards import Endpoint
 
 HEARTBEAT_TIMEOUT = 30.0
@@ -68,11 +68,11 @@ class Member:
         interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
         listen = [f"{socket_names()}/{job.rank}", interface]
         secret = access.job_secret(_nonce(job, settings))
-        self.local = RankHost(
+        self.rank_host = RankHost(
             job, options, listen, machines, secret, record, device, settings.all_reduce
         )
-        self._addresses = access.published(self.local.host.transport.addresses)
-        self._host, self._channel = self.local.host, self.local.channel
+        self._addresses = access.published(self.rank_host.host.transport.addresses)
+        self._host, self._channel = self.rank_host.host, self.rank_host.channel
         self.elastic = ElasticHost(self._host, self._request)
         self.on_admit: Callable[[Verdict], None] = lambda verdict: None
         """Called under the lock just before this rank sends its state to the verdict's joiners."""
@@ -84,7 +84,7 @@ class Member:
         self._barrier: Barrier | None = None
         self.log = JobLog(
             connect,
-            Job(job.size, min_workers_of(options.method) or job.size, shards),
+            MembershipState(job.size, min_workers_of(options.method) or job.size, shards),
             job.rank,
             shard=self._shard,
             token=token,
@@ -159,7 +159,7 @@ class Member:
         with self._host.lock:
             never_connected = self._host.router.departed - self._connected
             stuck = sorted(never_connected & self.log.job.registrations.keys())
-            if stuck and self._host.monitor.failure is None:
+            if stuck and self._host.host_lock.failure is None:
                 dialed = {rank: end.addresses for rank, (_, end) in self._earlier.items()}
                 caller, callee = stuck[0], self.rank
                 if caller in dialed:
@@ -192,7 +192,7 @@ class Member:
         """Describe the shortage of workers that blocks reductions, or return None."""
         with self._host.lock:
             quorum = self.log.job.quorum
-            is_healthy = self._host.monitor.failure is None
+            is_healthy = self._host.host_lock.failure is None
             return quorum.shortfall() if is_healthy and quorum and quorum.blocked else None
 
     def _request(self, request: Request) -> None:

@@ -22,13 +22,13 @@ from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...runtime.rendezvous.store import find_store
 from ...util.errors import RunError, TrainingFinished
 from ...util.notices import say
-from ..block import Phase
 from ..checkpointing.optimizer_state import OptimizerStates, broadcast_states
-from ..method_block import Membership, unsupported
+from ..method_trainer import Membership, unsupported
 from ..model.dtensors import local
 from ..model.trained_parameters import hyperparameters
 from ..protocol.rank_host import RankHost
 from ..protocol.transfer import broadcast
+from ..rank_trainer import Phase
 from ..startup import broadcast_model
 from ..state_dict import Stateful, require_loadable
 from ..step.discarded import all_finite
@@ -37,8 +37,8 @@ from ..worker.layout import consecutive_ranks, worker_rendezvous
 from ..worker.siblings import Siblings
 from .averaging import ElasticAverager
 from .handover import Handover
-from .job import FINISHED, Barrier
 from .member import Member
+from .membership_state import FINISHED, Barrier
 
 
 class ElasticMembership(Membership):
@@ -52,7 +52,7 @@ class ElasticMembership(Membership):
     # Starting
 
     def rendezvous(self) -> Rendezvous:
-        options, mesh = self.block.options, self.block.trained.mesh
+        options, mesh = self.trainer.options, self.trainer.trained.mesh
         if mesh is None and options.mesh is not None:
             unsupported("mesh for a model without DTensors", "pass ranks_per_worker")
         if mesh is not None and options.record is not None:
@@ -70,15 +70,15 @@ class ElasticMembership(Membership):
         self._connect_store = functools.partial(connect, prefix)
         if mesh is not None and ranks > 1:
             _, self._shards = worker_rendezvous(connect, ranks, options.timeout)
-            self.block.trained.shard = self._shards.rank
+            self.trainer.trained.shard = self._shards.rank
             prefix += f"/shard-{self._shards.rank}"  # Only the log is common to all shards.
         with torchrun.awaited(rank, "the store"):
             return Rendezvous(rank=rank, size=size, store=connect(prefix))
 
     def connect(self) -> RankHost:
-        block = self.block
-        method, record = block.options.method, block.record
-        require_cancellable(method, block.job_settings.all_reduce)
+        trainer = self.trainer
+        method, record = trainer.options.method, trainer.record
+        require_cancellable(method, trainer.job_settings.all_reduce)
         self._has_stepped = self._can_save = False
         self._is_copy = False
         """Whether this rank has taken no step since it got a peer's state."""
@@ -86,30 +86,30 @@ class ElasticMembership(Membership):
         """The number of steps by which the peer's state is ahead of the training loop."""
         self._received: Tensor | None = None
         with contextlib.ExitStack() as cleanup:
-            self._siblings, timeout = None, block.options.timeout
+            self._siblings, timeout = None, trainer.options.timeout
             if self._shards is not None:
-                self._siblings = Siblings(self._shards, block.rank, torch.device("cpu"), timeout)
+                self._siblings = Siblings(self._shards, trainer.rank, torch.device("cpu"), timeout)
                 cleanup.callback(self._siblings.close, succeeded=False)
             self._member = member = Member(
-                block.job,
+                trainer.job,
                 self._connect_store,
-                block.options,
-                block.job_settings,
+                trainer.options,
+                trainer.job_settings,
                 record=record,
-                device=block.trained.device,
-                steps=lambda: block.completed_steps,
+                device=trainer.trained.device,
+                steps=lambda: trainer.completed_steps,
                 siblings=self._siblings,
             )
             cleanup.enter_context(self._open)
-            cleanup.callback(member.local.host.transport.abort)
+            cleanup.callback(member.rank_host.host.transport.abort)
             cleanup.callback(member.log.close)
             with self._detecting_end():
                 member.enter()
-            if record is not None and member.local.host.records.incarnation == 0:
-                for path in files_of(record, block.rank):
+            if record is not None and member.rank_host.host.records.incarnation == 0:
+                for path in files_of(record, trainer.rank):
                     path.unlink()  # Otherwise replay would include an earlier job's restarts.
-            block.cleanup.push(cleanup.pop_all())
-        return member.local
+            trainer.cleanup.push(cleanup.pop_all())
+        return member.rank_host
 
     @contextlib.contextmanager
     def _detecting_end(self) -> Generator[None]:
@@ -119,42 +119,44 @@ class ElasticMembership(Membership):
             if not self._member.is_too_late:
                 raise
             self._finished_blocks[self._address] = self._number + 1
-            raise TrainingFinished(f"rank {self.block.rank} cannot join: {FINISHED}") from None
+            raise TrainingFinished(f"rank {self.trainer.rank} cannot join: {FINISHED}") from None
 
     def start(self) -> None:
-        block = self.block
-        member, trained, method = self._member, block.trained, block.options.method
+        trainer = self.trainer
+        member, trained, method = self._member, trainer.trained, trainer.options.method
         self.is_joiner = member.is_joiner
-        self._handover = handover = Handover(block.local, trained, block.optimizer, block.settings)
-        cast(ElasticAverager, block.averager).is_scaled = block.options.scaler is not None
-        member.on_admit = lambda verdict: handover.admit(verdict, block.completed_steps + 1)
+        self._handover = handover = Handover(
+            trainer.rank_host, trained, trainer.optimizer, trainer.settings
+        )
+        cast(ElasticAverager, trainer.averager).is_scaled = trainer.options.scaler is not None
+        member.on_admit = lambda verdict: handover.admit(verdict, trainer.completed_steps + 1)
         if not self.is_joiner:
-            broadcast_model(block.channel, trained)
+            broadcast_model(trainer.channel, trained)
             if applies_mean_gradient(method):
-                broadcast_states(block.channel, block.optimizer, trained.named)
-                handover.expect_same_settings(block.channel.others)
-            if self._number and block.rank == 0 and method.outer_steps:
+                broadcast_states(trainer.channel, trainer.optimizer, trained.named)
+                handover.expect_same_settings(trainer.channel.others)
+            if self._number and trainer.rank == 0 and method.outer_steps:
                 say("with min_workers, the outer optimizer restarts in each distribute() block")
-        (node,) = block.new_nodes()
+        (node,) = trainer.new_nodes()
         on_one_machine = member.log.job.on_one_machine
         member.elastic.add(
             node, joining=self.is_joiner, on_one_machine=on_one_machine, companion=handover
         )
         self._attach(node)
-        if block.log is not None and not self.is_joiner:
-            block.log.begin(node.parameters)
+        if trainer.log is not None and not self.is_joiner:
+            trainer.log.begin(node.parameters)
         with self._detecting_end(), self._detecting_shortfall():
-            block.stepper.start()
+            trainer.stepper.start()
         if self.is_joiner:
-            block.completed_steps = self._receive(is_new=True)
-            block.guard.expects_write = True
+            trainer.completed_steps = self._receive(is_new=True)
+            trainer.guard.expects_write = True
             self._received = trained.binding.flatten()
-            block.mark_stepped()
-            say(f"rank {block.rank} joined after step {block.completed_steps}")
+            trainer.mark_stepped()
+            say(f"rank {trainer.rank} joined after step {trainer.completed_steps}")
 
     def _receive(self, *, is_new: bool) -> int:
         steps = self._handover.receive(is_new=is_new)
-        self.block.consensus_ranks, self._is_copy = [self._handover.source or 0], True
+        self.trainer.consensus_ranks, self._is_copy = [self._handover.source or 0], True
         return steps
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
@@ -163,7 +165,7 @@ class ElasticMembership(Membership):
         return self._handover.register(name, stateful)
 
     def prepare(self, node: Node) -> None:
-        scheduler = self.block.host.scheduler
+        scheduler = self.trainer.host.scheduler
         # Loading a state dict replaces the node.
         if (previous := scheduler.nodes.get(node.rank)) is not None:
             send = self._member.elastic.send_request
@@ -181,26 +183,26 @@ class ElasticMembership(Membership):
 
     def skips_step(self, *, overflow: bool) -> bool:
         # The ranks cannot vote on skipping, so one that overflows steps without a gradient.
-        cast(ElasticAverager, self.block.averager).is_scaled = True
+        cast(ElasticAverager, self.trainer.averager).is_scaled = True
         if overflow:
-            self.block.optimizer.zero_grad()
+            self.trainer.optimizer.zero_grad()
         return False
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
-        block = self.block
+        trainer = self.trainer
         if self._skips:
             self._skips -= 1
             return
         self._has_stepped, self._is_copy = True, False
-        if self._received is not None and block.stepper.was_overwritten():
+        if self._received is not None and trainer.stepper.was_overwritten():
             # A restarted script has loaded its checkpoint, which is older than the peer's state.
-            views = block.trained.layout.views(self._received)
-            for parameter, view in zip(block.trained.parameters, views, strict=True):
+            views = trainer.trained.layout.views(self._received)
+            for parameter, view in zip(trainer.trained.parameters, views, strict=True):
                 local(parameter).copy_(view)
         self._received = None
         self._handover.publish_settings()
         if (mismatch := self._handover.mismatch()) is not None:
-            if applies_mean_gradient(block.host.scheduler.method):
+            if applies_mean_gradient(trainer.host.scheduler.method):
                 raise RunError(f"the optimizers differ: {mismatch}")
             say(mismatch)
         super().step(loss, is_averaged=is_averaged, has_data=has_data)
@@ -209,28 +211,28 @@ class ElasticMembership(Membership):
 
     def _continue_restored(self) -> None:
         """Align the loop with the peer's state, which has replaced non-finite values."""
-        block = self.block
-        own, handover = block.completed_steps, self._handover
-        if block.stepper.own is not None:
-            block.stepper.own.commit()
+        trainer = self.trainer
+        own, handover = trainer.completed_steps, self._handover
+        if trainer.stepper.own is not None:
+            trainer.stepper.own.commit()
         steps = self._receive(is_new=False)
         self.restorations += 1
         say(
-            f"rank {block.rank} had non-finite values in step {own + 1}; its contribution was "
+            f"rank {trainer.rank} had non-finite values in step {own + 1}; its contribution was "
             f"dropped, and it continues from the state of rank {handover.source} after step {steps}"
         )
         self._skips = max(0, steps - own - 1)
-        for block.completed_steps in range(steps, own + 1):
+        for trainer.completed_steps in range(steps, own + 1):
             handover.repair_objects()
             handover.publish_objects()
-            block.settings.update()
+            trainer.settings.update()
             self.step(None, is_averaged=False, has_data=False)
 
     @contextlib.contextmanager
     def stepping(self) -> Generator[None]:
         self._can_save = True
         with self._detecting_shortfall():
-            self.block.channel.require_alive()
+            self.trainer.channel.require_alive()
             if not self._skips:
                 self.restorations += self._handover.load_objects()
             self._handover.publish_objects()
@@ -245,7 +247,7 @@ class ElasticMembership(Membership):
         except RunError:
             if (shortfall := self._member.shortfall()) is None:
                 raise
-            text = f"{shortfall} after waiting {self.block.channel.timeout:g} s (timeout)"
+            text = f"{shortfall} after waiting {self.trainer.channel.timeout:g} s (timeout)"
             if self._can_save:
                 text += "; catch this error and save optimizer.state_dict() to resume later"
             raise RunError(text) from None
@@ -253,22 +255,22 @@ class ElasticMembership(Membership):
     # Loading
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        block = self.block
+        trainer = self.trainer
         if self._has_stepped:
             unsupported("load_state_dict() after step()", "call it at the start of the block")
         if self.is_joiner:
             # The peer's state is newer. A scheduler from the same checkpoint needs these values.
-            require_loadable(state_dict, block.channel, block.optimizer, 0)
+            require_loadable(state_dict, trainer.channel, trainer.optimizer, 0)
             for group, saved in zip(
-                block.optimizer.param_groups, state_dict["param_groups"], strict=True
+                trainer.optimizer.param_groups, state_dict["param_groups"], strict=True
             ):
                 group.update(hyperparameters(saved))
             return
         super().load_state_dict(state_dict)
-        steps = torch.tensor([block.completed_steps])
-        with block.ending_on_error():
-            broadcast(block.channel, 0, [steps], "rank 0's step count")
-        block.completed_steps = int(steps)
+        steps = torch.tensor([trainer.completed_steps])
+        with trainer.ending_on_error():
+            broadcast(trainer.channel, 0, [steps], "rank 0's step count")
+        trainer.completed_steps = int(steps)
 
     # Consensus
 
@@ -281,37 +283,37 @@ class ElasticMembership(Membership):
 
     @property
     def _is_finite(self) -> bool:
-        trained = self.block.trained
+        trained = self.trainer.trained
         buffers = (b for b in trained.module.buffers() if b.layout == torch.strided)
         # Check buffers only for NaN, because masks may hold infinities.
         return all_finite(trained.parameters) and not any(b.isnan().any() for b in buffers)
 
     def _average(self, what: str, barrier: Barrier) -> None:
-        block = self.block
-        block.load_consensus(what, barrier.number, barrier.non_finite)
-        if block.rank not in block.consensus_ranks:
-            say(f"rank {block.rank} has non-finite values, so {what} leaves its model out")
+        trainer = self.trainer
+        trainer.load_consensus(what, barrier.number, barrier.non_finite)
+        if trainer.rank not in trainer.consensus_ranks:
+            say(f"rank {trainer.rank} has non-finite values, so {what} leaves its model out")
 
     def release(self) -> None:
         vars(self._handover).clear()
 
     def finish(self) -> None:
-        block = self.block
-        block.channel.require_alive()
+        trainer = self.trainer
+        trainer.channel.require_alive()
         self._handover.publish_objects()
         self._handover.publish_settings(is_done=True)
-        if block.stepper.pending is not None and block.phase is Phase.TRAINING:
-            block.stepper.take_writes()
-        block.phase, block.channel.loop_ended = Phase.STOPPED, True
-        block.host.stop()
-        with block.checkpoints.collective():
+        if trainer.stepper.pending is not None and trainer.phase is Phase.TRAINING:
+            trainer.stepper.take_writes()
+        trainer.phase, trainer.channel.loop_ended = Phase.STOPPED, True
+        trainer.host.stop()
+        with trainer.checkpoints.collective():
             self._average(
                 "the final synchronization", self._member.finish(is_finite=self._is_finite)
             )
-            if block.record is not None:
-                Journals(block.record).mark_survivors(block.consensus_ranks)
+            if trainer.record is not None:
+                Journals(trainer.record).mark_survivors(trainer.consensus_ranks)
             self._member.log.close()
-            block.local.departures.disconnect()
-        block.restore_optimizer(OptimizerStates.of_copies([block.node]))
+            trainer.rank_host.departures.disconnect()
+        trainer.restore_optimizer(OptimizerStates.of_copies([trainer.node]))
         self._finished_blocks[self._address] = self._number + 1
-        block.phase = Phase.FINISHED
+        trainer.phase = Phase.FINISHED

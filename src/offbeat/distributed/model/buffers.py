@@ -19,7 +19,7 @@ from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...util.notices import say
 from ...util.torch_private import disable_dynamo
 from ..protocol.channel import POLL_INTERVAL, Channel
-from ..protocol.native import Native
+from ..protocol.torch_collectives import TorchCollectives
 from ..protocol.transfer import overwrite, receive_values, send_values
 from .dtensors import local
 
@@ -89,7 +89,12 @@ class BufferBroadcast:
     """
 
     def __init__(
-        self, channel: Channel, native: Native | None, shared: SharedBuffers, *, has_data: bool
+        self,
+        channel: Channel,
+        native: TorchCollectives | None,
+        shared: SharedBuffers,
+        *,
+        has_data: bool,
     ) -> None:
         self._shared, buffers = shared, shared()
         self._channel, self._native = channel, native

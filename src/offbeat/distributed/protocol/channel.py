@@ -80,14 +80,14 @@ class Channel:
 
     def require_alive(self) -> None:
         """Raise RunError if this host has failed."""
-        if self.host.monitor.failure is None:
+        if self.host.host_lock.failure is None:
             return
-        cause: BaseException | None = self.host.monitor.failure
+        cause: BaseException | None = self.host.host_lock.failure
         if isinstance(cause, RunError):
             cause = cause.__cause__  # Chain an exception from the method's code.
         if isinstance(cause, PeerLost):
             raise self.loss_of(cause.peer) from None
-        raise RunError(str(self.host.monitor.failure)) from cause
+        raise RunError(str(self.host.host_lock.failure)) from cause
 
     def loss_of(self, node: int) -> RunError:
         """Return the error for a departed worker or server that the method needs."""

@@ -37,7 +37,7 @@ class Departures:
             self._handle(rank, message)
 
     def _handle(self, rank: int, message: Left | RepliesDone) -> None:
-        if not self._host.monitor.running:
+        if not self._host.host_lock.running:
             self._early.append((rank, message))
         elif isinstance(message, Left) and not self._channel.loop_ended:
             method = self._host.scheduler.method

@@ -19,9 +19,9 @@ from ...util.errors import RunError
 from ..options import Options
 from .channel import Channel
 from .departures import Departures
-from .native import Native
 from .quiescence import Quiescence
-from .rounds import Checkpointer
+from .rounds import RoundRewinder
+from .torch_collectives import TorchCollectives
 
 
 class RankHost:
@@ -43,7 +43,7 @@ class RankHost:
             journals.mkdir(parents=True, exist_ok=True)
         self._user = threading.current_thread()
         """The thread that runs the training loop. It may outlive the main thread."""
-        self.native: Native | None = None
+        self.native: TorchCollectives | None = None
         self.stream_lock = StreamLock(device) if has_streams(device) else None
         try:
             self.host: Host = Host(
@@ -71,18 +71,18 @@ class RankHost:
                 "port, so choose another or give a range such as OFFBEAT_PORT=29600-29607"
             ) from None
         # No message can arrive yet: the other ranks do not know this host's address.
-        self.host.transport.set_patience(options.silence_limit)
+        self.host.transport.set_liveness_timeout(options.silence_limit)
         has_groups = (options.ranks_per_worker or 1) > 1 or options.mesh is not None
         self.channel = Channel(self.host, size, options.timeout, "worker" if has_groups else "rank")
         self.departures = Departures(self.channel)
         self.quiescence = Quiescence(self.channel, secret)
-        self.checkpointer = Checkpointer(self.channel)
+        self.checkpointer = RoundRewinder(self.channel)
         self.host.after_drain = self.departures.notify_servers
         self.host.executor.explain_absence = self.departures.explain_absence
         if method.synchronous:  # Only synchronous methods rewind a round to save it.
             self.host.executor.observer = self.checkpointer
 
-    def use(self, native: Native) -> None:
+    def use(self, native: TorchCollectives) -> None:
         """Send the worker's large tensors through torch.distributed from now on."""
         self.native, self.quiescence.before_draining = native, native.advance
 

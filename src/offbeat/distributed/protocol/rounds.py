@@ -47,7 +47,7 @@ class Sent:
         return next((range(start, stop) for to, start, stop in rows if to == rank), range(0))
 
 
-class Checkpointer:
+class RoundRewinder:
     """Captures and restores this rank's nodes. It observes a synchronous worker's rounds."""
 
     def __init__(self, channel: Channel) -> None:

@@ -64,7 +64,9 @@ def send_values(
 
     def receivers() -> list[int]:
         ranks = channel.all_others if to is None else to
-        return [] if host.monitor.finished else [r for r in ranks if r not in host.router.departed]
+        return (
+            [] if host.host_lock.finished else [r for r in ranks if r not in host.router.departed]
+        )
 
     def send(part: Part) -> None:
         with host.lock:

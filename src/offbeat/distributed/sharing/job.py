@@ -15,7 +15,7 @@ from .schedule import JobSchedule
 from .store import JobStore
 
 if TYPE_CHECKING:
-    from ..block import Block
+    from ..rank_trainer import RankTrainer
 
 _DRIFTS = (
     "checkpoints, moving averages, learning rates and limits that go by the script's own count"
@@ -92,7 +92,7 @@ class SharingJob:
             self.overrun.remove()
             self.overrun = None
 
-    def finish(self, block: Block, *, succeeded: bool) -> None:
+    def finish(self, trainer: RankTrainer, *, succeeded: bool) -> None:
         """End the block, and tell the user how sharing went.
 
         Raises:
@@ -109,7 +109,7 @@ class SharingJob:
         finally:
             if loops:
                 self.store.close()
-            block.end(succeeded=is_fine)
+            trainer.end(succeeded=is_fine)
         if not (succeeded and loops):
             return
         if self.advice is not None:

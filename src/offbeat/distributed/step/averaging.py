@@ -19,8 +19,8 @@ from ...util.torch_private import ACCUMULATION_HOOKS, after_backward, current_au
 from ..model.buffers import BufferBroadcast, SharedBuffers
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.channel import Channel
-from ..protocol.join import Join
-from ..protocol.native import Native
+from ..protocol.operation_counts import OperationCounts
+from ..protocol.torch_collectives import TorchCollectives
 from .reducer import Reducer, start_mean, wait_for_mean
 
 
@@ -168,22 +168,22 @@ class GradientAverager(BackwardAverager):
         self,
         trained: TrainedParameters,
         channel: Channel,
-        join: Join,
-        native: Native | None,
+        counts: OperationCounts,
+        native: TorchCollectives | None,
         *,
         applies: bool,
         communicating: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
         reducer = Reducer.if_useful(trained, channel, native) if applies else None
         super().__init__(trained, reducer, applies=applies, communicating=communicating)
-        self._channel, self._join, self._native = channel, join, native
+        self._channel, self._counts, self._native = channel, counts, native
         self._may_overlap = False
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         self._has_begun, self._deferred = False, None
         # Announce here rather than with the first bucket. A rank without data serves one nested
         # block at a time, and must do so in the order in which this rank waits for the blocks.
-        self._join.announce(reductions=1)
+        self._counts.announce(reductions=1)
         with without_autocast(self._trained.device):
             buffers = BufferBroadcast(
                 self._channel, self._native, self.shared_buffers, has_data=has_data

@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 class Hyperparameters:
     """The hyperparameters of this rank's worker, which it also sends to servers."""
 
-    def __init__(self, optimizer: Optimizer, local: RankHost, log: GradientLog | None) -> None:
+    def __init__(self, optimizer: Optimizer, rank_host: RankHost, log: GradientLog | None) -> None:
         self.current = settings_of(optimizer)
         """The current hyperparameters of each of the user's parameter groups."""
-        self._optimizer, self._log, self._host = optimizer, log, local.host
+        self._optimizer, self._log, self._host = optimizer, log, rank_host.host
         self._detector = ChangeDetector(optimizer)
         self._changes = 0
         self._has_servers = bool(self._host.scheduler.method.server_count)

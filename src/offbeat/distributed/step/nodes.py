@@ -23,10 +23,10 @@ from ...system.allocator import release_freed_memory
 from ...tensors.flat_optimizer import OuterOptimizer, ParameterOptimizer
 from ...tensors.parameters import Dense
 from ...topology import Neighbors, Topology
-from ..model.guard import Guard
 from ..model.inner_optimizer import InnerOptimizer, rebind, require_copyable
 from ..model.trained_parameters import TrainedParameters, from_json, settings_of
-from ..protocol.native import Native
+from ..model.write_guard import WriteGuard
+from ..protocol.torch_collectives import TorchCollectives
 from .own_optimizer import OwnOptimizer
 
 
@@ -54,7 +54,7 @@ class LoopNode(Node):
     """Whether the current gradient is already the mean of all workers."""
     offloads_outer: bool = False
     """Whether outer optimizers keep their state in host memory."""
-    native: Native | None = None
+    native: TorchCollectives | None = None
     make_own: Callable[[Tensor], OwnOptimizer] | None = None
     """Set on a worker whose steps the user's own optimizer takes."""
     settings: bytes = b""
@@ -191,8 +191,8 @@ class NodeFactory:
         seed: int,
         *,
         is_recorded: bool,
-        guard: Guard | None = None,
-        native: Native | None = None,
+        guard: WriteGuard | None = None,
+        native: TorchCollectives | None = None,
         offloads_outer: bool = False,
     ) -> None:
         self._offloads_outer = offloads_outer

@@ -21,7 +21,6 @@ from ...tensors.vectors import LARGE
 from ...util.errors import CaptureError
 from ...util.torch_private import has_step_hooks
 from ..model.dtensors import state_like
-from ..model.guard import Guard
 from ..model.inner_optimizer import has_replaced_step, local_state, members, nested
 from ..model.trained_parameters import (
     IMPLEMENTATION_FLAGS,
@@ -29,6 +28,7 @@ from ..model.trained_parameters import (
     hyperparameters,
     plain,
 )
+from ..model.write_guard import WriteGuard
 
 _POSITION, _COUNTED = "original", "counted"
 """Keys of a saved group: its index in the user's optimizer, and the values that steps change."""
@@ -80,7 +80,7 @@ class OwnOptimizer(ExternalOptimizer):
     """Presents the user's optimizer to a method as the inner optimizer of the vector `x`."""
 
     def __init__(
-        self, x: Tensor, trained: TrainedParameters, optimizer: Optimizer, guard: Guard
+        self, x: Tensor, trained: TrainedParameters, optimizer: Optimizer, guard: WriteGuard
     ) -> None:
         self.inner, self.part, self.has_stepped = optimizer, None, True
         self._vector, self._layout, self._trained, self._guard = x, trained.layout, trained, guard
@@ -245,15 +245,15 @@ class OwnOptimizer(ExternalOptimizer):
     def _order(self) -> list[Tensor]:
         return [parameter for _, parameters in self._trained_groups() for parameter in parameters]
 
-    def remembered(self) -> tuple[dict[str, Any] | None, ...]:
+    def states(self) -> tuple[dict[str, Any] | None, ...]:
         if self._restored is not None:
             return self._restored.buffers
         state: Mapping[Tensor, Any] = getattr(self.inner, "state", {})
         return tuple(local_state(state[p]) if p in state else None for p in self._order())
 
-    def remembered_by_name(self) -> dict[str, dict[str, Any]]:
+    def states_by_name(self) -> dict[str, dict[str, Any]]:
         names: dict[Tensor, str] = {parameter: name for name, parameter in self._trained.named}
-        pairs = zip(self._order(), self.remembered(), strict=True)
+        pairs = zip(self._order(), self.states(), strict=True)
         return {names[parameter]: state for parameter, state in pairs if state is not None}
 
     def counted(self) -> dict[int, dict[str, Any]]:
@@ -282,7 +282,7 @@ class OwnOptimizer(ExternalOptimizer):
         groups = self._groups_to_save()
         return OptimizerState(
             groups=tuple(groups),
-            buffers=self.remembered(),
+            buffers=self.states(),
             own=self.custom_state(),
             base_rates=tuple(group.get("lr") for group in groups),
             scale=1.0,

@@ -21,12 +21,12 @@ from ...runtime.engine.tasks import Task
 from ...runtime.host.devices import without_autocast
 from ...tensors.missing import MISSING, to_dense
 from ...tensors.parameters import Dense
-from ...tensors.vectors import join
+from ...tensors.vectors import concatenate
 from ...util.errors import RunError
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.backends import Backends
 from ..protocol.channel import Channel
-from ..protocol.native import Native
+from ..protocol.torch_collectives import TorchCollectives
 
 _KEY = -2
 """Distinguishes these all-reduces from the method's."""
@@ -124,7 +124,7 @@ class Reducer:
 
     @classmethod
     def if_useful(
-        cls, trained: TrainedParameters, channel: Channel, native: Native | None
+        cls, trained: TrainedParameters, channel: Channel, native: TorchCollectives | None
     ) -> Reducer | None:
         """Return a reducer if there is a backend or a transfer to overlap. All ranks agree."""
         host, reducer = channel.host, cls(trained, channel, native)
@@ -164,7 +164,7 @@ class Reducer:
         def start(buckets: Sequence[int]) -> None:
             for bucket in buckets:
                 parts = [tensors[index] for index in self._buckets[bucket]]
-                self._start(reduction, bucket, join(parts, sum(map(torch.numel, parts))))
+                self._start(reduction, bucket, concatenate(parts, sum(map(torch.numel, parts))))
 
         start(self._order[len(reduction.started) :])
         stale, positions, users = self._agree(reduction, total, has_data=has_data)

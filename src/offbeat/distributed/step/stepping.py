@@ -17,10 +17,10 @@ from ...runtime.host.devices import without_autocast
 from ...system.signals import DeferredSignals
 from ...tensors.parameters import COPIED, PiecewiseVector
 from ...util.notices import NOTICE, say
-from ..model.guard import Guard
 from ..model.trained_parameters import TrainedParameters
+from ..model.write_guard import WriteGuard
 from ..protocol.absences import SILENCE, skip_silent_neighbor
-from ..protocol.join import Join
+from ..protocol.operation_counts import OperationCounts
 from ..protocol.rank_host import RankHost
 from ..protocol.wait import Wait
 from .gradients import UserGradients
@@ -35,14 +35,19 @@ class Stepper:
 
     def __init__(
         self,
-        local: RankHost,
+        rank_host: RankHost,
         trained: TrainedParameters,
         gradients: UserGradients,
-        guard: Guard,
-        join: Join,
+        guard: WriteGuard,
+        counts: OperationCounts,
     ) -> None:
-        self._local, self._host, self._channel = local, local.host, local.channel
-        self._trained, self._gradients, self._guard, self._join = trained, gradients, guard, join
+        self._rank_host, self._host, self._channel = rank_host, rank_host.host, rank_host.channel
+        self._trained, self._gradients, self._guard, self._counts = (
+            trained,
+            gradients,
+            guard,
+            counts,
+        )
         method = self._host.scheduler.method
         self._skips_silent = bool(method.background) and isinstance(method, methods.ADPSGD)
         self.notice = min(SILENCE if self._skips_silent else NOTICE, self._channel.timeout)
@@ -75,7 +80,7 @@ class Stepper:
         self._trained.binding.reclaim()
         with without_autocast(self._trained.device):
             with self._running_roles:
-                self._local.begin(time.monotonic_ns() - elapsed)
+                self._rank_host.begin(time.monotonic_ns() - elapsed)
                 self.pending = self._next_request(time.monotonic())
                 self._communicate(waits=False)
             if (own := self.own) is not None:
@@ -95,7 +100,7 @@ class Stepper:
         if self._versions is not None:
             self._report_late_load()
         device = self._trained.device
-        if (lock := self._local.stream_lock) is not None:
+        if (lock := self._rank_host.stream_lock) is not None:
             lock.training_waits = not self._may_run_ahead()
         with without_autocast(device) if torch.is_autocast_enabled(device.type) else _NOTHING:
             self._fulfil(loss, is_averaged=is_averaged, has_data=has_data)
@@ -105,7 +110,7 @@ class Stepper:
 
     def _may_run_ahead(self) -> bool:
         """Return whether the step only queues kernels, and no other thread runs the method."""
-        method, native = self._host.scheduler.method, self._local.native
+        method, native = self._host.scheduler.method, self._rank_host.native
         if self.own is None or self._host.elastic is not None:
             return False
         if applies_mean_gradient(method):
@@ -177,7 +182,7 @@ class Stepper:
         self._guard.expects_write = False
         self.node.is_averaged = is_averaged
         if self._is_synchronous and not is_averaged:
-            self._join.announce(steps=1)
+            self._counts.announce(steps=1)
         gradient = self._gradients.take(request.step, has_data=has_data, is_averaged=is_averaged)
         self.pending = None
         pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
@@ -190,7 +195,7 @@ class Stepper:
                 with DeferredSignals(host.transport.wake) as arrived:
                     host.fulfil(task, request, gradient, value)
                     del gradient
-                    asked = self._local.request_unless(arrived, self.notice)
+                    asked = self._rank_host.request_unless(arrived, self.notice)
                 self.pending = asked or self._next_request(began)
                 self._communicate(waits=False)
         except BaseException:
@@ -209,7 +214,7 @@ class Stepper:
         seconds = began + self.notice - time.monotonic()
         while True:
             self._communicate(waits=True)
-            if (asked := self._local.await_request(seconds)) is not None:
+            if (asked := self._rank_host.await_request(seconds)) is not None:
                 return asked
             channel.require_alive()
             seconds = wait.check(self._awaited, channel.last_transfer_at, self._details)
@@ -221,7 +226,7 @@ class Stepper:
         """Describe what the method awaits, unless that would name servers instead of ranks."""
         if self._host.scheduler.method.server_count:
             return ""
-        return f" ({'; '.join(self._host.status().waiting)})"
+        return f" ({'; '.counts(self._host.status().waiting)})"
 
     def _awaited(self) -> str:
         """Name the ranks from which this rank's worker or server expects a message."""
@@ -233,5 +238,5 @@ class Stepper:
 
     def _communicate(self, *, waits: bool) -> None:
         """Issue the worker's torch.distributed operations, and wait until it needs a gradient."""
-        if (native := self._local.native) is not None:
+        if (native := self._rank_host.native) is not None:
             native.advance(until=lambda: not waits or self._host.requests)

@@ -11,7 +11,7 @@ import torch
 
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.channel import POLL_INTERVAL, Channel
-from ..protocol.join import Join
+from ..protocol.operation_counts import OperationCounts
 from ..protocol.transfer import broadcast, receive_values, send_values
 from .averaging import GradientAverager
 from .gradients import UserGradients
@@ -29,7 +29,7 @@ class UnevenInputs:
     """The equivalent of `DistributedDataParallel.join` for one block."""
 
     channel: Channel
-    counts: Join
+    counts: OperationCounts
     trained: TrainedParameters
     stepper: Stepper
     averager: GradientAverager

@@ -16,7 +16,7 @@ from ...runtime.rendezvous.rendezvous import Rendezvous, machine
 from ...util.errors import RunError
 from ..model.buffers import signature
 from ..protocol.backends import Backends
-from ..protocol.native import default_backend
+from ..protocol.torch_collectives import default_backend
 from ..protocol.transfer import overwrite
 from ..state_dict import as_bytes, as_tensor
 from ..step.reducer import assign_buckets

@@ -13,7 +13,7 @@ from ...tensors.flat_optimizer import ParameterOptimizer
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
 from ...util.notices import say
-from ..training.world import World
+from ..training.experiment_setup import ExperimentSetup
 
 NODE_BYTES = 6000
 """A node's Python objects (measured: 7.6 kB). Training adds `TRAINING_BYTES` (8.7 kB)."""
@@ -25,49 +25,49 @@ _NOTICE_FROM = 100_000
 _ADVICE = "reduce cluster.workers or the model's size"
 
 
-def require_memory(world: World, replicas: int, *, on_demand: bool) -> None:
+def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) -> None:
     """Raise ValueError if even a low estimate of the nodes' memory exceeds what is available."""
     available = memory_available()
-    needed = needed_bytes(world, replicas, on_demand, 0)
+    needed = needed_bytes(setup, replicas, on_demand, 0)
     # Take a trial step only if the optimizer's state could decide.
-    if needed <= available < needed_bytes(world, replicas, on_demand, _MOST_STATES):
-        needed = needed_bytes(world, replicas, on_demand, _optimizer_states(world))
+    if needed <= available < needed_bytes(setup, replicas, on_demand, _MOST_STATES):
+        needed = needed_bytes(setup, replicas, on_demand, _optimizer_states(setup))
     if needed > available:
         raise ValueError(
-            f"simulating {len(world.workers):,} workers with {world.layout.size:,} parameters each "
+            f"simulating {len(setup.workers):,} workers with {setup.layout.size:,} parameters each "
             f"needs at least {needed / 1e9:,.2f} GB of memory, but {available / 1e9:,.2f} GB is "
             f"available; {_ADVICE}"
         )
-    if (workers := len(world.workers)) >= _NOTICE_FROM and not on_demand:
+    if (workers := len(setup.workers)) >= _NOTICE_FROM and not on_demand:
         say(f"building {workers:,} workers may take minutes, and at least {needed / 1e9:.1f} GB")
 
 
-def needed_bytes(world: World, replicas: int, on_demand: bool, states: float) -> float:
+def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states: float) -> float:
     """Return a low estimate of host memory, for an optimizer with `states` values per parameter."""
-    method, gradients = world.experiment.method, world.experiment.gradients
-    built = len(world.workers)
+    method, gradients = setup.experiment.method, setup.experiment.gradients
+    built = len(setup.workers)
     active = min(method.active_workers(built), gradients)
     if on_demand:  # Workers stay in memory once they have been sampled.
         is_known = gradients < math.inf and not getattr(method, "local_epochs", None)
         rounds = gradients / getattr(method, "local_steps", 1) if is_known else 0
         built = max(active, built * -math.expm1(-rounds / built))
-    is_large = world.initial.nbytes >= LARGE
+    is_large = setup.initial.nbytes >= LARGE
     # Evaluation stacks the parameters of small models.
     copies = 1 if method.shares_parameters else built * (1 if is_large else 2)
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
     copies += 2 * active * method.outer_steps + _SHARED_COPIES
     copies += states * (1 if method.family == "parameter server" else active)
-    vector = world.initial.nbytes * replicas if world.initial.is_cpu else 0
+    vector = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
     return copies * vector + built * NODE_BYTES + active * TRAINING_BYTES
 
 
-def _optimizer_states(world: World) -> float:
-    optimizer = ParameterOptimizer(world.initial.clone(), world.layout, world.make_optimizer)
+def _optimizer_states(setup: ExperimentSetup) -> float:
+    optimizer = ParameterOptimizer(setup.initial.clone(), setup.layout, setup.make_optimizer)
     with torch.random.fork_rng(devices=[]):
-        optimizer.step(torch.ones_like(world.initial))
+        optimizer.step(torch.ones_like(setup.initial))
     values = (value for state in optimizer.inner.state.values() for value in state.values())
-    return sum(value.nbytes for value in values if torch.is_tensor(value)) / world.initial.nbytes
+    return sum(value.nbytes for value in values if torch.is_tensor(value)) / setup.initial.nbytes
 
 
 @contextmanager

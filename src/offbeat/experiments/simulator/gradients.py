@@ -14,46 +14,46 @@ from ...system.cores import available_cores
 from ...tensors.parameters import PiecewiseVector
 from ...tensors.vectors import LARGE
 from ...util.lazy_list import LazyList
+from ..training.experiment_setup import ExperimentSetup
 from ..training.gradient_backends import (
     Evaluator,
     EvaluatorError,
     EvaluatorName,
-    Job,
+    PendingGradient,
     PoolEvaluator,
     SerialEvaluator,
 )
 from ..training.vmap import VmapEvaluator, programs_of
-from ..training.world import World
 
 
 class Gradients:
     """What all workers of one simulation have asked for, computed at any time before it is due."""
 
-    def __init__(self, world: World) -> None:
-        experiment = world.experiment
+    def __init__(self, setup: ExperimentSetup) -> None:
+        experiment = setup.experiment
         cluster = experiment.cluster
-        self.evaluator: EvaluatorName = world.evaluator_name()
-        self._world = world
+        self.evaluator: EvaluatorName = setup.evaluator_name()
+        self._setup = setup
         self._fell_back = False
-        self._is_large = world.initial.nbytes >= LARGE
+        self._is_large = setup.initial.nbytes >= LARGE
         self._computer = self._make_evaluator()
-        self._jobs: dict[GradientRequest, Job] = {}
+        self._jobs: dict[GradientRequest, PendingGradient] = {}
         self._draws = [0] * cluster.workers
         self._compute_times = LazyList(cluster.workers, experiment.compute_times)
         if cluster.balance_batches and not experiment.method.synchronous:
-            world.notes.append("cluster.balance_batches has no effect on an asynchronous method")
+            setup.notes.append("cluster.balance_batches has no effect on an asynchronous method")
 
     def _make_evaluator(self) -> Evaluator:
-        world = self._world
-        loss, train = world.problem.loss, world.data.train
+        setup = self._setup
+        loss, train = setup.problem.loss, setup.data.train
         if self.evaluator == "vmap":
-            programs = programs_of(world.problem, world.experiment.seed)
-            unused = world.behavior.unused if world.marks else None
-            return VmapEvaluator(world.models.make(), loss, train, programs, unused=unused)
+            programs = programs_of(setup.problem, setup.experiment.seed)
+            unused = setup.behavior.unused if setup.marks else None
+            return VmapEvaluator(setup.models.make(), loss, train, programs, unused=unused)
         if self.evaluator == "pool":
-            threads = min(available_cores(), len(world.workers))
-            return PoolEvaluator(world.models.make, loss, train, threads, marks=world.marks)
-        return world.serial_evaluator(torch.empty_like if self._is_large else None)
+            threads = min(available_cores(), len(setup.workers))
+            return PoolEvaluator(setup.models.make, loss, train, threads, marks=setup.marks)
+        return setup.serial_evaluator(torch.empty_like if self._is_large else None)
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
         """Begin a worker's next gradient and return how many seconds it takes.
@@ -69,10 +69,10 @@ class Gradients:
         return next(self._compute_times[rank])
 
     def _submit(self, rank: int, request: GradientRequest) -> None:
-        job = self._jobs[request] = self._world.job(rank, request)
+        job = self._jobs[request] = self._setup.job(rank, request)
         self._computer.ask(job)
 
-    def take(self, request: GradientRequest) -> Job:
+    def take(self, request: GradientRequest) -> PendingGradient:
         """The gradient, which is due."""
         job = self._jobs.pop(request)
         if self._fell_back and job.vector is not None:
@@ -80,7 +80,7 @@ class Gradients:
         try:
             self._computer.answer(job)
         except EvaluatorError:
-            if self._world.experiment.evaluator != "auto":
+            if self._setup.experiment.evaluator != "auto":
                 raise
             # What is chosen by a model's layers cannot compute this one.
             self.evaluator, self._fell_back = "serial", True
@@ -126,20 +126,20 @@ class Gradients:
                 deque(islice(self._compute_times[rank], count), maxlen=0)
         no_samples = torch.empty(0, dtype=torch.int64)
         for request, *result in saved["computed"]:
-            job = self._jobs[request] = Job(request.snapshot, no_samples, 0)
+            job = self._jobs[request] = PendingGradient(request.snapshot, no_samples, 0)
             job.vector, job.loss, job.known_finite = result
         for request, snapshot in saved["queued"]:
             if request is None:  # Cancelled, but it still occupies a row of the batch.
-                self._computer.ask(job := Job(snapshot, no_samples, 0))
+                self._computer.ask(job := PendingGradient(snapshot, no_samples, 0))
                 self._computer.drop(job)
             else:
                 request.snapshot = snapshot
                 self._submit(request.node.rank, request)
 
-    def _queued(self) -> dict[Job, Tensor]:
+    def _queued(self) -> dict[PendingGradient, Tensor]:
         """Return the jobs that a resumed run must compute, in order, with their parameters."""
         computer = self._computer
-        batched: dict[Job, Tensor] = {}
+        batched: dict[PendingGradient, Tensor] = {}
         if isinstance(computer, VmapEvaluator):
             batched = dict(zip(computer._asked, computer._rows, strict=False))
         # Threads may be at work on any job of the pool, which gives the same result again.
@@ -150,4 +150,4 @@ class Gradients:
     def close(self) -> None:
         """No more are needed."""
         self._computer.close()
-        self._world.close()
+        self._setup.close()

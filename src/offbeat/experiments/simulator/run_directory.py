@@ -13,7 +13,7 @@ from ..locks import claimed
 from ..parsing.config_file import read_settings
 from ..runs import Metrics, MetricsFile, Run, load_run
 from ..training.checkpoint import checkpoints, require_same
-from ..training.world import Progress
+from ..training.experiment_setup import Progress
 from .checkpoints import Checkpointing
 from .simulation import Simulation
 

@@ -31,12 +31,12 @@ from ..experiment import Experiment
 from ..runs import Metrics, Run
 from ..training.determinism import reproducible
 from ..training.divergence import divergence, require_finite, risen_loss
+from ..training.experiment_setup import ExperimentSetup, Progress
 from ..training.shared_parameters import CommonParameters
-from ..training.world import Progress, World
 from .delivery import Post
+from .fault_schedule import FaultSchedule
 from .footprint import explaining_exhaustion, require_memory
 from .gradients import Gradients
-from .membership import Membership
 from .modelled_collectives import Meetings
 from .timing.collectives import TimedMeetings
 from .timing.costs import Costs
@@ -50,7 +50,7 @@ MOST_PREBUILT = 1024
 """Above this many workers, those that begin idle are built when their first message arrives."""
 LARGE_BYTES = 64 << 20
 """The size of all workers' parameters from which a garbage collection is worth its time."""
-_LARGE_WORLDS = WeakSet[World]()
+_LARGE_WORLDS = WeakSet[ExperimentSetup]()
 
 T = TypeVar("T")
 Series: TypeAlias = "Rows | list[Metrics] | array[float]"
@@ -88,19 +88,19 @@ class Simulation(Executor):
         self.experiment = experiment
         if _LARGE_WORLDS:
             gc.collect()  # Earlier simulations hold their tensors in reference cycles.
-        self.world = World(experiment)
+        self.setup = ExperimentSetup(experiment)
         self._on_demand = initial is None and self._builds_on_demand()
-        require_memory(self.world, self.replicas, on_demand=self._on_demand)
-        if self.world.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
-            _LARGE_WORLDS.add(self.world)
-        self._is_large = self.world.initial.nbytes >= LARGE
+        require_memory(self.setup, self.replicas, on_demand=self._on_demand)
+        if self.setup.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
+            _LARGE_WORLDS.add(self.setup)
+        self._is_large = self.setup.initial.nbytes >= LARGE
         self.method = experiment.method
         self.scheduler = Scheduler(self, self.method)
         self.trace = Trace()
         cluster = experiment.cluster
         self.clock = VirtualClock(experiment.seed)
         self.metrics: list[Metrics] = []
-        self._last_model: Tensor | None = self.world.initial
+        self._last_model: Tensor | None = self.setup.initial
         """The model (d,) that was evaluated last, unless it was dropped to save memory."""
         self.steps = 0
         self.computed = 0
@@ -121,18 +121,18 @@ class Simulation(Executor):
         self.costs = self._make_costs() if cluster.timed else None
         self.post, self.meetings = self._connect()
         self.post.build = self._build if self._on_demand else None
-        self.membership = Membership(self, cluster, experiment.quota)
-        if self.membership.coordinator is not None:
+        self.fault_schedule = FaultSchedule(self, cluster, experiment.quota)
+        if self.fault_schedule.coordinator is not None:
             self._allowed = float("inf")  # The quota applies; a rejoining worker may repeat steps.
         self._interval = experiment.evaluation_interval
         self._next_evaluation = self._interval
-        self.gradients = Gradients(self.world)
+        self.gradients = Gradients(self.setup)
         if self._is_large:
-            del self.world.module
-        nodes = 0 if self._on_demand else cluster.workers + len(self.world.servers)
+            del self.setup.module
+        nodes = 0 if self._on_demand else cluster.workers + len(self.setup.servers)
         # The parameters of all nodes live in one matrix, of one row if all share them.
         rows = 1 if self.method.shares_parameters else nodes
-        self.matrix = self.world.initial.new_empty(rows, self.world.layout.size)
+        self.matrix = self.setup.initial.new_empty(rows, self.setup.layout.size)
         self._shared = CommonParameters(self.matrix[0]) if self.method.shares_parameters else None
 
     def _builds_on_demand(self) -> bool:
@@ -143,24 +143,24 @@ class Simulation(Executor):
         return cluster.workers > max(MOST_PREBUILT, method.active_workers(cluster.workers))
 
     def _make_costs(self) -> Costs:
-        cluster, world = self.experiment.cluster, self.world
-        model = ModelSizes(cluster, world.layout, world.initial.dtype, self.replicas)
-        model.partition([layout.size * self.replicas for layout in world.server_layouts])
+        cluster, setup = self.experiment.cluster, self.setup
+        model = ModelSizes(cluster, setup.layout, setup.initial.dtype, self.replicas)
+        model.partition([layout.size * self.replicas for layout in setup.server_layouts])
         return Costs(cluster, model, self.clock, self.trace)
 
     def _connect(self) -> tuple[Post, Meetings]:
-        cluster, world = self.experiment.cluster, self.world
+        cluster, setup = self.experiment.cluster, self.setup
         engine = self.clock, self.scheduler, self.trace
         if self.costs is None:
-            post = Post(cluster, *engine, world.hosts, world.servers)
+            post = Post(cluster, *engine, setup.hosts, setup.servers)
             return post, Meetings(self._all_reduce, *engine, post)
-        post = TimedPost(self.costs, cluster, *engine, world.hosts, world.servers)
+        post = TimedPost(self.costs, cluster, *engine, setup.hosts, setup.servers)
         return post, TimedMeetings(cluster, self.costs, self._all_reduce, *engine, post)
 
     @property
     def nodes(self) -> list[Node]:
         """The live nodes, except workers that are waiting to join."""
-        return list(filter(self.membership.is_training, self.scheduler.nodes.values()))
+        return list(filter(self.fault_schedule.is_training, self.scheduler.nodes.values()))
 
     @property
     def in_flight(self) -> list[tuple[int, int, Any]]:
@@ -179,7 +179,7 @@ class Simulation(Executor):
 
     @property
     def departed(self) -> set[int]:
-        return self.membership.departed
+        return self.fault_schedule.departed
 
     @property
     def bytes_sent(self) -> int:
@@ -189,9 +189,9 @@ class Simulation(Executor):
 
     def parts(self) -> dict[str, object]:
         """Return the objects that hold the simulator's state, by their names in checkpoints."""
-        post, costs, coordinator = self.post, self.costs, self.membership.coordinator
+        post, costs, coordinator = self.post, self.costs, self.fault_schedule.coordinator
         parts = {"simulation": self, "scheduler": self.scheduler, "clock": self.clock}
-        parts |= {"trace": self.trace, "membership": self.membership, "meetings": self.meetings}
+        parts |= {"trace": self.trace, "membership": self.fault_schedule, "meetings": self.meetings}
         parts |= {"post": post, "queues": post._queues, "network": post.network}
         timing = {} if costs is None else {"costs": costs, "sizes": costs.model}
         return {**parts, **timing, **({"coordinator": coordinator} if coordinator else {})}
@@ -203,7 +203,7 @@ class Simulation(Executor):
     @property
     def evaluation(self) -> object:
         """The object that computes metrics."""
-        return self.world._evaluation
+        return self.setup._evaluation
 
     def shared_state(self) -> Any:
         """Return a copy of the state that all nodes access directly."""
@@ -274,10 +274,10 @@ class Simulation(Executor):
     def begin(self) -> None:
         """Place the nodes and start their roles."""
         cluster = self.experiment.cluster
-        for rank in [*(() if self._on_demand else self.world.workers), *self.world.servers]:
+        for rank in [*(() if self._on_demand else self.setup.workers), *self.setup.servers]:
             if not cluster.begins_absent(rank):
                 self._place(rank, self._start_of(rank))
-        self.membership.begin()
+        self.fault_schedule.begin()
         if self.experiment.budget.seconds is not None:
             self.clock.at(nanoseconds(self.experiment.budget.seconds), self._time_is_up, None)
         for node in self.nodes:
@@ -292,25 +292,25 @@ class Simulation(Executor):
         return self.clock.advance()
 
     def _start_of(self, rank: int) -> Tensor:
-        return self.world.initial if self._initial is None else self._initial(rank)
+        return self.setup.initial if self._initial is None else self._initial(rank)
 
     def _place(self, rank: int, start: Tensor) -> Node:
         if self._shared is not None:
             self._shared.vector.copy_(start)  # What a late worker starts from is that vector.
-            node = self.world.node(rank, self, start, shared=self._shared)
+            node = self.setup.node(rank, self, start, shared=self._shared)
         elif self._on_demand:
-            node = self.world.node(rank, self, start)
+            node = self.setup.node(rank, self, start)
         else:
-            size = self.world.layout.size
-            if rank in self.world.servers:
-                size = self.world.server_layouts[rank - self.world.servers.start].size
-            node = self.world.node(rank, self, start, storage=self.matrix[rank, :size])
+            size = self.setup.layout.size
+            if rank in self.setup.servers:
+                size = self.setup.server_layouts[rank - self.setup.servers.start].size
+            node = self.setup.node(rank, self, start, storage=self.matrix[rank, :size])
         self.scheduler.add(node)
         return node
 
     def _build(self, rank: int) -> None:
         """Start a worker as if it had been waiting since the run began."""
-        self.scheduler.begin(self._place(rank, self.world.initial))
+        self.scheduler.begin(self._place(rank, self.setup.initial))
         stop, self.stop = self.stop, None
         self.scheduler.drain()
         self.stop, self._waiting_since[rank] = stop, 0
@@ -320,14 +320,14 @@ class Simulation(Executor):
         if self.stop is not None:
             return
         if not self._refused:
-            self.membership.require_quorum()
-        waiting = [t for t in self.scheduler.waiting() if self.membership.is_training(t.node)]
+            self.fault_schedule.require_quorum()
+        waiting = [t for t in self.scheduler.waiting() if self.fault_schedule.is_training(t.node)]
         asking = [task for task in waiting if isinstance(task.waiting, GradientRequest)]
         if asking or self._spent():
             # Each worker of a synchronous method has its share, and none needs another any more.
             stuck = [task for task in waiting if task.id == 0 and not task.node.is_server]
             if self.method.synchronous and len(stuck) > len(asking):
-                self.membership.require_quorum()
+                self.fault_schedule.require_quorum()
                 raise Deadlock(self._deadlock(waiting))
             self.stop = "samples"
             return
@@ -346,7 +346,7 @@ class Simulation(Executor):
         )
 
     def _live_workers(self) -> list[int]:
-        return [rank for rank in self.scheduler.nodes if rank in self.world.workers]
+        return [rank for rank in self.scheduler.nodes if rank in self.setup.workers]
 
     def _spent(self) -> bool:
         return self._granted >= self._allowed
@@ -361,28 +361,28 @@ class Simulation(Executor):
     def _recorded(self, error: str | None) -> Run:
         """Return the run up to the last evaluation."""
         model = self.method.model(self.nodes) if self._last_model is None else self._last_model
-        buffers = self.world.buffers(model)
+        buffers = self.setup.buffers(model)
         return Run(
             experiment=self.experiment,
             mode="simulated",
             metrics=self.metrics,
             trace=self.trace,
             vector=model.clone(),
-            layout=self.world.layout,
+            layout=self.setup.layout,
             buffers=buffers,
             seconds=self.last_gradient / SECOND,
             stop=self.stop or "finished",
             error=error,
             notes=[*self._notes(), *risen_loss(self.metrics)],
             resolved={"evaluator": self.gradients.evaluator},
-            fused_conv=self.world.fused_conv,
+            fused_conv=self.setup.fused_conv,
         )
 
     def _notes(self) -> list[str]:
         departed = sorted(self.departed)
         notes = [f"node {rank} departed; the remaining nodes continued" for rank in departed]
-        if self.membership.coordinator is not None:
-            notes += self.membership.coordinator.quorum.notes()
+        if self.fault_schedule.coordinator is not None:
+            notes += self.fault_schedule.coordinator.quorum.notes()
         delay = self.experiment.delay
         # A worker ends with one request for a gradient that the budget does not grant.
         steps = max((max(node.versions[0], node.requests - 1) for node in self.nodes), default=0)
@@ -397,11 +397,11 @@ class Simulation(Executor):
                 f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
             )
-        return self.world.notes + notes
+        return self.setup.notes + notes
 
     @property
     def _batch(self) -> int:
-        return self.world.batch_size
+        return self.setup.batch_size
 
     @property
     def _last_change(self) -> int:
@@ -419,7 +419,7 @@ class Simulation(Executor):
         samples = self.computed * self._batch
         unbuilt = len(self.post.hosts) - len(nodes) if self._on_demand else 0
         try:
-            row, self._last_model = self.world.measure(
+            row, self._last_model = self.setup.measure(
                 nodes, seconds, samples, self.steps, self.bytes_sent, unbuilt
             )
         except ModelLost:
@@ -496,7 +496,11 @@ class Simulation(Executor):
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
         rank = task.node.rank
-        if self.stop is not None or self._spent() or request.step >= self.membership.quota[rank]:
+        if (
+            self.stop is not None
+            or self._spent()
+            or request.step >= self.fault_schedule.quota[rank]
+        ):
             self._refused.add(rank)
             return
         self._wakes = 0
@@ -505,7 +509,7 @@ class Simulation(Executor):
         if self.costs is not None:
             now = self.costs.begin_gradient(rank)
         seconds = self.gradients.ask(rank, request, is_stable=self._is_stable(task.node))
-        seconds *= self.membership.slowed.get(rank, 1.0)
+        seconds *= self.fault_schedule.slowed.get(rank, 1.0)
         self.clock.at(now + nanoseconds(seconds), self._computed, (task, request, number, now))
 
     def cancelled(self, task: Task, request: GradientRequest) -> None:
@@ -518,8 +522,8 @@ class Simulation(Executor):
 
     def next_round(self, task: Task) -> bool:
         rank = task.node.rank
-        if rank in self.membership.leaving:
-            self.membership.depart(rank, crashed=False)
+        if rank in self.fault_schedule.leaving:
+            self.fault_schedule.depart(rank, crashed=False)
             return False
         return self.stop is None
 
@@ -573,7 +577,7 @@ class Simulation(Executor):
         self.last_gradient = now
         self.trace.rows["gradients"].append((rank, began, now, job.loss))
         task.node.catch_up(number)
-        gradient = Gradient(self.world.gradient_of(job), request.versions, job.loss)
+        gradient = Gradient(self.setup.gradient_of(job), request.versions, job.loss)
         if self.costs is not None:
             self.costs.end_gradient(rank, gradient)
         self.scheduler.resume(task, gradient)

@@ -11,7 +11,7 @@ from ...tensors.parameters import SparseVector, Values
 from ...tensors.vectors import are_finite
 from ...util.errors import Diverged as Diverged
 from ..runs import Metrics
-from .gradient_backends import Job
+from .gradient_backends import PendingGradient
 
 LOST = 1e4
 """Times the loss at the start (or 1, if that is more): a final loss above that is divergence."""
@@ -25,7 +25,7 @@ TURNS = 64
 """Steps, at most, in which all numbers of a larger one are looked at."""
 
 
-def require_finite(job: Job, rank: int, step: int, seconds: float) -> None:
+def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -> None:
     """Refuse a gradient, or its loss, that is not finite.
 
     To read all of a large gradient once more would take a good part of a step. One part of it is

@@ -14,7 +14,7 @@ from ...tensors.fast_paths import gradients
 from ...tensors.missing import MISSING, marked_gradients, missing_parameters
 from ...util.torch_private import Dropout
 from .determinism import fork_generators
-from .gradient_backends import EvaluationBuffer, Evaluator, Job, seed_generators
+from .gradient_backends import EvaluationBuffer, Evaluator, PendingGradient, seed_generators
 from .loading import BatchLoader
 from .thread_checks import MAX_SAVED_BYTES, saved_sizes
 
@@ -70,7 +70,7 @@ class FullBatchEvaluator(Evaluator):
         self._loader = loader
         self._chunk_size = chunk_size
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         buffer = self._buffer
         buffer.hold(job.snapshot)
         seed_generators(job.seed, job.snapshot.device)

@@ -43,7 +43,7 @@ class EvaluatorError(RunError):
     """An evaluator cannot compute this model's gradients."""
 
 
-class Job:
+class PendingGradient:
     """One gradient to be computed: a pure function of what is fixed when it is asked for."""
 
     __slots__ = ("batch", "known_finite", "loss", "samples", "seed", "snapshot", "vector")
@@ -67,7 +67,7 @@ class Job:
         return torch.from_numpy(samples) if isinstance(samples, np.ndarray) else samples
 
 
-def read_losses(jobs: Sequence[Job], losses: Tensor, checks: Tensor) -> None:
+def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor) -> None:
     """Read losses (k,) and gradient sums or norms (k,) from an accelerator in one transfer."""
     rows = torch.stack([losses.detach(), checks.isfinite().to(losses)], dim=1).tolist()
     for job, (loss, finite) in zip(jobs, rows, strict=False):
@@ -144,14 +144,14 @@ class Evaluator(ABC):
     copies_snapshots = False
     """Whether a job's snapshot may change once `ask` has returned."""
 
-    def ask(self, job: Job) -> None:
+    def ask(self, job: PendingGradient) -> None:
         """Take in a job that will be needed."""
 
-    def drop(self, job: Job) -> None:
+    def drop(self, job: PendingGradient) -> None:
         """A job that was asked for is not needed any more."""
 
     @abstractmethod
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         """Fill in `vector` and `loss` of a job that was asked for."""
 
     def close(self) -> None:
@@ -182,12 +182,12 @@ class SerialEvaluator(Evaluator):
         self._train = train
         self._new = new
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         # Dropout and its like repeat then, wherever they hide.
         seed_generators(job.seed, job.snapshot.device)
         self.evaluate_unseeded(job)
 
-    def evaluate_unseeded(self, job: Job) -> None:
+    def evaluate_unseeded(self, job: PendingGradient) -> None:
         self.buffer.hold(job.snapshot)
         inputs, targets = job.batch or self._train.batch(job.indices)
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
@@ -235,23 +235,23 @@ class PoolEvaluator(Evaluator):
         self._pool = ThreadPoolExecutor(
             threads, "offbeat-gradient", initializer=torch.set_num_threads, initargs=(1,)
         )
-        self._pending: dict[Job, Future[Tensor]] = {}
+        self._pending: dict[PendingGradient, Future[Tensor]] = {}
         self._dropped: list[Future[Tensor]] = []
         self._started = False
         self._serial: SerialEvaluator | None = None
 
-    def ask(self, job: Job) -> None:
+    def ask(self, job: PendingGradient) -> None:
         if not self._started:
             self._start(job)
         elif self._serial is None:
             self._pending[job] = self._pool.submit(self._evaluate, job)
 
-    def drop(self, job: Job) -> None:
+    def drop(self, job: PendingGradient) -> None:
         future = self._pending.pop(job, None)
         if future is not None and not future.cancel():
             self._dropped = [other for other in (*self._dropped, future) if not other.done()]
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         if self._serial is None:
             future = self._pending.pop(job)
             if future.exception() is None:
@@ -264,7 +264,7 @@ class PoolEvaluator(Evaluator):
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
 
-    def _start(self, job: Job) -> None:
+    def _start(self, job: PendingGradient) -> None:
         """Compute the first job alone, to see whether it uses a global generator."""
         self._started = True
         self._overrides = self._overrides and kernels_available()
@@ -286,7 +286,7 @@ class PoolEvaluator(Evaluator):
         self._serial = self._make()
         return self._serial
 
-    def _evaluate(self, job: Job) -> Tensor:
+    def _evaluate(self, job: PendingGradient) -> Tensor:
         """Complete the job and return the final state of its generator."""
         generator = torch.Generator().manual_seed(job.seed)
         evaluator, batch = self._free.get(), job.batch
@@ -300,7 +300,7 @@ class PoolEvaluator(Evaluator):
             self._free.put(evaluator)
         return generator.get_state()
 
-    def _evaluate_watched(self, job: Job) -> Tensor:
+    def _evaluate_watched(self, job: PendingGradient) -> Tensor:
         with global_generator_forbidden():
             return self._evaluate(job)
 

@@ -19,7 +19,7 @@ from ...tensors.parameters import Values
 from ..experiment import Experiment
 from ..runs import Run, load_parameters
 from .determinism import reproducible
-from .world import World
+from .experiment_setup import ExperimentSetup
 
 
 def replay_run(experiment: Experiment, journals: Path) -> Run:
@@ -30,22 +30,22 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             surviving node holds a model.
     """
     fused_conv = (journals / FUSED_CONV).exists()
-    world = World(replace(experiment, fuse_conv=fused_conv), legacy=are_legacy(journals))
-    if fused_conv and not world.fused_conv:
+    setup = ExperimentSetup(replace(experiment, fuse_conv=fused_conv), legacy=are_legacy(journals))
+    if fused_conv and not setup.fused_conv:
         raise JournalError(
             "the run used fused convolutions, which are not available; reinstall offbeat with a "
             "C compiler"
         )
-    if world.initial.dtype != world.model_dtype:
+    if setup.initial.dtype != setup.model_dtype:
         # Earlier releases kept all vectors in the model's dtype, as their saved model shows.
         with contextlib.suppress(ValueError):
-            world.initial = world.initial.to(load_parameters(journals.parent, world.layout).dtype)
-    evaluator = world.serial_evaluator()
+            setup.initial = setup.initial.to(load_parameters(journals.parent, setup.layout).dtype)
+    evaluator = setup.serial_evaluator()
 
     def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:
-        job = world.job(node.rank, request)
+        job = setup.job(node.rank, request)
         evaluator.answer(job)
-        return world.gradient_of(job), job.loss
+        return setup.gradient_of(job), job.loss
 
     all_reduce = experiment.cluster.all_reduce
     method = experiment.method
@@ -55,21 +55,21 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
     began = time.perf_counter()
     try:
         with reproducible(experiment.device):
-            ranks = [*world.workers, *world.servers]
-            replay.add_all(ranks, lambda rank: world.node(rank, replay, world.initial))
+            ranks = [*setup.workers, *setup.servers]
+            replay.add_all(ranks, lambda rank: setup.node(rank, replay, setup.initial))
             replay.run()
         seconds = float(replay.trace.gradients["end_ns"].max(initial=0)) / SECOND
-        samples = replay.computed * world.batch_size
+        samples = replay.computed * setup.batch_size
         # Snapshots are on the CPU, as in real runs.
         snapshots = [replay.snapshot(node) for node in replay.survivors]
-        row, vector = world.measure(snapshots, seconds, samples, replay.steps, replay.bytes_sent)
+        row, vector = setup.measure(snapshots, seconds, samples, replay.steps, replay.bytes_sent)
     except ModelLost as lost:
         raise JournalError(f"the recorded run ended without a model: {lost}") from lost
     finally:
         replay.scheduler.close()
-        world.close()
+        setup.close()
         torch.set_num_threads(threads)
-    notes = [*world.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
+    notes = [*setup.notes, f"replayed in {time.perf_counter() - began:.2f} s"]
     if replay.restored:
         notes.append(
             "the journals start at a checkpoint or a worker join: samples, steps and bytes are "
@@ -81,8 +81,8 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
         metrics=[row],
         trace=replay.trace,
         vector=vector.clone(),
-        layout=world.layout,
-        buffers=world.buffers(vector),
+        layout=setup.layout,
+        buffers=setup.buffers(vector),
         fused_conv=fused_conv,
         seconds=seconds,
         stop="journal",

@@ -21,7 +21,7 @@ from ...tensors.fast_paths import gradients
 from ...tensors.missing import MISSING
 from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
-from .gradient_backends import Evaluator, EvaluatorError, Job, Loss, read_losses
+from .gradient_backends import Evaluator, EvaluatorError, Loss, PendingGradient, read_losses
 
 ROUNDING = 1e-4
 """By how much, relative to its norm, a gradient may differ that was computed with others."""
@@ -86,16 +86,16 @@ class VmapEvaluator(Evaluator):
         self._shared: Programs = {} if programs is None else programs
         self._programs: Programs = {}
         """Those of this model."""
-        self._asked: list[Job] = []
+        self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
         """Views of the matrix. Row i is the snapshot of `_asked[i]`."""
         self._views: dict[int, dict[str, Tensor]] = {}
         """The first k rows, by k and parameter name."""
-        self._dropped: set[Job] = set()
+        self._dropped: set[PendingGradient] = set()
         self._error: EvaluatorError | None = None
 
-    def ask(self, job: Job) -> None:
+    def ask(self, job: PendingGradient) -> None:
         if len(self._asked) == len(self._rows):
             self._make_room(job.snapshot)
         if self._error is not None:
@@ -104,11 +104,11 @@ class VmapEvaluator(Evaluator):
         copy_into(self._rows[len(self._asked)], job.snapshot)
         self._asked.append(job)
 
-    def drop(self, job: Job) -> None:
+    def drop(self, job: PendingGradient) -> None:
         if job.vector is None:
             self._dropped.add(job)
 
-    def answer(self, job: Job) -> None:
+    def answer(self, job: PendingGradient) -> None:
         if job.vector is None:
             self._evaluate_asked()
             if self._error is not None:
@@ -161,7 +161,7 @@ class VmapEvaluator(Evaluator):
             for name, span, shape in zip(layout.names, layout.spans, layout.shapes, strict=True)
         }
 
-    def _batch(self, jobs: list[Job]) -> tuple[Tensor, Tensor]:
+    def _batch(self, jobs: list[PendingGradient]) -> tuple[Tensor, Tensor]:
         """Return inputs and targets (k, b, ...)."""
         samples, train = [job.samples for job in jobs], self._train
         if {*map(type, samples)} != {np.ndarray}:
@@ -173,7 +173,7 @@ class VmapEvaluator(Evaluator):
             return inputs.unflatten(0, indices.shape), train.targets[indices]
         return train.batch(indices)
 
-    def _evaluate_batch(self, jobs: list[Job], parameters: dict[str, Tensor]) -> None:
+    def _evaluate_batch(self, jobs: list[PendingGradient], parameters: dict[str, Tensor]) -> None:
         inputs, targets = self._batch(jobs + jobs[-1:] * (self._padded(len(jobs)) - len(jobs)))
         key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
         key += (self._matrix.device,)  # The trace holds the module's buffers.

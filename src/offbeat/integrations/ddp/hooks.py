@@ -224,10 +224,10 @@ def _load_weights(original: Any, module: nn.Module, /, *args: Any, **kwargs: Any
 def _scaler_step(
     original: Any, scaler: GradScaler, /, optimizer: Optimizer, *args: Any, **kwargs: Any
 ) -> Any:
-    block = _session().block_for_step(optimizer) if scaler.is_enabled() else None
-    if block is None:
+    managed = _session().managed_for_step(optimizer) if scaler.is_enabled() else None
+    if managed is None:
         return original(scaler, optimizer, *args, **kwargs)
-    return block.scaled_step(scaler, optimizer, lambda: optimizer.step(*args, **kwargs))
+    return managed.scaled_step(scaler, optimizer, lambda: optimizer.step(*args, **kwargs))
 
 
 def _exit_join(original: Any, join: Join, kind: Any, *error: Any) -> None:

@@ -20,9 +20,9 @@ from ...util.files import whole
 from ...util.labels import label
 from ...util.notices import say
 from ...util.torch_private import uncompiled
-from .block import Block
 from .environment import Settings
 from .failures import describe_loss
+from .managed_optimizer import ManagedOptimizer
 
 
 class Reporter:
@@ -80,16 +80,16 @@ class Reporter:
             lost = describe_loss(sys.exception() or getattr(sys, "last_value", None))
             monitor.close(None if succeeded else lost or "the script failed")
 
-    def closed(self, blocks: Sequence[Block]) -> None:
+    def closed(self, all_managed: Sequence[ManagedOptimizer]) -> None:
         """Save the models of finished blocks, which now hold the consensus."""
-        blocks = [block for block in blocks if block.distributed.rank == 0]
-        for block in blocks if self._is_first else ():
-            if block.has_loaded_weights and block.distributed.world_size > 1:
+        all_managed = [managed for managed in all_managed if managed.distributed.rank == 0]
+        for managed in all_managed if self._is_first else ():
+            if managed.has_loaded_weights and managed.distributed.world_size > 1:
                 self.say_once(
                     "the script loaded weights after its last step; the final consensus combines "
                     "all ranks, so it equals those weights only if every rank loaded them"
                 )
-        self.save([module for block in blocks for module in block.modules])
+        self.save([module for managed in all_managed for module in managed.modules])
 
     def save(self, modules: Sequence[nn.Module]) -> None:
         """Write the consensus on rank 0. This is a collective if the modules are sharded."""

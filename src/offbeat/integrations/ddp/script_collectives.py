@@ -16,8 +16,8 @@ from ...methods import AllReduceSGD
 from ...util.callers import marked
 from ...util.errors import RunError
 from ...util.patches import definers, wrap
-from .block import Block
 from .environment import Settings
+from .managed_optimizer import ManagedOptimizer
 from .reporting import Reporter
 from .routing import is_routed
 
@@ -45,8 +45,10 @@ class ScriptCollectives:
         blocks: The session's list of open blocks.
     """
 
-    def __init__(self, settings: Settings, reporter: Reporter, blocks: Sequence[Block]) -> None:
-        self._method, self._reporter, self._blocks = settings.method, reporter, blocks
+    def __init__(
+        self, settings: Settings, reporter: Reporter, all_managed: Sequence[ManagedOptimizer]
+    ) -> None:
+        self._method, self._reporter, self._all_managed = settings.method, reporter, all_managed
         self._worker_size: int = settings.options.get("ranks_per_worker", 1)
         self._lockstep, self._patches = Lockstep(reporter.name), contextlib.ExitStack()
         self._observed_calls, self._is_watching = 0, False
@@ -68,16 +70,20 @@ class ScriptCollectives:
         self._is_watching = False
         self._patches.close()
 
-    def step(self, block: Block, closure: Any) -> Any:
+    def step(self, managed: ManagedOptimizer, closure: Any) -> Any:
         """Take a step, and check for collectives that bypass Python."""
-        may_gain = self._method.family != "all-reduce" and block.distributed.world_size > 1
-        for text in self._lockstep.warnings() if may_gain and block is self._blocks[0] else ():
+        may_gain = self._method.family != "all-reduce" and managed.distributed.world_size > 1
+        for text in (
+            self._lockstep.warnings() if may_gain and managed is self._all_managed[0] else ()
+        ):
             self._reporter.say_once(text)
         observed, issued = self._observed_calls, world_collectives()
-        loss = block.step(closure)
-        is_checked = self._is_watching and closure is None and not block.is_sharded
+        loss = managed.step(closure)
+        is_checked = self._is_watching and closure is None and not managed.is_sharded
         if is_checked and world_collectives() > issued and self._observed_calls == observed:
-            raise communicates(block.inner, "issues a functional or compiled collective in step()")
+            raise communicates(
+                managed.inner, "issues a functional or compiled collective in step()"
+            )
         return loss
 
     def _on_collective(self, call: CollectiveCall) -> None:
@@ -88,12 +94,14 @@ class ScriptCollectives:
             workers = range(call.group.size())
         if len(workers) > 1:
             self._lockstep.calls.setdefault(call.location, call)
-        elif call.group.size() == 1 or any(block.is_sharded for block in self._blocks):
+        elif call.group.size() == 1 or any(managed.is_sharded for managed in self._all_managed):
             return
         if (optimizer := _STEPPING.get()) is None:
             return
         # An optimizer of the script is local if no block has its parameters.
-        if not is_routed(optimizer) or any(block.overlaps(optimizer) for block in self._blocks):
+        if not is_routed(optimizer) or any(
+            managed.overlaps(optimizer) for managed in self._all_managed
+        ):
             raise communicates(optimizer, f"calls {call.operation} in step(), at {call.location}")
 
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from ...util.errors import RunError
 from .._common import parameters_of
-from .block import unwrapped
+from .managed_optimizer import unwrapped
 from .script_collectives import communicates
 
 

@@ -16,12 +16,11 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ...distributed import at_exit
-from ...distributed.model.guard import is_distributed
+from ...distributed.model.write_guard import is_distributed
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
 from ...util.errors import RunError
 from ...util.torch_private import DIVIDES_BY_WORLD, JOIN_THROWS, JOINABLES
 from .._common import parameters_of, unfrozen
-from .block import Block, unwrapped
 from .environment import Settings, mark_wrapper
 from .failures import (
     ResumeCheck,
@@ -33,6 +32,7 @@ from .failures import (
     was_loaded,
 )
 from .frameworks import watch_end_of_training
+from .managed_optimizer import ManagedOptimizer, unwrapped
 from .reporting import Reporter
 from .restarts import will_restart
 from .routing import route, unrouted_class
@@ -58,12 +58,12 @@ class Session:
     def __init__(self, settings: Settings) -> None:
         self._settings, self._reporter = settings, Reporter(settings)
         self._script, self._has_wrapper = ScriptObjects(), False
-        self._blocks: list[Block] = []
+        self._all_managed: list[ManagedOptimizer] = []
         self._replaced = WeakSet[Optimizer]()
         """The optimizers that have stepped, and whose parameters another has taken over."""
-        self._aborted = WeakKeyDictionary[Optimizer, Block]()
+        self._aborted = WeakKeyDictionary[Optimizer, ManagedOptimizer]()
         """The blocks that have failed. A handler may still save the state of their method."""
-        self._collectives = ScriptCollectives(settings, self._reporter, self._blocks)
+        self._collectives = ScriptCollectives(settings, self._reporter, self._all_managed)
         self._lacks_shared_loop = settings.shares_batches
         self._patches = contextlib.ExitStack()
 
@@ -97,21 +97,21 @@ class Session:
         self._open_new(wrapper)
         known = self._script.wrappers[wrapper]
         known.forwards += 1
-        if not self._blocks_of([wrapper]):
+        if not self._all_managed_of([wrapper]):
             known.require_unchanged(wrapper)
 
     def before_load(self, module: nn.Module) -> None:
-        for block in self._blocks:
-            if not parameters_of(block.inner).isdisjoint(module.parameters()):
-                block.has_loaded_weights = True
+        for managed in self._all_managed:
+            if not parameters_of(managed.inner).isdisjoint(module.parameters()):
+                managed.has_loaded_weights = True
 
-    def block_for_step(self, optimizer: Optimizer) -> Block | None:
+    def managed_for_step(self, optimizer: Optimizer) -> ManagedOptimizer | None:
         """Return the block that takes this optimizer's steps, or None if they are local."""
-        if (block := self._block_of(optimizer)) is not None:
-            return block
+        if (managed := self._managed_of(optimizer)) is not None:
+            return managed
         if inner := inner_optimizers(optimizer):
-            blocks = [self.block_for_step(each) for each in inner]
-            return blocks[0] if len(blocks) == 1 else None
+            all_managed = [self.managed_for_step(each) for each in inner]
+            return all_managed[0] if len(all_managed) == 1 else None
         # torch.distributed.checkpoint creates optimizer state with a step of size zero.
         is_dummy = all(group.get("lr") == 0 for group in optimizer.param_groups)
         if is_dummy and is_called_from("torch.distributed.checkpoint."):
@@ -133,25 +133,25 @@ class Session:
     def _call(self, optimizer: Optimizer, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Handle a call of one of the optimizer's methods."""
         if name == "step" and optimizer in self._script.optimizers:
-            self.block_for_step(optimizer)
+            self.managed_for_step(optimizer)
         if name == "load_state_dict":
             note_load(optimizer)
         if name not in ("state_dict", "zero_grad"):
             self._aborted.pop(optimizer, None)
-        if (block := self._block_of(optimizer)) is None:
+        if (managed := self._managed_of(optimizer)) is None:
             if name == "state_dict" and optimizer in self._aborted:
                 return self._aborted[optimizer].state_dict()
             return getattr(unrouted_class(optimizer), name)(optimizer, *args, **kwargs)
         if name == "step":
-            return self._step(block, *args, **kwargs)
+            return self._step(managed, *args, **kwargs)
         if name == "state_dict":
-            return block.state_dict()
-        return getattr(block.distributed, name)(*args, **kwargs)
+            return managed.state_dict()
+        return getattr(managed.distributed, name)(*args, **kwargs)
 
-    def _step(self, block: Block, closure: Any = None) -> Any:
-        loss = self._collectives.step(block, closure)
+    def _step(self, managed: ManagedOptimizer, closure: Any = None) -> Any:
+        loss = self._collectives.step(managed, closure)
         self._lacks_shared_loop = self._lacks_shared_loop and not is_in_loop()
-        if self._lacks_shared_loop and block.steps == MAX_UNSHARED_STEPS:
+        if self._lacks_shared_loop and managed.steps == MAX_UNSHARED_STEPS:
             self._reporter.say_once(nothing_shared())
         return loss
 
@@ -160,62 +160,68 @@ class Session:
         wrappers = [each for each in self._script.wrappers if each in JOINABLES.of(context)]
         for wrapper in wrappers:
             self._open_new(wrapper)  # This rank may have had no data.
-        if not (blocks := self._blocks_of(wrappers)):
+        if not (all_managed := self._all_managed_of(wrappers)):
             return False
         if JOIN_THROWS.of(context) or not all(map(DIVIDES_BY_WORLD.of, wrappers)):
             raise RunError(
                 "offbeat launch supports join() only with divide_by_initial_world_size=True and "
                 "throw_on_early_termination=False; use these defaults"
             )
-        for block in reversed(blocks):
-            with block.distributed.join():
+        for managed in reversed(all_managed):
+            with managed.distributed.join():
                 pass
         return True
 
     # Finding blocks
 
-    def _block_of(self, optimizer: Optimizer) -> Block | None:
-        return next((block for block in self._blocks if block.owner() is optimizer), None)
+    def _managed_of(self, optimizer: Optimizer) -> ManagedOptimizer | None:
+        return next(
+            (managed for managed in self._all_managed if managed.owner() is optimizer), None
+        )
 
-    def _blocks_of(self, wrappers: Iterable[nn.Module]) -> list[Block]:
+    def _all_managed_of(self, wrappers: Iterable[nn.Module]) -> list[ManagedOptimizer]:
         modules = set(map(unwrapped, wrappers))
-        return [block for block in self._blocks if not modules.isdisjoint(block.modules)]
+        return [managed for managed in self._all_managed if not modules.isdisjoint(managed.modules)]
 
-    def _abandoned(self) -> list[Block]:
+    def _abandoned(self) -> list[ManagedOptimizer]:
         """Return the blocks whose optimizers all ranks have dropped, as in cross-validation."""
-        if not self._blocks:
+        if not self._all_managed:
             return []
-        device = next(self._blocks[0].modules[0].parameters()).device
-        in_use = torch.tensor([b.owner() is not None for b in self._blocks], dtype=torch.int32)
+        device = next(self._all_managed[0].modules[0].parameters()).device
+        in_use = torch.tensor([b.owner() is not None for b in self._all_managed], dtype=torch.int32)
         with marked(OWN_COLLECTIVES):
             dist.all_reduce(in_use := in_use.to(device))
-        return [b for b, is_used in zip(self._blocks, in_use.tolist(), strict=True) if not is_used]
+        return [
+            b for b, is_used in zip(self._all_managed, in_use.tolist(), strict=True) if not is_used
+        ]
 
     # Opening and closing blocks
 
     def _open_new(self, wrapper: nn.Module) -> None:
         """Distribute the wrapper's new optimizers, unless a block has their parameters."""
         for optimizer in self._script.take_new_optimizers(wrapper):
-            if not any(block.overlaps(optimizer) for block in self._blocks):
+            if not any(managed.overlaps(optimizer) for managed in self._all_managed):
                 self._open(optimizer)
 
-    def _open(self, optimizer: Optimizer) -> Block:
+    def _open(self, optimizer: Optimizer) -> ManagedOptimizer:
         self._make_room_for(optimizer)
         self._script.optimizers[optimizer] = False
         wrappers = self._script.wrappers_of(optimizer)
         (resume := ResumeCheck(dist.group.WORLD)).announce([optimizer])
         # GANs freeze each network while the other one trains.
         with unfrozen(self._script.initially_trainable(wrappers)):
-            self._blocks.append(block := Block(optimizer, wrappers, self._settings))
+            self._all_managed.append(
+                managed := ManagedOptimizer(optimizer, wrappers, self._settings)
+            )
         at_exit.register(self._finish_at_exit)
         resume.require_agreement(self._reporter.say_once)
         self._collectives.start()
         watch_end_of_training(self._end_training, self._patches)
-        self._reporter.opened(block.modules, block.distributed.world_size)
-        inner, first = self._blocks[0].inner, self._blocks[0].distributed
+        self._reporter.opened(managed.modules, managed.distributed.world_size)
+        inner, first = self._all_managed[0].inner, self._all_managed[0].distributed
         if first.local_rank == 0 and (job := first.rendezvous) is not None:
             self._reporter.follow(inner, job, first.rank, first.world_size, was_loaded(optimizer))
-        return block
+        return managed
 
     def _make_room_for(self, optimizer: Optimizer) -> None:
         """Close the blocks that have the optimizer's parameters, and those that are abandoned."""
@@ -224,31 +230,35 @@ class Session:
                 f"{type(optimizer).__name__} alternates with another optimizer of the same "
                 "parameters, which a method cannot follow; give each parameter to one optimizer"
             )
-        for block in self._blocks:
-            if block.overlaps(optimizer) and block.steps and (owner := block.owner()) is not None:
+        for managed in self._all_managed:
+            if (
+                managed.overlaps(optimizer)
+                and managed.steps
+                and (owner := managed.owner()) is not None
+            ):
                 self._replaced.add(owner)
         abandoned = self._abandoned()
-        self._close([b for b in self._blocks if b.overlaps(optimizer) or b in abandoned])
+        self._close([b for b in self._all_managed if b.overlaps(optimizer) or b in abandoned])
         if any(map(is_distributed, parameters_of(optimizer))):
             raise RunError("the script calls offbeat.distribute() itself; run it with torchrun")
 
-    def _close(self, blocks: list[Block]) -> None:
-        self._load_consensus(blocks)
-        self._reporter.closed(blocks)
+    def _close(self, all_managed: list[ManagedOptimizer]) -> None:
+        self._load_consensus(all_managed)
+        self._reporter.closed(all_managed)
 
     def _end_training(self, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Load the consensus, and save it after the framework may have loaded its best model."""
-        self._load_consensus(blocks := list(self._blocks))
+        self._load_consensus(all_managed := list(self._all_managed))
         result = original(*args, **kwargs)
-        self._reporter.closed(blocks)
+        self._reporter.closed(all_managed)
         return result
 
-    def _load_consensus(self, blocks: list[Block]) -> None:
-        for block in reversed(blocks):
-            block.close()
-            if not block.distributed.has_final_consensus:
+    def _load_consensus(self, all_managed: list[ManagedOptimizer]) -> None:
+        for managed in reversed(all_managed):
+            managed.close()
+            if not managed.distributed.has_final_consensus:
                 raise _Stopped
-            self._blocks.remove(block)
+            self._all_managed.remove(managed)
             for known in self._script.wrappers.values():
                 known.checksum = None  # Loading the consensus has changed the parameters.
 
@@ -263,12 +273,12 @@ class Session:
                     self._save_survivors()
         finally:
             self._reporter.stop_monitor(succeeded=False)
-            if self._blocks:
+            if self._all_managed:
                 self._reporter.aborted()
-            while self._blocks:
-                if (owner := self._blocks[-1].owner()) is not None:
-                    self._aborted[owner] = self._blocks[-1]
-                self._blocks.pop().abort()
+            while self._all_managed:
+                if (owner := self._all_managed[-1].owner()) is not None:
+                    self._aborted[owner] = self._all_managed[-1]
+                self._all_managed.pop().abort()
             self._script.wrappers.clear()
             self._collectives.stop()
             self._patches.close()
@@ -277,20 +287,20 @@ class Session:
         """Save the consensus of the remaining ranks if a collective has failed for a lost one."""
         error, settings = sys.exception(), self._settings
         is_wanted = settings.consensus_file and settings.method.survives_loss and not will_restart()
-        if not (is_wanted and self._blocks and isinstance(error, RuntimeError)):
+        if not (is_wanted and self._all_managed and isinstance(error, RuntimeError)):
             return
-        if describe_loss(error) or self._blocks[0].lost_workers():
+        if describe_loss(error) or self._all_managed[0].lost_workers():
             leave_process_group()
             with contextlib.suppress(RunError):
-                self._close(list(self._blocks))
+                self._close(list(self._all_managed))
                 self._reporter.say_once("that is the model of the ranks that remained")
 
     def _complete(self) -> None:
-        if self._lacks_shared_loop and self._blocks:
+        if self._lacks_shared_loop and self._all_managed:
             self._reporter.say_once(nothing_shared())
         if self._reporter.monitor is not None:
             self._reporter.monitor.send_last_report()
-        self._close(list(self._blocks))
+        self._close(list(self._all_managed))
         self._reporter.stop_monitor(succeeded=True)
         if self._has_wrapper:
             self._reporter.finished()

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from ...analysis.ball import MAX_SPREAD, MAX_TOP_RATIO
-from ...exhibits.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
+from ...charts.model import Chart, Exhibits, Mark, Panel, Position, Series, Table
 from ...experiments.outcome import tally
 from ...sweep import Row, Rows
 from ..runs.curves import grid_rows

@@ -22,7 +22,7 @@ from ...analysis import (
     Settings,
     SpectralDensity,
 )
-from ...exhibits.summary import Summary
+from ...charts.summary import Summary
 from ...experiments.outcome import tally
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from ...exhibits.model import Chart, Exhibits, Mark, Panel, Series, Table
+from ...charts.model import Chart, Exhibits, Mark, Panel, Series, Table
 from ...hogwild import Outcome
 from .table import Row, about, by_problem, columns, key, rows
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from ...exhibits.drawing import draw
-from ...exhibits.images import save_figure
+from ...charts.drawing import draw
+from ...charts.images import save_figure
 from ...hogwild import Outcome
 from ..html.document import embed, write_document
 from . import published

@@ -12,8 +12,8 @@ from jinja2 import ChoiceLoader, Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 from plotly.offline import get_plotlyjs
 
-from ...exhibits.interactive import plotly_figure
-from ...exhibits.model import Chart
+from ...charts.interactive import plotly_figure
+from ...charts.model import Chart
 from ...util.files import whole
 from ...util.version import __version__
 

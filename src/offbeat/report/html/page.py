@@ -10,7 +10,7 @@ from typing import Any
 
 from markupsafe import Markup, escape
 
-from ...exhibits.palette import style_of
+from ...charts.palette import style_of
 from ...experiments.runs import versions
 from ...experiments.setting_text import problem_name
 from ...textio import yaml12

@@ -7,9 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from ...charts.interactive import plotly_figure
+from ...charts.model import Mark, Series
 from ...core.trace import FAULT_KINDS
-from ...exhibits.interactive import plotly_figure
-from ...exhibits.model import Mark, Series
 from ...experiments.curves import AXES, MONITORED, curve_chart, metric_label, recorded
 from ...experiments.runs import Run
 from ..runs.ranking import Ranking

@@ -8,8 +8,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from ...exhibits import palette
-from ...exhibits.model import Chart, Mark, Panel, Series
+from ...charts import palette
+from ...charts.model import Chart, Mark, Panel, Series
 from ...planning import MapCell, Plan, Row
 from ...planning.bottlenecks import CAUSES
 from ...planning.results import BALANCED, MARGIN

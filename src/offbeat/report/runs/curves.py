@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ...exhibits.model import Chart, Exhibits
+from ...charts.model import Chart, Exhibits
 from ...experiments.curves import curve_chart, metric_label, own_metrics, recorded
 from ...experiments.naming import value_label
 from ...experiments.setting_text import setup_text

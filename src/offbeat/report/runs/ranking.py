@@ -6,12 +6,12 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from ...charts.look import Labels, renaming
 from ...compare.kept import kept_of, kept_target
 from ...compare.results import Comparison, Entry, common_seconds
 from ...compare.saved import FREE, NOTED
 from ...compare.table import ResultsTable, duration
 from ...compare.target import DEFAULT_TARGET, Target, incomplete
-from ...exhibits.look import Labels, renaming
 from ...experiments.config_diff import differing, within
 from ...experiments.curves import COMPUTED, failure, main_metric, metric_label, recorded
 from ...experiments.naming import settings_of

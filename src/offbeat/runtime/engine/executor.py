@@ -99,7 +99,7 @@ class Executor(TaskExecutor):
         """Return whether a received tensor can be modified and sent back without a copy."""
         return False
 
-    def join(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
+    def concatenate(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
         """Concatenate flat tensors, without copying if their memory layout allows.
 
         With `read_only`, the caller must not modify the result.

@@ -110,7 +110,7 @@ class ElasticHost:
     def deliver(self, verdict: Verdict) -> None:
         host = self._host
         with host.lock:
-            if host.monitor.has_ended():
+            if host.host_lock.has_ended():
                 return
             self._verdicts += 1
             if verdict.tag == PROBE:
@@ -141,7 +141,7 @@ class ElasticHost:
         for peer, (incarnation, address) in peers.items():
             has_dialed, reason = False, "no reply"
             while peer in host.router.departed and (peer, incarnation) not in self._evicted:
-                if time.monotonic() > deadline or host.monitor.has_ended():
+                if time.monotonic() > deadline or host.host_lock.has_ended():
                     raise PeerTimeoutError(
                         f"cannot connect to worker {peer} at {address}: {reason}"
                     )

@@ -2,7 +2,7 @@
 
 A `Host` is built from parts that each own their state:
 
-    Monitor       the lock, and whether the process is running, finished or failed
+    HostLock      the lock, and whether the process is running, finished or failed
     RealExecutor  tasks waiting for a gradient, a timer or the end of a pause
     Router        the transport, message delivery and departed peers
     Reductions    all-reduce algorithms and backends
@@ -40,7 +40,7 @@ from ..engine.node_state import capture, read_state, restore
 from ..engine.scheduler import Scheduler
 from ..engine.status import Snapshot, Status
 from ..engine.tasks import Task
-from .monitor import Monitor
+from .lock import HostLock
 from .real import RealExecutor, Watch
 from .records import Records
 from .reductions import Reductions
@@ -151,12 +151,12 @@ class Host:
         self._when_consistent: list[Callable[[], None]] = []
 
         self.records = Records(journals, traces=traces)
-        self.monitor = Monitor(lambda: self.transport.wake(), on_failure, lock)
-        self.lock, self.changed = self.monitor.lock, self.monitor.changed
-        self.fail, self.finish = self.monitor.fail, self.monitor.finish
+        self.host_lock = HostLock(lambda: self.transport.wake(), on_failure, lock)
+        self.lock, self.changed = self.host_lock.lock, self.host_lock.changed
+        self.fail, self.finish = self.host_lock.fail, self.host_lock.finish
         self.executor = RealExecutor(
             method,
-            self.monitor,
+            self.host_lock,
             self.records,
             may_compute=may_compute,
             on_timer=lambda: self.transport.call_soon(self._wake_sleepers),
@@ -168,7 +168,7 @@ class Host:
             placement,
             index,
             self.scheduler,
-            self.monitor,
+            self.host_lock,
             self.records,
             listen=listen,
             secret=secret,
@@ -216,7 +216,7 @@ class Host:
     def reset(self, absent: Iterable[int]) -> None:
         """Discard all nodes and their pending work; then call `add` and `begin` again."""
         with self.lock:
-            self.monitor.running = False
+            self.host_lock.running = False
             self.executor.reset()
             self.router.reset(absent)
             self._when_consistent.clear()
@@ -226,7 +226,7 @@ class Host:
     def replace(self, restored: Scheduler) -> None:
         """Switch to the nodes of `restored`. Incoming messages are queued until `begin`."""
         with self.lock:
-            self.monitor.running = self._computing = False
+            self.host_lock.running = self._computing = False
             self.scheduler.replace(restored)
             self.requests.clear()
 
@@ -250,7 +250,7 @@ class Host:
         """Start the roles; `began` is the run's time 0 on the monotonic clock, in nanoseconds."""
         with self.lock:
             self.records.began = began
-            self.monitor.running = True
+            self.host_lock.running = True
             for node in list(self.scheduler.nodes.values()):
                 self.scheduler.begin(node)
             self.drain()
@@ -284,7 +284,7 @@ class Host:
 
     def close(self, timeout: float = 5.0) -> None:
         """Leave the mesh gracefully, and close every role."""
-        if self.monitor.failure is None:
+        if self.host_lock.failure is None:
             self.transport.close(timeout)
         self.abort()
 
@@ -342,7 +342,7 @@ class Host:
     def is_idle(self) -> bool:
         """Whether no gradient or backend reduction is pending, and no sleeping task will wake."""
         computing = self._computing or self.reductions.busy
-        return self.monitor.running and self.executor.is_idle and not computing
+        return self.host_lock.running and self.executor.is_idle and not computing
 
     @property
     def events(self) -> int:
@@ -439,7 +439,7 @@ class Host:
         with self.lock:
             if not self.requests:
                 self.changed.wait_for(self._has_request_or_ended, timeout)
-            if not self.requests or self.monitor.finished or self.monitor.failure is not None:
+            if not self.requests or self.host_lock.finished or self.host_lock.failure is not None:
                 return None
             task, request = self.requests.popleft()
             self._computing = True
@@ -464,7 +464,7 @@ class Host:
             self.exclusive.catch_up()
             if self.requests and not self._is_full():
                 return True
-            if self.monitor.finished or self.monitor.failure is not None or until():
+            if self.host_lock.finished or self.host_lock.failure is not None or until():
                 return True
             now = time.monotonic()
             return now > deadline or (self.requests and now >= began + OUTBOX_TIMEOUT)
@@ -476,7 +476,7 @@ class Host:
                 left = None if timeout is None else max(0.0, deadline - time.monotonic())
             asked = self._take_request(left)
             # The request that ended the wait may have been parked since, if the budget ran out.
-            if asked or self.monitor.has_ended() or until() or time.monotonic() > deadline:
+            if asked or self.host_lock.has_ended() or until() or time.monotonic() > deadline:
                 break
         if asked is not None and self._can_defer_polling(*asked):
             self.transport.stand_by()
@@ -485,7 +485,7 @@ class Host:
         return asked
 
     def _has_request_or_ended(self) -> bool:
-        return bool(self.requests) or self.monitor.has_ended()
+        return bool(self.requests) or self.host_lock.has_ended()
 
     def _can_defer_polling(self, task: Task, request: GradientRequest) -> bool:
         """Return whether no incoming or outgoing message matters until the gradient is done."""
@@ -586,6 +586,6 @@ class Host:
     def is_given(self, received: Tensor) -> bool:
         return self.transport.is_given(received)
 
-    def join(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
-        stitched = self.transport.join(pieces, read_only=read_only)
+    def concatenate(self, pieces: Sequence[Tensor], read_only: bool = False) -> Tensor:
+        stitched = self.transport.concatenate(pieces, read_only=read_only)
         return torch.cat(list(pieces)) if stitched is None else stitched

@@ -17,7 +17,7 @@ from ..engine.clock import nanoseconds
 from ..engine.executor import TaskExecutor
 from ..engine.scheduler import Scheduler
 from ..engine.tasks import Task
-from .monitor import Monitor
+from .lock import HostLock
 from .records import Records
 
 Watch = Callable[[Node, Coroutine[Any, Any, Any]], Coroutine[Any, Any, Any]]
@@ -33,7 +33,7 @@ class RoundObserver(Protocol):
 class RealExecutor(TaskExecutor):
     """Holds the tasks that are waiting for a gradient, a timer or the end of a pause.
 
-    Callers hold the monitor's lock, and drain the scheduler after a call that resumes tasks.
+    Callers hold the host's lock, and drain the scheduler after a call that resumes tasks.
 
     Args:
         may_compute: Decides whether a gradient request is served; if not, its task is parked.
@@ -44,7 +44,7 @@ class RealExecutor(TaskExecutor):
     def __init__(
         self,
         method: Method,
-        monitor: Monitor,
+        host_lock: HostLock,
         records: Records,
         *,
         may_compute: Callable[[Node, GradientRequest], bool],
@@ -66,7 +66,7 @@ class RealExecutor(TaskExecutor):
         """False if the other tasks of a node are known not to change its parameters."""
         self.explain_absence: Callable[[int], str | None] = lambda rank: None
         """Gives a more specific reason than `absence` would, if one is known."""
-        self._monitor, self._records = monitor, records
+        self._host_lock, self._records = host_lock, records
         self._may_compute, self._on_timer, self._watch = may_compute, on_timer, watch
         self._timers: list[tuple[int, int, Task]] = []
         self._stopped = self._leaving = False
@@ -88,13 +88,13 @@ class RealExecutor(TaskExecutor):
         self.parked += self.paused
         for held in (self.requests, self.paused, self._timers):
             held.clear()
-        self._monitor.changed.notify_all()
+        self._host_lock.changed.notify_all()
 
     def leave(self) -> None:
         """Finish as soon as a worker is between two rounds or parked."""
         self._leaving = True
         if self.parked or self.paused:
-            self._monitor.finish()
+            self._host_lock.finish()
 
     @property
     def is_idle(self) -> bool:
@@ -138,8 +138,8 @@ class RealExecutor(TaskExecutor):
     def park(self, task: Task) -> None:
         self.parked.append(task)
         if self._leaving:
-            self._monitor.finished = True
-        self._monitor.changed.notify_all()
+            self._host_lock.finished = True
+        self._host_lock.changed.notify_all()
 
     # Timers
 
@@ -217,7 +217,7 @@ class RealExecutor(TaskExecutor):
 
     def noticed(self, node: Node, peer: int) -> None:
         # Also record the departed peer's round count, which affects peer selection.
-        kind = Kind.DEPARTURE if self._monitor.running else Kind.ABSENT
+        kind = Kind.DEPARTURE if self._host_lock.running else Kind.ABSENT
         self._records.note(node.rank, 0, Cause(kind, peer, node.rounds_of.get(peer, -1)))
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:

@@ -14,7 +14,7 @@ from ...transport.transport import Transport
 from ...transport.wire.tls import TLS
 from ...util.errors import RunError
 from ..engine.scheduler import Scheduler
-from .monitor import Monitor
+from .lock import HostLock
 from .records import Records
 
 COORDINATOR = 0xFFFF_FFFF
@@ -41,7 +41,7 @@ class Router:
         placement: Sequence[int],
         index: int,
         scheduler: Scheduler,
-        monitor: Monitor,
+        host_lock: HostLock,
         records: Records,
         *,
         listen: str | Sequence[str],
@@ -60,7 +60,7 @@ class Router:
         """Called in the transport thread with each message from the coordinator."""
         self.on_coordinator_lost: Callable[[], object] = lambda: None
         self._placement, self._index = placement, index
-        self._scheduler, self._monitor, self._records = scheduler, monitor, records
+        self._scheduler, self._host_lock, self._records = scheduler, host_lock, records
         self._drain, self._on_control_message = drain, on_control_message
         self._early: list[tuple[int, int, Any, int]] = []
         self.transport = Transport(
@@ -69,7 +69,7 @@ class Router:
             secret,
             self._on_frame,
             self._on_lost,
-            on_error=self._monitor.fail,
+            on_error=self._host_lock.fail,
             on_tick=on_tick,
             tick=0.02,
             tls=tls,
@@ -126,7 +126,7 @@ class Router:
             source, to, sent, attached = ENVELOPE.unpack_from(parts[0])
             message = unpack(parts, ENVELOPE.size + attached)
         except (struct.error, ValueError, IndexError) as error:
-            self._monitor.fail(RunError(f"process {host} sent a malformed message: {error}"))
+            self._host_lock.fail(RunError(f"process {host} sent a malformed message: {error}"))
             return
         if attached:
             vars(message)[ATTACHMENT] = bytes(parts[0][ENVELOPE.size : ENVELOPE.size + attached])
@@ -135,8 +135,8 @@ class Router:
         if to == _NO_NODE:
             self._on_control_message(host, message)
             return
-        with self._monitor.lock:
-            if self._monitor.running:
+        with self._host_lock.lock:
+            if self._host_lock.running:
                 self.receive(source, to, message, sent)
                 del message
                 self._drain()
@@ -164,8 +164,8 @@ class Router:
 
     def _lose(self, ranks: Sequence[int], kind: int) -> None:
         """Notify every local node that `ranks` have departed."""
-        with self._monitor.lock:
-            if self._monitor.finished:
+        with self._host_lock.lock:
+            if self._host_lock.finished:
                 return
             for rank in ranks:
                 if rank not in self.departed:
@@ -174,6 +174,6 @@ class Router:
                 self._records.fault(rank, kind)
                 for own in list(self._scheduler.nodes):
                     self._scheduler.lose(own, rank)
-                if self._monitor.running:
+                if self._host_lock.running:
                     self._drain()
-            self._monitor.changed.notify_all()
+            self._host_lock.changed.notify_all()

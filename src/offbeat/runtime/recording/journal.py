@@ -23,7 +23,7 @@ from ..engine.causes import Cause, Kind
 FORMAT = 3
 MAGIC = b"offbeat journal %d\0\0\0\0\0\0\0" % FORMAT
 LEGACY_MAGIC = MAGIC.replace(b"3", b"2")
-"""The same format, from a run whose gradients were those of `World(legacy=True)`."""
+"""The same format, from a run whose gradients were those of `ExperimentSetup(legacy=True)`."""
 _COUNT = struct.Struct("<Q")
 _MACHINE = struct.Struct("<q")
 _ENTRY = struct.Struct("<B3xIiIqq")

@@ -6,10 +6,10 @@ import base64
 import shlex
 from collections import Counter
 
-from ...exhibits.drawing import draw
-from ...exhibits.images import save_figure
-from ...exhibits.markup import markdown_text
-from ...exhibits.model import Exhibits
+from ...charts.drawing import draw
+from ...charts.images import save_figure
+from ...charts.markup import markdown_text
+from ...charts.model import Exhibits
 from ...experiments.runs import versions
 from ...report.html.document import render_template
 from ...util.files import whole

@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from ...exhibits.model import Chart, Mark, Panel, Series
+from ...charts.model import Chart, Mark, Panel, Series
 from ...experiments.outcome import tally
 from ...textio.tables import read_table
 from ..curves import column

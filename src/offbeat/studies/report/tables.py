@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from ...exhibits.model import Table
+from ...charts.model import Table
 from ...util.labels import label
 from ..formatting import number, summarize
 from ..grid import NoMatch, describe, select_one

@@ -18,7 +18,7 @@ from ...experiments.metrics import COLUMNS
 from ...experiments.overrides import replaced
 from ...experiments.parsing.assignments import Assignment
 from ...experiments.runs import Run
-from ...experiments.training.world import World
+from ...experiments.training.experiment_setup import ExperimentSetup
 from ...problems import Problem
 from ...tensors.parameters import trained_parameters
 from ...textio import yaml12
@@ -143,8 +143,8 @@ class SimulationRunner(Runner):
     def check(self, settings: Settings) -> None:
         experiment = dataclasses.replace(self.build(settings), device="cpu")
         experiment.check_budget()
-        world = World(experiment)
-        world.make_optimizer(trained_parameters(world.module))  # Muon needs a hidden matrix.
+        setup = ExperimentSetup(experiment)
+        setup.make_optimizer(trained_parameters(setup.module))  # Muon needs a hidden matrix.
 
     def trial(self, settings: Settings) -> Record:
         (run,) = short_runs(dataclasses.replace(self.build(settings), device="cpu"), 1)

@@ -29,7 +29,7 @@ from torch import Tensor
 
 from ...system import linux
 from ...system.garbage import on_collected
-from ...tensors.vectors import join
+from ...tensors.vectors import concatenate
 
 MIN_SHARED_BYTES = 128 << 10
 """Minimum tensor size for a buffer, in bytes. Smaller tensors are faster through the socket."""
@@ -329,7 +329,9 @@ class Pool:
 
 
 def _copy(tensor: Tensor, memory: Any) -> None:
-    join([tensor.detach().view(-1)], tensor.numel(), torch.frombuffer(memory, dtype=tensor.dtype))
+    concatenate(
+        [tensor.detach().view(-1)], tensor.numel(), torch.frombuffer(memory, dtype=tensor.dtype)
+    )
 
 
 def sealed_file(name: str, size: int) -> int:

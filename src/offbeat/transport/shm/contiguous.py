@@ -52,7 +52,7 @@ class ContiguousMapper:
         self._released: deque[_Region] = deque()
         self._pagemap = Pagemap()
 
-    def join(
+    def concatenate(
         self, pieces: Sequence[Tensor], places: Sequence[Place], *, read_only: bool = False
     ) -> Tensor | None:
         """Concatenate flat tensors of one dtype, or return None if they cannot be mapped.

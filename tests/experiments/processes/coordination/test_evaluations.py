@@ -1,6 +1,6 @@
 """Evaluations of a real run: what its coordinator counts of members that are lost."""
 
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import Hogwild
 from offbeat.runtime.engine.status import Snapshot, Status
 from offbeat.testing import small_experiment
@@ -15,12 +15,12 @@ def status(computed: int) -> Status:
 
 
 def test_a_row_counts_no_less_of_a_lost_member_than_the_row_before():
-    world = World(small_experiment(Hogwild(), workers=2))
+    setup = ExperimentSetup(small_experiment(Hogwild(), workers=2))
     seats = [Member(host=rank, ranks=[rank]) for rank in range(2)]
-    evaluations = Evaluations(world, None)
+    evaluations = Evaluations(setup, None)
     held = [
         control.SerializedSnapshot.of(
-            Snapshot(rank, is_server=False, parameters=world.initial, states={})
+            Snapshot(rank, is_server=False, parameters=setup.initial, states={})
         )
         for rank in range(2)
     ]
@@ -35,5 +35,5 @@ def test_a_row_counts_no_less_of_a_lost_member_than_the_row_before():
     evaluations.measure_if_complete(seats)
     evaluations.departed(seats[0].status)
     evaluations.measure(2.0, [held[1].snapshot()], [status(9)])
-    batch = world.problem.batch_size
+    batch = setup.problem.batch_size
     assert [row.samples for row in evaluations.metrics] == [18 * batch, 18 * batch]

@@ -24,8 +24,8 @@ from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget, Experiment
 from offbeat.experiments.runs import Metrics, Run
 from offbeat.experiments.simulator.simulation import Simulation
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.experiments.training.replay import replay_run
-from offbeat.experiments.training.world import World
 from offbeat.methods import (
     ADPSGD,
     METHODS,
@@ -108,7 +108,7 @@ def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
 
 def assert_speaks_of_one_model(run: Run) -> None:
     """What is saved has the loss that is said last."""
-    assert World(run.experiment).evaluate(run.vector)["loss"] == run.metrics[-1].loss
+    assert ExperimentSetup(run.experiment).evaluate(run.vector)["loss"] == run.metrics[-1].loss
 
 
 def test_a_synchronous_method_names_the_worker_it_lost(tmp_path: Path):
@@ -322,8 +322,10 @@ def test_replay_names_a_missing_or_damaged_journal(tmp_path: Path):
 
 
 def test_models_that_differ_are_named_with_parameter_and_both_shapes():
-    ours = World(experiment(SGD(), 1)).layout
-    theirs = World(Experiment(**{**experiment(SGD(), 1).__dict__, "problem": Digits(hidden=8)}))
+    ours = ExperimentSetup(experiment(SGD(), 1)).layout
+    theirs = ExperimentSetup(
+        Experiment(**{**experiment(SGD(), 1).__dict__, "problem": Digits(hidden=8)})
+    )
     with pytest.raises(RunError) as error:
         require_same_layout(ours, theirs.layout, "node 0", "node 3")
     assert str(error.value) == (

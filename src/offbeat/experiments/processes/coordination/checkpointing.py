@@ -25,8 +25,8 @@ from ..worker import control
 from .evaluations import saved_snapshots
 from .member import Member
 from .membership import Members
-from .replicas import with_full_optimizer_states
 from .run_state import MIN_TIMEOUT, RunState
+from .shared_model import with_full_optimizer_states
 
 MAX_PAUSES = 100
 """The maximum number of times that a pause moves to a later round before it is abandoned."""
@@ -100,7 +100,7 @@ class Checkpointer:
             if not nodes:
                 raise CaptureError("no node holds the training state")
             if self._members.replica is not None:
-                nodes = with_full_optimizer_states(nodes, self._state.world)
+                nodes = with_full_optimizer_states(nodes, self._state.setup)
         except (CaptureError, EncodingError) as error:
             self._refuse(str(error))
         else:
@@ -211,7 +211,7 @@ class Checkpointer:
         if self.final is None:
             return None
         try:
-            return saved_snapshots(load_checkpoint(self.final), member.ranks, self._state.world)
+            return saved_snapshots(load_checkpoint(self.final), member.ranks, self._state.setup)
         except (CheckpointError, CaptureError, EncodingError) as error:
             self._state.note(str(error))
             return None
@@ -232,7 +232,7 @@ class Checkpointer:
             samples=samples,
             seconds=state.seconds,
             # Not `BudgetTokens.taken`, which includes prefetched and unused tokens.
-            tickets=samples // state.world.batch_size,
+            tickets=samples // state.setup.batch_size,
             steps=steps,
             bytes=sent,
             metrics=tuple(state.evaluations.metrics),

@@ -13,7 +13,7 @@ from ....util.errors import NotResumed, RunError
 from ...experiment import Experiment
 from ...runs import Run
 from ...training.checkpoint import Checkpoint
-from ...training.world import Progress, World
+from ...training.experiment_setup import ExperimentSetup, Progress
 from ..worker import control
 from . import lifecycle
 from .checkpointing import Checkpointer
@@ -48,12 +48,12 @@ class Coordinator:
         resume: Checkpoint | None = None,
         timeout: float = 120.0,
     ) -> None:
-        world, min_workers = World(experiment), min_workers_of(experiment.method)
-        self.state = state = RunState(world, directory, progress, resume)
+        setup, min_workers = ExperimentSetup(experiment), min_workers_of(experiment.method)
+        self.state = state = RunState(setup, directory, progress, resume)
         if resume is not None:
             state.note(f"resumed from {resume.path} at {resume.seconds:.2f} s")
             if rendezvous is not None and rendezvous.complete and not min_workers:
-                state.resume = with_departed_workers(resume, world)
+                state.resume = with_departed_workers(resume, setup)
                 for rank in sorted(set(state.resume.nodes) - set(resume.nodes)):
                     state.note(f"node {rank} (worker) rejoined on resume")
             state.evaluations.roll_back(state.resume)
@@ -80,7 +80,7 @@ class Coordinator:
         try:
             with self.members.open():
                 if journals is not None:
-                    journals.make(fused_conv=state.world.fused_conv)
+                    journals.make(fused_conv=state.setup.fused_conv)
                 error = self._execute()
         finally:
             if journals is not None and not state.began:
@@ -123,7 +123,7 @@ class Coordinator:
 
     def _begin(self) -> None:
         """Start the clock and the processes' roles, and evaluate the initial model."""
-        state, world, resume = self.state, self.state.world, self.state.resume
+        state, setup, resume = self.state, self.state.setup, self.state.resume
         elapsed = 0 if resume is None else round(1e9 * resume.seconds)
         state.began = time.monotonic_ns() - elapsed
         self.members.broadcast(state.start_message())
@@ -131,8 +131,8 @@ class Coordinator:
             state.journals.delete_backup()
         if resume is None:
             initial = [
-                Snapshot(rank, rank in world.servers, world.part(rank, world.initial), {})
-                for rank in [*world.workers, *world.servers]
+                Snapshot(rank, rank in setup.servers, setup.part(rank, setup.initial), {})
+                for rank in [*setup.workers, *setup.servers]
             ]
             state.evaluations.measure(0.0, initial, [])
 

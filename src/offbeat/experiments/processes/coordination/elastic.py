@@ -11,7 +11,7 @@ from ....cluster.faults import comings_and_goings
 from ....collectives.elastic import COORDINATOR, Quorum, Request, Verdict
 from ....util.errors import RunError
 from ....util.notices import say
-from ..launch.control_channel import ControlChannel
+from ..spawning.control_channel import ControlChannel
 from ..worker import control
 from .checkpointing import Checkpointer
 from .member import NOT_JOINED, Member
@@ -89,7 +89,7 @@ class ElasticRecovery(Recovery):
         super().__init__(state, members, checkpointer)
         self._timeout = timeout
         present = tuple(member.host for member in members.live())
-        self._quorum = Quorum(len(state.world.workers), min_workers, present)
+        self._quorum = Quorum(len(state.setup.workers), min_workers, present)
         self._server = QuorumServer(self._quorum, members.channel)
         members.is_settled = self._server.is_quiescent
         self._failures = Counter[tuple[int, int | None]]()

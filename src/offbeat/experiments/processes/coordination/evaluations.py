@@ -13,21 +13,23 @@ from ....runtime.engine.node_state import read_state
 from ....runtime.engine.status import Snapshot, Status
 from ...runs import Metrics
 from ...training.checkpoint import Checkpoint
-from ...training.world import Progress, World
+from ...training.experiment_setup import ExperimentSetup, Progress
 from ..worker import control
 from .member import Member
 
 
-def saved_snapshots(checkpoint: Checkpoint, ranks: Iterable[int], world: World) -> list[Snapshot]:
+def saved_snapshots(
+    checkpoint: Checkpoint, ranks: Iterable[int], setup: ExperimentSetup
+) -> list[Snapshot]:
     """Return the snapshots of the given ranks from a checkpoint.
 
     Raises:
         CheckpointError, EncodingError: If a node's state cannot be read.
     """
-    method = world.experiment.method
+    method = setup.experiment.method
     states = (read_state(checkpoint.node(rank)) for rank in ranks)
     return [
-        absorb_unread(method, state.snapshot(is_server=state.rank in world.servers), state.unread)
+        absorb_unread(method, state.snapshot(is_server=state.rank in setup.servers), state.unread)
         for state in states
     ]
 
@@ -35,19 +37,19 @@ def saved_snapshots(checkpoint: Checkpoint, ranks: Iterable[int], world: World) 
 class Evaluations:
     """Periodically requests snapshots of all nodes and evaluates them."""
 
-    def __init__(self, world: World, progress: Progress | None) -> None:
+    def __init__(self, setup: ExperimentSetup, progress: Progress | None) -> None:
         self.metrics: list[Metrics] = []
-        self._evaluated_model = world.initial
+        self._evaluated_model = setup.initial
         """The model (d,) evaluated in the last row of `metrics`."""
         self._restored_checkpoint: Checkpoint | None = None
         """The checkpoint that was restored, until the next evaluation."""
         self._has_rolled_back = False
         self._base_counts = (0, 0, 0)
         """Samples, steps and bytes that are not included in the live processes' counters."""
-        self._world = world
+        self._setup = setup
         self._progress = progress
-        self._interval = world.experiment.evaluation_interval
-        self._batch_size = world.batch_size
+        self._interval = setup.experiment.evaluation_interval
+        self._batch_size = setup.batch_size
         self._due = self._interval
         self._request_id = 0
         self._answers: dict[int, tuple[list[Snapshot], Status]] = {}
@@ -98,7 +100,7 @@ class Evaluations:
     def _measure(
         self, seconds: float, nodes: Sequence[Snapshot], counts: tuple[int, int, int]
     ) -> Tensor:
-        row, self._evaluated_model = self._world.measure(nodes, seconds, *counts)
+        row, self._evaluated_model = self._setup.measure(nodes, seconds, *counts)
         self._restored_checkpoint = None
         self.metrics.append(row)
         if self._progress is not None:
@@ -111,7 +113,7 @@ class Evaluations:
         This is the model of the last row. A checkpoint that was just restored is evaluated first.
         """
         if (checkpoint := self._restored_checkpoint) is not None:
-            nodes = saved_snapshots(checkpoint, checkpoint.nodes, self._world)
+            nodes = saved_snapshots(checkpoint, checkpoint.nodes, self._setup)
             counts = (checkpoint.samples, checkpoint.steps, checkpoint.bytes)
             return self._measure(checkpoint.seconds, nodes, counts)
         return self._evaluated_model
@@ -147,7 +149,7 @@ class Evaluations:
         self._has_rolled_back = True
         self.count_from(checkpoint)
         self.metrics[:] = self.metrics[:1] if checkpoint is None else checkpoint.metrics
-        self._evaluated_model, self._restored_checkpoint = self._world.initial, checkpoint
+        self._evaluated_model, self._restored_checkpoint = self._setup.initial, checkpoint
         samples = 0 if checkpoint is None else checkpoint.tickets * self._batch_size
         self._due = (1 + samples // self._interval) * self._interval
         self._pending = None

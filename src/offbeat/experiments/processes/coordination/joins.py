@@ -8,22 +8,22 @@ from dataclasses import replace
 from ....encoding import encode
 from ....runtime.engine.node_state import NodeState, read_state
 from ...training.checkpoint import Checkpoint
-from ...training.world import World
+from ...training.experiment_setup import ExperimentSetup
 
 
 def add_workers(
-    world: World, states: Mapping[int, bytes], ranks: Sequence[int]
+    setup: ExperimentSetup, states: Mapping[int, bytes], ranks: Sequence[int]
 ) -> dict[int, bytes]:
     """Return the states of all nodes, adding states for the joining workers in `ranks`.
 
     A joining worker starts with the current model, at the same round as the others.
     """
-    servers, layout = world.servers, world.layout
+    servers, layout = setup.servers, setup.layout
     known = {rank: read_state(state) for rank, state in states.items()}
     # If no worker is left, the servers provide the model and the round.
     workers = [state for rank, state in sorted(known.items()) if rank not in servers]
     workers = workers or list(known.values())
-    model = world.experiment.method.model(
+    model = setup.experiment.method.model(
         [state.snapshot(is_server=state.rank in servers) for state in known.values()]
     )
     first = max(state.round for state in workers)
@@ -60,7 +60,9 @@ def add_workers(
     return found
 
 
-def states_with(ranks: Iterable[int], checkpoint: Checkpoint, world: World) -> dict[int, bytes]:
+def states_with(
+    ranks: Iterable[int], checkpoint: Checkpoint, setup: ExperimentSetup
+) -> dict[int, bytes]:
     """Return all node states from a checkpoint. Any of `ranks` that it lacks join at that point.
 
     Raises:
@@ -68,20 +70,20 @@ def states_with(ranks: Iterable[int], checkpoint: Checkpoint, world: World) -> d
     """
     known = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
     late = sorted(set(ranks) - known.keys())
-    return add_workers(world, known, late) if late else known
+    return add_workers(setup, known, late) if late else known
 
 
-def with_departed_workers(checkpoint: Checkpoint, world: World) -> Checkpoint:
+def with_departed_workers(checkpoint: Checkpoint, setup: ExperimentSetup) -> Checkpoint:
     """Return the checkpoint with every previously departed worker rejoined.
 
     Raises:
         CheckpointError, EncodingError: If a node's state cannot be read.
     """
-    begins_absent = world.experiment.cluster.begins_absent
+    begins_absent = setup.experiment.cluster.begins_absent
     ranks = [
-        rank for rank in world.workers if rank not in checkpoint.nodes and not begins_absent(rank)
+        rank for rank in setup.workers if rank not in checkpoint.nodes and not begins_absent(rank)
     ]
-    if not ranks or not world.experiment.method.survives_loss:
+    if not ranks or not setup.experiment.method.survives_loss:
         return checkpoint
-    states = states_with(ranks, checkpoint, world)
+    states = states_with(ranks, checkpoint, setup)
     return replace(checkpoint, nodes=tuple(sorted(states)), states=states)

@@ -38,7 +38,7 @@ def start_processes(state: RunState, members: Members) -> None:
     live = members.live()
     for member in live:
         assert member.layout is not None
-        require_same_layout(state.world.layout, member.layout, live[0].name, member.name)
+        require_same_layout(state.setup.layout, member.layout, live[0].name, member.name)
     if resume is not None:
         timeout += state.transfer_timeout(len(resume.nodes))
     for member in live:

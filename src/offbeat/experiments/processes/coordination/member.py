@@ -11,7 +11,7 @@ from ....core.trace import Trace
 from ....runtime.engine.status import Snapshot, Status
 from ....tensors.parameters import Layout
 from ...training.checkpoint import Checkpoint
-from ...training.world import World
+from ...training.experiment_setup import ExperimentSetup
 from ..worker import control
 from ..worker.delay_injection import DelayCounts
 
@@ -107,16 +107,16 @@ class Member:
                 pass
 
 
-def initial_members(world: World, resume: Checkpoint | None) -> list[Member]:
+def initial_members(setup: ExperimentSetup, resume: Checkpoint | None) -> list[Member]:
     """Return the records of all processes by host index, including absent ones."""
     members = [
-        Member(host=host, ranks=[rank for rank, at in enumerate(world.hosts) if at == host])
-        for host in range(world.host_count())
+        Member(host=host, ranks=[rank for rank, at in enumerate(setup.hosts) if at == host])
+        for host in range(setup.host_count())
     ]
     for member in members:
         if resume is not None and set(member.ranks) & set(resume.nodes):
             continue  # It was part of the run at the checkpoint.
-        if any(map(world.experiment.cluster.begins_absent, member.ranks)):
+        if any(map(setup.experiment.cluster.begins_absent, member.ranks)):
             member.absence = NOT_JOINED
         elif resume is not None:
             member.absence = DEPARTED

@@ -16,15 +16,15 @@ from ....runtime.host.router import COORDINATOR
 from ....runtime.rendezvous.endpoints import any_port, ip_of, peer_address
 from ....transport.wire.addresses import socket_names
 from ...training.shared_parameters import MappedParameters
-from ..launch.control_channel import ControlChannel
-from ..launch.spawning import Spawner
+from ..spawning.control_channel import ControlChannel
+from ..spawning.spawning import Spawner
 from ..worker import control, fault_injection
 from ..worker.assignment import Assignment
 from ..worker.budget_tokens import BudgetTokens
 from .member import Member, are_quiescent, initial_members
 from .remote_machines import RemoteMachines, RendezvousSettings
-from .replicas import may_share
 from .run_state import RunState
+from .shared_model import may_share
 
 CONNECT_TIMEOUT = 60.0
 """Seconds for processes to connect to each other once they have the addresses."""
@@ -55,10 +55,10 @@ class Members:
         on_message: Callable[[Member, Any], None],
         on_departure: Callable[[Member], None],
     ) -> None:
-        world, experiment = state.world, state.experiment
+        setup, experiment = state.setup, state.experiment
         self._state, self.rendezvous, self._replaces = state, rendezvous, replaces
         self._on_message, self._on_departure = on_message, on_departure
-        self.all = initial_members(world, state.resume)
+        self.all = initial_members(setup, state.resume)
         """The members by host index. A replacement overwrites its predecessor's entry."""
         self.replaced: list[Member] = []
         """Earlier processes whose journals and traces remain part of the run."""
@@ -83,9 +83,9 @@ class Members:
         self.replica: MappedParameters | None = None
         """The single copy of the parameters, if the workers share one."""
         if experiment.method.shares_parameters:
-            self._shared = MappedParameters(world.initial, experiment.cluster.workers)
-        elif rendezvous is None and may_share(world):
-            self.replica = MappedParameters(world.initial, experiment.cluster.workers)
+            self._shared = MappedParameters(setup.initial, experiment.cluster.workers)
+        elif rendezvous is None and may_share(setup):
+            self.replica = MappedParameters(setup.initial, experiment.cluster.workers)
 
     @contextmanager
     def open(self) -> Generator[None]:
@@ -118,7 +118,7 @@ class Members:
         return [member.status for member in self.live() if member.status is not None]
 
     def has_workers(self) -> bool:
-        workers = self._state.world.workers
+        workers = self._state.setup.workers
         return any(rank in workers for member in self.live() for rank in member.ranks)
 
     def has_failed(self) -> bool:

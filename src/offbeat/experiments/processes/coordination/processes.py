@@ -10,8 +10,8 @@ from ....system.forks import exit_if_importing_main
 from ...experiment import Experiment
 from ...runs import Run
 from ...training.checkpoint import Checkpoint
-from ...training.world import Progress
-from ..launch.pickling import require_sendable
+from ...training.experiment_setup import Progress
+from ..spawning.pickling import require_sendable
 from .coordinator import Coordinator
 from .remote_machines import RendezvousSettings
 

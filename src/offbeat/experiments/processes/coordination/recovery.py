@@ -72,7 +72,7 @@ class Recovery:
             state.evaluations.departed(member.status)
         if member.error is not None or not state.began:
             return
-        kind = "server" if min(member.ranks) in state.world.servers else "worker"
+        kind = "server" if min(member.ranks) in state.setup.servers else "worker"
         state.note(f"{member.name} ({kind}) {reason} at {state.seconds:.2f} s")
         ending = state.is_over or state.stop in ("interrupted", "error")
         if member.snapshots is None and not ending and self._needs_restart(member):
@@ -107,7 +107,7 @@ class Recovery:
 
     def _is_required(self, member: Member) -> bool:
         """Return whether the run cannot continue without this process's nodes."""
-        is_server = bool(set(member.ranks) & set(self._state.world.servers))
+        is_server = bool(set(member.ranks) & set(self._state.setup.servers))
         return is_server or not self._state.experiment.method.survives_loss
 
     # Restarts: all nodes roll back to the last checkpoint
@@ -132,7 +132,7 @@ class Recovery:
         if state.restore is None:
             checkpoint = self._last_checkpoint()
             ranks = {rank for m in members.all if not m.is_absent for rank in m.ranks}
-            states = {} if checkpoint is None else states_with(ranks, checkpoint, state.world)
+            states = {} if checkpoint is None else states_with(ranks, checkpoint, state.setup)
             self._begin_restore(states, checkpoint, is_rollback=True)
         else:
             state.restore.resend()
@@ -183,7 +183,7 @@ class Recovery:
         if not joining:
             self._checkpointer.proceed()
             return
-        states = add_workers(self._state.world, nodes, [r for m in joining for r in m.ranks])
+        states = add_workers(self._state.setup, nodes, [r for m in joining for r in m.ranks])
         progress = self._checkpointer.metadata(nodes)
         self._begin_restore(states, progress, is_rollback=False)
         for member in joining:

@@ -21,7 +21,7 @@ def build_run(
         The run, and the ranks that hold its final model. The list is empty if the run falls back to
         an earlier model.
     """
-    world, evaluations, notes = state.world, state.evaluations, state.notes
+    setup, evaluations, notes = state.setup, state.evaluations, state.notes
     stop = state.stop or "finished"
     present = [
         member for member in members if member.snapshots is not None and member.absence is None
@@ -68,17 +68,17 @@ def build_run(
         if counts.late
     ]
     run = Run(
-        experiment=world.experiment,
+        experiment=setup.experiment,
         mode="processes",
         metrics=evaluations.metrics,
         trace=trace,
         vector=vector.clone(),
-        layout=world.layout,
-        buffers=world.buffers(vector),
-        fused_conv=world.fused_conv,
+        layout=setup.layout,
+        buffers=setup.buffers(vector),
+        fused_conv=setup.fused_conv,
         seconds=seconds,
         stop=stop,
         error=error,
-        notes=[*world.notes, *notes, *more_notes, *risen_loss(evaluations.metrics)],
+        notes=[*setup.notes, *notes, *more_notes, *risen_loss(evaluations.metrics)],
     )
     return run, survivors

@@ -11,7 +11,7 @@ from pathlib import Path
 from ....cluster import Fault
 from ....runtime.recording.journal import Journals
 from ...training.checkpoint import Checkpoint
-from ...training.world import Progress, World
+from ...training.experiment_setup import ExperimentSetup, Progress
 from ..worker import control
 from .evaluations import Evaluations
 
@@ -54,17 +54,17 @@ class RunState:
 
     def __init__(
         self,
-        world: World,
+        setup: ExperimentSetup,
         directory: Path | None = None,
         progress: Progress | None = None,
         resume: Checkpoint | None = None,
     ) -> None:
-        self.world, self.experiment = world, world.experiment
+        self.setup, self.experiment = setup, setup.experiment
         self.directory, self.resume = directory, resume
         self.journals: Journals | None = None
         if directory is not None and not self.experiment.method.shares_parameters:
             self.journals = Journals(directory / "journals")
-        self.evaluations = Evaluations(world, progress)
+        self.evaluations = Evaluations(setup, progress)
         self.began = 0
         """The start time on the monotonic clock, in nanoseconds. 0 before the run starts."""
         self.stop: str | None = None
@@ -108,8 +108,8 @@ class RunState:
 
     def startup_timeout(self) -> float:
         """Return the timeout, in seconds, for a process to load the data and build the model."""
-        return MIN_TIMEOUT + LOADING_FACTOR * self.world.loading
+        return MIN_TIMEOUT + LOADING_FACTOR * self.setup.loading
 
     def transfer_timeout(self, nodes: int) -> float:
         """Return the timeout, in seconds, for sending the states of this many nodes."""
-        return nodes * STATE_COPIES * self.world.initial.nbytes / MIN_BANDWIDTH
+        return nodes * STATE_COPIES * self.setup.initial.nbytes / MIN_BANDWIDTH

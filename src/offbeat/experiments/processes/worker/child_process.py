@@ -35,7 +35,7 @@ from ....util.errors import RunError, place_of
 from ...experiment import Experiment
 from ...training.determinism import reproducible
 from ...training.divergence import require_finite
-from ...training.world import World
+from ...training.experiment_setup import ExperimentSetup
 from . import control
 from .assignment import Assignment
 from .budget_tokens import LeasedTokens
@@ -59,7 +59,7 @@ class Child:
         experiment = replace(experiment, device=device)
         set_current_device(experiment.device)
         self.experiment = experiment
-        self.world = World(self.experiment)
+        self.setup = ExperimentSetup(self.experiment)
         self.delays = DelayInjector(self.experiment)
         self.tokens = assignment.tokens or LeasedTokens(
             request=lambda count: self.send(control.RequestTokens(count=count)),
@@ -92,7 +92,7 @@ class Child:
         }
         self.host = Host(
             self.experiment.method,
-            self.world.hosts,
+            self.setup.hosts,
             assignment.host,
             listen=assignment.listen,
             secret=assignment.secret,
@@ -121,7 +121,7 @@ class Child:
         host = self.host
         host.connect({COORDINATOR: self.assignment.coordinator}, timeout=CONNECT_TIMEOUT)
         addresses = host.transport.addresses
-        self.send(control.Ready(addresses=tuple(addresses), layout=self.world.layout))
+        self.send(control.Ready(addresses=tuple(addresses), layout=self.setup.layout))
         message = self._await(control.Connect, control.Rejoin)
         if isinstance(message, control.Rejoin):
             message = self._rejoin(message)
@@ -133,9 +133,9 @@ class Child:
             while not self._commands.empty():
                 # Handle commands that arrived after `Start` but before this point.
                 self._dispatch(self._commands.get())
-        with contextlib.closing(self.world):
+        with contextlib.closing(self.setup):
             self._compute()
-        if host.monitor.failure is None:
+        if host.host_lock.failure is None:
             host.finish()
         self.send(
             control.Done(
@@ -182,7 +182,7 @@ class Child:
         assert self.elastic is not None
         host.locate(message.machines)
         self.elastic.connect(message.peers, message.timeout)
-        self._add(self.world.node(host.index, host, self.world.initial), None, joining=True)
+        self._add(self.setup.node(host.index, host, self.setup.initial), None, joining=True)
         self.send(control.SetupDone(sequence=message.sequence))
         return self._await(control.Start)
 
@@ -202,13 +202,13 @@ class Child:
         host = self.host
         host.reset(message.absent)
         host.locate(message.machines)
-        for rank, at in enumerate(self.world.hosts):
+        for rank, at in enumerate(self.setup.hosts):
             if at == host.index:
                 shared, replica = self.assignment.shared, self.assignment.replica
-                node = self.world.node(
+                node = self.setup.node(
                     rank,
                     host,
-                    self.world.initial,
+                    self.setup.initial,
                     shared=shared,
                     replica=None if replica is None else replica.vector,
                 )
@@ -222,7 +222,7 @@ class Child:
     # Gradients
 
     def _compute(self) -> None:
-        evaluator = self.world.serial_evaluator(self.host.buffer)
+        evaluator = self.setup.serial_evaluator(self.host.buffer)
         host, delays, inject = self.host, self.delays, self.experiment.inject
         while (served := host.serve_request()) is not None:
             task, request = served
@@ -232,7 +232,7 @@ class Child:
             began, rank = host.elapsed, task.node.rank
             injected = delays.injected(rank) if inject else None
             try:
-                job = self.world.job(rank, request)
+                job = self.setup.job(rank, request)
                 evaluator.answer(job)
                 if self.elastic is None:  # With `min_workers`, the worker checks this itself.
                     require_finite(job, rank, request.step, began / 1e9)
@@ -241,7 +241,7 @@ class Child:
                 return
             if inject or delays.slowdown != 1.0:
                 delays.pad(rank, host.elapsed - began, injected)
-            host.fulfil(task, request, self.world.gradient_of(job), job.loss, began, number)
+            host.fulfil(task, request, self.setup.gradient_of(job), job.loss, began, number)
 
     def _failed(self, error: BaseException) -> None:
         self.delays.end()
@@ -315,7 +315,7 @@ class Child:
     def _is_restarted(self, ranks: Sequence[int]) -> bool:
         """Return whether the loss of these nodes causes a restart from the last checkpoint."""
         needed = not self.experiment.method.survives_loss
-        return self.assignment.replaces and (needed or bool(set(ranks) & set(self.world.servers)))
+        return self.assignment.replaces and (needed or bool(set(ranks) & set(self.setup.servers)))
 
     def _slow(self, message: control.Slow) -> None:
         self.delays.slowdown = message.factor
@@ -332,7 +332,7 @@ class Child:
 
     def _on_tick(self) -> None:
         """Send a status report if one is due. Called every 20 ms."""
-        if not self._started or self.host.monitor.finished:
+        if not self._started or self.host.host_lock.finished:
             return
         now = time.monotonic()
         due = now - self._reported > 0.25

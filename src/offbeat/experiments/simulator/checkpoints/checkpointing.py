@@ -128,7 +128,7 @@ class Checkpointing:
     def _try_out(self, simulation: Simulation, history: History, signals: Deferral) -> bool:
         """Take a first checkpoint at once, so that an unsuitable method is reported early."""
         problem = foreign_loop(simulation)
-        if changed := simulation.world.behavior.changed:
+        if changed := simulation.setup.behavior.changed:
             problem = f"the model's forward pass changes its attribute {changed[0]}"
         if problem is None and not (self.is_optional and is_built_in(simulation.method)):
             problem = self._checkpoint(simulation, history, signals, is_trial=True)
@@ -181,7 +181,7 @@ class Checkpointing:
         try:
             checkpoint = Checkpoint(
                 experiment=to_config(simulation.experiment),
-                samples=simulation.computed * simulation.world.batch_size,
+                samples=simulation.computed * simulation.setup.batch_size,
                 seconds=simulation.clock.now / SECOND,
                 tickets=simulation.computed,
                 steps=simulation.steps,
@@ -260,7 +260,7 @@ def with_checkpoints(
 
 
 def _versions(simulation: Simulation) -> dict[str, str]:
-    return versions() | {"fused convolutions": "on" if simulation.world.fused_conv else "off"}
+    return versions() | {"fused convolutions": "on" if simulation.setup.fused_conv else "off"}
 
 
 def _cannot_save(simulation: Simulation, problem: str) -> str:

@@ -131,7 +131,7 @@ class Recorder:
         # With random compute times, the slowest of n workers takes about log n rounds.
         self._most_captures = 2 * len(scheduler.nodes).bit_length()
         self._reads: list[Any] | None = None
-        workers = len(simulation.world.workers)
+        workers = len(simulation.setup.workers)
         self._workers_idle = simulation.method.active_workers(workers) < workers
         """Whether a worker may wait indefinitely for its next round."""
         simulation.inputs = self
@@ -326,8 +326,8 @@ class Replay:
     def rebuild(self, rank: int, log: Log, version: int) -> Node:
         """Place a node and run its roles to the end of `log`, which has that format version."""
         simulation = self._simulation
-        scheduler, coordinator = simulation.scheduler, simulation.membership.coordinator
-        node = simulation._place(rank, simulation.world.initial)
+        scheduler, coordinator = simulation.scheduler, simulation.fault_schedule.coordinator
+        node = simulation._place(rank, simulation.setup.initial)
         restore(
             scheduler, read_state(log.state, simulation.method.messages, node.parameters.device)
         )

@@ -29,7 +29,7 @@ from ....tensors.parameters import SparseVector
 from ...training.evaluation import Evaluation
 from ..coordinator import Coordinator
 from ..delivery import Link, Post
-from ..membership import Membership
+from ..fault_schedule import FaultSchedule
 from ..modelled_collectives import Meetings
 from ..network import UnequalNetwork, UniformNetwork
 from ..simulation import Simulation
@@ -116,7 +116,7 @@ declare(VirtualClock, "now heap=_heap counter=_counter ties=_ties")
 declare(Trace, "kinds kind_numbers=_kind_numbers")
 declare(Evaluation, "checks_left=_checks_left batch_size=_batch_size")
 declare(
-    Membership,
+    FaultSchedule,
     "departed leaving slowed quota lives=_lives requests=_requests",
     callbacks="befall=_befall recover=_recover notice=_notice",
 )

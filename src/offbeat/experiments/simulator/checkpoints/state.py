@@ -72,7 +72,7 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         ],
         "gradients": simulation.gradients.save(),
         "generator": torch.get_rng_state(),
-        "notes": simulation.world.notes,
+        "notes": simulation.setup.notes,
         "evaluation": fields_of(simulation.evaluation),
     }
     steps = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
@@ -85,7 +85,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     Returns:
         The nodes whose replayed state differs from the state that they had when saved.
     """
-    device, version = simulation.world.initial.device, checkpoint.simulator_format
+    device, version = simulation.setup.initial.device, checkpoint.simulator_format
     scheduler, parts, replay = simulation.scheduler, simulation.parts(), Replay(simulation)
     for rank, log in loads(checkpoint.file(ROUNDS), version, device).items():
         replay.rebuild(rank, replace(log, state=checkpoint.node(rank)), version)
@@ -113,7 +113,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
             differing.append(node.rank)
     simulation.gradients.load(runtime["gradients"])
     set_fields(simulation.evaluation, runtime["evaluation"], version)
-    simulation.world.notes[:] = runtime["notes"]
+    simulation.setup.notes[:] = runtime["notes"]
     torch.set_rng_state(runtime["generator"])
     return differing
 

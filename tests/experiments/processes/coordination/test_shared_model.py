@@ -22,7 +22,7 @@ from offbeat.core.node import Node
 from offbeat.experiments.experiment import Budget
 from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.experiments.training.checkpoint import latest_checkpoint
-from offbeat.experiments.training.world import World
+from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import AllReduceSGD, LocalSGD, RingAllReduceSGD
 from offbeat.optim import LARS
 from offbeat.problems import Digits
@@ -42,7 +42,7 @@ __all__ = ["nothing_left_behind"]
 
 
 def test_large_models_of_replicated_methods_are_shared():
-    assert may_share(World(experiment()))
+    assert may_share(ExperimentSetup(experiment()))
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_large_models_of_replicated_methods_are_shared():
     ids=str,
 )
 def test_others_are_not(other):
-    assert not may_share(World(experiment(**other)))
+    assert not may_share(ExperimentSetup(experiment(**other)))
 
 
 def clipping(parameters):
@@ -73,7 +73,7 @@ def clipping(parameters):
 
 
 def test_an_optimizer_with_hooks_steps_the_whole():
-    assert not may_share(World(experiment(optimizer=clipping)))
+    assert not may_share(ExperimentSetup(experiment(optimizer=clipping)))
 
 
 # Optimizers of parts
@@ -168,13 +168,13 @@ def test_an_optimizer_of_a_part_leaves_the_rest_alone():
 @pytest.mark.parametrize(("optimizer", "workers"), [("fused", 3), ("AdamW", 2)])
 def test_a_run_equals_the_simulated_one_and_replays(optimizer: str, workers: int, tmp_path: Path):
     same = experiment(workers=workers, optimizer=optimizer, steps=6, threads=1)
-    assert may_share(World(same))
+    assert may_share(ExperimentSetup(same))
     run = run_processes(same, tmp_path)
     assert run.error is None
     assert torch.equal(run.vector, Simulation(same).run().vector)
     assert_replays(run, tmp_path)
     # Nobody sent a part of the mean, which the others would have applied.
-    d = World(same).layout.size
+    d = ExperimentSetup(same).layout.size
     sizes = run.trace.messages["bytes"]
     assert sizes.max() < 1.01 * 4 * d / workers
     assert (sizes < 100).mean() == 0.5
@@ -191,7 +191,7 @@ def halving(parameters):
 
 def test_a_hook_may_write_to_the_mean():
     same = experiment(workers=3, optimizer=halving, steps=6, threads=1)
-    assert not may_share(World(same))
+    assert not may_share(ExperimentSetup(same))
     run = run_processes(same)
     assert run.error is None
     assert torch.equal(run.vector, Simulation(same).run().vector)
@@ -226,7 +226,7 @@ def test_a_run_goes_on_from_a_checkpoint_and_alone(tmp_path: Path):
     # Whoever is lent none of the others' memory goes on from the same files.
     for all_reduce in ("ring", "whole-ring"):
         same = experiment(optimizer="AdamW", steps=40, all_reduce=all_reduce)
-        assert may_share(World(same)) == (all_reduce == "ring")
+        assert may_share(ExperimentSetup(same)) == (all_reduce == "ring")
         run = run_processes(same, tmp_path / all_reduce, resume=checkpoint)
         assert run.error is None
         if all_reduce == "ring":

@@ -13,7 +13,7 @@ from typing import Any
 from ...system.condition import FastCondition
 
 
-class Monitor:
+class HostLock:
     """A lock, its condition variable, and whether the process is running, finished or failed.
 
     Args:

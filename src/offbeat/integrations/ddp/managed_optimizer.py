@@ -29,7 +29,7 @@ from .restarts import will_restart
 from .routing import unrouted
 
 
-class Block:
+class ManagedOptimizer:
     """A `distribute` block for an optimizer and its DDP wrappers or FSDP2 modules.
 
     Creating it is a collective.

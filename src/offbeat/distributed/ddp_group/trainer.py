@@ -1,7 +1,7 @@
 """A worker whose ranks each hold the whole model, as under DDP.
 
 They average their gradients. The first rank, the leader, runs the method on that mean in a
-`MethodBlock`, and broadcasts the parameters whenever they may have changed. The worker is thus
+`MethodTrainer`, and broadcasts the parameters whenever they may have changed. The worker is thus
 the same as a single rank with a larger batch, whatever the method and the optimizer.
 """
 
@@ -24,16 +24,16 @@ from ...tensors.batch_norm import set_synchronizer
 from ...tensors.parameters import Layout
 from ...util.errors import Diverged, RunError, TrainingFinished
 from ...util.torch_private import FOUND_INF
-from ..block import Block, Phase
 from ..checkpointing import dcp
 from ..checkpointing.checkpoints import STATELESS_RANK
 from ..checkpointing.optimizer_state import OptimizerStates, load_states
 from ..checkpointing.portable import standard_state_dict
-from ..method_block import MethodBlock
+from ..method_trainer import MethodTrainer
 from ..model.buffers import SharedStatistics, restoring_buffers
 from ..model.trained_parameters import EMBEDDED, TrainedParameters, settings_of
 from ..monitoring.counters import WAITING
 from ..options import Options
+from ..rank_trainer import Phase, RankTrainer
 from ..startup import JobSettings
 from ..state_dict import Stateful, encodable, is_loader
 from ..step.nodes import applies_mean_gradient
@@ -42,10 +42,10 @@ from .averaging import WorkerAverager
 
 _ERRORS = (TrainingFinished, Diverged, RunError, ValueError)
 """Leader exceptions that followers also raise. Followers see any other one as a disconnect."""
-_OPEN: list[ReplicaBlock] = []
+_OPEN: list[DDPGroupTrainer] = []
 
 
-class ReplicaBlock(Block):
+class DDPGroupTrainer(RankTrainer):
     """The block of each rank of such a worker. Its methods run the leader's.
 
     Args:
@@ -63,13 +63,13 @@ class ReplicaBlock(Block):
         *,
         job: Rendezvous,
         worker: int,
-        open_block: Callable[[], MethodBlock],
+        open_trainer: Callable[[], MethodTrainer],
     ) -> None:
         super().__init__(TrainedParameters(module, optimizer), optimizer, proxy, options)
         self.rank, self.local_rank, self.size = worker, job.rank, 0
         self._job, self._steps, self._has_wrapper = job, 0, False
         self._require_same_settings()
-        self._block: MethodBlock | None = None
+        self._trainer: MethodTrainer | None = None
         self._objects: list[Stateful] = []
         self._restorations = 0
         self._shared_steps = 0
@@ -78,7 +78,7 @@ class ReplicaBlock(Block):
         self._siblings = Siblings(job, worker, self.trained.device, options.timeout)
         _OPEN.append(self)
         try:
-            self._lead(lambda: setattr(self, "_block", open_block()))
+            self._lead(lambda: setattr(self, "_trainer", open_trainer()))
             self._begin()
         except BaseException:
             self._abort()
@@ -103,7 +103,7 @@ class ReplicaBlock(Block):
 
     def _begin(self) -> None:
         trained = self.trained
-        if self._block is None:
+        if self._trainer is None:
             self.optimizer.param_groups[0].pop(EMBEDDED, None)
             for parameter in trained.parameters:
                 self.optimizer.state.pop(parameter, None)
@@ -121,16 +121,16 @@ class ReplicaBlock(Block):
 
     def _on_wrapper(self, ranks: int, is_new: bool) -> None:
         self._has_wrapper = True
-        if is_new and self._block is not None:
-            self._block.guard.expects_write = True  # DDP's constructor broadcasts the parameters.
+        if is_new and self._trainer is not None:
+            self._trainer.guard.expects_write = True  # DDP's constructor broadcasts the parameters.
 
     # Following the leader
 
     @property
-    def _leader(self) -> MethodBlock:
-        if self._block is None:
+    def _leader(self) -> MethodTrainer:
+        if self._trainer is None:
             raise RunError("only the first rank of a worker runs the method; check local_rank")
-        return self._block
+        return self._trainer
 
     def _lead(
         self, action: Callable[[], Any], call: str | None = None, expected: Any = None
@@ -150,8 +150,13 @@ class ReplicaBlock(Block):
         except BaseException:
             self._abort()
             raise
-        if (block := self._block) is not None:
-            status = block.size, block.completed_steps, block.consensus_ranks, block.phase.name
+        if (trainer := self._trainer) is not None:
+            status = (
+                trainer.size,
+                trainer.completed_steps,
+                trainer.consensus_ranks,
+                trainer.phase.name,
+            )
         kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(failure, kind)), None)
         outcome: Any = result, status, kind, str(failure)
         steps, leads = self._shared_steps + (call == "step()"), self.local_rank == 0
@@ -169,7 +174,7 @@ class ReplicaBlock(Block):
         return result
 
     def _call(
-        self, name: str, action: Callable[[MethodBlock], Any], timeout: float | None = None
+        self, name: str, action: Callable[[MethodTrainer], Any], timeout: float | None = None
     ) -> Any:
         """Wait until all ranks have made the call `name`, then run `action` as `_lead` does."""
         with self._together():
@@ -216,8 +221,8 @@ class ReplicaBlock(Block):
     @completed_steps.setter
     def completed_steps(self, steps: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         self._steps = steps
-        if self._block is not None:
-            self._block.completed_steps = steps
+        if self._trainer is not None:
+            self._trainer.completed_steps = steps
 
     @property
     def host(self) -> Host:  # pyright: ignore[reportIncompatibleVariableOverride]
@@ -283,26 +288,26 @@ class ReplicaBlock(Block):
         # Averaged gradients are non-finite on all ranks or on none.
         is_averaged, self.averager.is_averaged = self.averager.is_averaged, False
         if self._discarded.is_due() and is_averaged:
-            self._call("zero_grad()", lambda block: block.discard_gradients())
+            self._call("zero_grad()", lambda trainer: trainer.discard_gradients())
             self._share_parameters()
-        elif self._block is not None:
-            self._block.discard_gradients(may_step=False)
+        elif self._trainer is not None:
+            self._trainer.discard_gradients(may_step=False)
 
     def require_joinable(self) -> None:
         if not self.has_ended:
             self._lead(lambda: self._leader.require_joinable())
 
     def join(self) -> None:
-        self._call("join()", lambda block: block.join())
+        self._call("join()", lambda trainer: trainer.join())
         self._share_nested()
 
     # Changing the set of trained parameters
 
     def require_restartable(self, change: str) -> None:
-        self._call("add_param_group()", lambda block: block.require_restartable(change))
+        self._call("add_param_group()", lambda trainer: trainer.require_restartable(change))
 
-    def restarted(self) -> ReplicaBlock:
-        self._call("a restart", lambda block: setattr(self, "_block", block.restarted()))
+    def restarted(self) -> DDPGroupTrainer:
+        self._call("a restart", lambda trainer: setattr(self, "_trainer", trainer.restarted()))
         self.cleanup.close()
         self.trained = TrainedParameters(
             self.trained.module, self.optimizer, kept=self.trained.parameters
@@ -314,16 +319,16 @@ class ReplicaBlock(Block):
 
     def live_state(self) -> Mapping[Tensor, Any]:
         if not dcp.is_calling():
-            return {} if self._block is None else self._block.live_state()
+            return {} if self._trainer is None else self._trainer.live_state()
         parameters = self.trained.parameters
-        states = self._call("DCP", lambda block: [*map(block.live_state().get, parameters)])
+        states = self._call("DCP", lambda trainer: [*map(trainer.live_state().get, parameters)])
         return dict(zip(parameters, states, strict=True))
 
     def state_dict(self, *, exact: bool | None) -> dict[str, Any]:
         if dcp.is_calling():  # DCP needs the same state dict on all ranks.
-            return self._call("DCP", lambda block: block.state_dict(exact=exact))
-        if self._block is not None:
-            return self._block.state_dict(exact=exact)
+            return self._call("DCP", lambda trainer: trainer.state_dict(exact=exact))
+        if self._trainer is not None:
+            return self._trainer.state_dict(exact=exact)
         return standard_state_dict(self.optimizer) | {STATELESS_RANK: True}
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
@@ -335,13 +340,13 @@ class ReplicaBlock(Block):
 
     def _share_objects(self, objects: Sequence[Stateful]) -> None:
         states = self._lead(lambda: encode([each.state_dict() for each in objects], encodable))
-        if self._block is None:
+        if self._trainer is None:
             for each, state in zip(objects, decode(states, device="cpu"), strict=True):
                 each.load_state_dict(state)
         self._share_settings()
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        self._call("load_state_dict()", lambda block: block.load_state_dict(state_dict))
+        self._call("load_state_dict()", lambda trainer: trainer.load_state_dict(state_dict))
         self._share_parameters()
         self._share_settings()
 
@@ -350,10 +355,10 @@ class ReplicaBlock(Block):
     @contextlib.contextmanager
     def consensus(self) -> Generator[nn.Module]:
         module, parameters = self.trained.module, self.trained.parameters
-        self._call("consensus()", lambda block: block.join())
+        self._call("consensus()", lambda trainer: trainer.join())
         self._share_nested()
         with contextlib.ExitStack() as stack:
-            if self._block is None:  # Ranks exit at different times, so each keeps a copy.
+            if self._trainer is None:  # Ranks exit at different times, so each keeps a copy.
                 stack.enter_context(restoring_buffers(module))
                 for parameter in parameters:
                     stack.callback(parameter.data.copy_, parameter.data.clone())
@@ -374,7 +379,7 @@ class ReplicaBlock(Block):
     def _share_consensus(self) -> None:
         self._share_model()
         within = SharedStatistics(self._job, str(next(self._numbers)))
-        across = None if self._block is None else self._block.statistics
+        across = None if self._trainer is None else self._trainer.statistics
 
         @contextlib.contextmanager
         def synchronize(statistics: Sequence[Tensor]) -> Generator[None]:
@@ -388,7 +393,7 @@ class ReplicaBlock(Block):
     def end(self, *, succeeded: bool) -> None:
         try:
             if succeeded and not self.has_ended:
-                self._call("close()", lambda block: block.end(succeeded=True), math.inf)
+                self._call("close()", lambda trainer: trainer.end(succeeded=True), math.inf)
                 self._share_consensus()
                 self._share_optimizer()
                 self._siblings.close(succeeded=True)
@@ -403,7 +408,7 @@ class ReplicaBlock(Block):
         named, state = self.trained.named, self.optimizer.state
         parts = OptimizerStates({name: state[p] for name, p in named if p in state}).split([])
         while (part := self._lead(lambda: next(parts, None))) is not None:
-            if self._block is None:
+            if self._trainer is None:
                 load_states(self.optimizer, named, part)
 
     def _abort(self) -> None:
@@ -413,5 +418,5 @@ class ReplicaBlock(Block):
             _OPEN.remove(self)
             self.cleanup.close()
             self._siblings.close(succeeded=False)
-            if self._block is not None:
-                self._block.end(succeeded=False)
+            if self._trainer is not None:
+                self._trainer.end(succeeded=False)

@@ -24,7 +24,7 @@ class Progress:
     settings: Tensor  # uint8: encoded
 
 
-class Join:
+class OperationCounts:
     """Counts the steps and gradient reductions of a synchronous method, and who has joined.
 
     Args:
@@ -109,5 +109,5 @@ class Join:
         self._channel.host.router.send_control(rank, progress)
 
 
-def _total(counts: Join | Joined | Progress) -> int:
+def _total(counts: OperationCounts | Joined | Progress) -> int:
     return counts.steps + counts.reductions

@@ -22,7 +22,7 @@ from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.training.world import World
+from ...experiments.training.experiment_setup import ExperimentSetup
 from ...textio import yaml12
 from ...textio.text import DataError, read_lines
 from ...transport.wire.addresses import address_towards
@@ -49,7 +49,10 @@ def launch_hosts(
 ) -> Generator[RendezvousSettings]:
     """Start this command on every machine in the host file, with this process as coordinator."""
     hosts = read_machines(Path(parsed.nodes))
-    needed, offered = World(experiment).host_count(), sum(machine.slots for machine in hosts)
+    needed, offered = (
+        ExperimentSetup(experiment).host_count(),
+        sum(machine.slots for machine in hosts),
+    )
     if offered < needed:
         raise UsageError(
             f"the run needs {needed} processes but the machines in {parsed.nodes} have {offered} "

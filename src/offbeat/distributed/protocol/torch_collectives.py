@@ -51,7 +51,7 @@ def default_backend(job: Rendezvous, device: torch.device, *, allowed: bool) -> 
     return name if name and is_uniform and len(found) == job.size else None
 
 
-class Native(Backends):
+class TorchCollectives(Backends):
     """The backends of one rank, and its operations in progress. Creating it is a collective."""
 
     def __init__(self, channel: Channel, job: Rendezvous, name: str, device: torch.device) -> None:

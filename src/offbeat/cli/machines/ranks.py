@@ -6,8 +6,8 @@ import secrets
 
 from ...experiments.experiment import Experiment
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.processes.launch.agent import AgentSettings
-from ...experiments.training.world import process_count
+from ...experiments.processes.spawning.agent import AgentSettings
+from ...experiments.training.experiment_setup import process_count
 from ...runtime.rendezvous import torchrun
 from ...runtime.rendezvous.access import Access
 from ...util.errors import RunError

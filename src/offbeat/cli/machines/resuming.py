@@ -20,7 +20,7 @@ from ...experiments.training.checkpoint import (
     latest_checkpoint,
 )
 from ...experiments.training.divergence import divergence
-from ...experiments.training.world import Progress
+from ...experiments.training.experiment_setup import Progress
 from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.rendezvous import torchrun
 from ..directories import is_empty

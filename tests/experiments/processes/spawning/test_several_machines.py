@@ -27,8 +27,8 @@ import torch
 import yaml
 
 from offbeat.cli import main
-from offbeat.cli.launch import nodes_file
-from offbeat.cli.launch.resuming import marked, restart_directory
+from offbeat.cli.machines import nodes_file
+from offbeat.cli.machines.resuming import marked, restart_directory
 from offbeat.cluster import Constant, Fault
 from offbeat.core.trace import Trace
 from offbeat.experiments.config import build, experiment_parser, parse

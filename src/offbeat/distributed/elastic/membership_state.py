@@ -22,7 +22,7 @@ class Entry(NamedTuple):
     cursor: int
     """The number of entries that the process had read."""
     events: list[list[Any]]
-    """Each is the name of a `Job._on_*` method followed by its arguments."""
+    """Each is the name of a `MembershipState._on_*` method followed by its arguments."""
     shard: int = 0
 
 
@@ -66,7 +66,7 @@ Effect = Removal | Delivery
 
 
 @dataclass
-class Job:
+class MembershipState:
     """Every process applies the same entries to its own copy, so no rank is special."""
 
     size: int

@@ -30,7 +30,7 @@ from .full_batch import FullBatchEvaluator, chunk_size
 from .gradient_backends import (
     Evaluator,
     EvaluatorName,
-    Job,
+    PendingGradient,
     SerialEvaluator,
     choose_evaluator,
     has_sparse_gradients,
@@ -46,7 +46,7 @@ UNEQUAL_SHARDS = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
 
 
-class World:
+class ExperimentSetup:
     """Model, data and nodes of one experiment.
 
     Args:
@@ -336,13 +336,13 @@ class World:
         self.notes += [note] if note else []
         return size
 
-    def job(self, rank: int, request: GradientRequest) -> Job:
+    def job(self, rank: int, request: GradientRequest) -> PendingGradient:
         indices, step = request.batch, request.step
         if indices is None:
             indices = self.batches[rank].array(step)
             if self._has_batch_norm and len(indices) == 1 < self.batch_size:
                 indices = indices.repeat(2)  # Batch norm rejects a single sample.
-        job = Job(request.snapshot, indices, self._seed(rank, step))
+        job = PendingGradient(request.snapshot, indices, self._seed(rank, step))
         if not (self._is_indexed or self.experiment.full_batch):
             loader = self._loader
             if loader.processes and request.batch is None:
@@ -351,7 +351,7 @@ class World:
             job.batch = loader.read(job.indices, job.seed)
         return job
 
-    def gradient_of(self, job: Job) -> Values:
+    def gradient_of(self, job: PendingGradient) -> Values:
         """Return a finished job's gradient as the method receives it."""
         assert job.vector is not None
         experiment = self.experiment
@@ -429,7 +429,7 @@ def _hosts(experiment: Experiment) -> list[int]:
 def process_count(experiment: Experiment) -> int:
     """Return how many processes a run needs, after the checks that use no accelerator memory."""
     if torch.device(experiment.device).type == "cpu":
-        World(experiment)
+        ExperimentSetup(experiment)
     else:
         experiment.problem.data()
     return max(_hosts(experiment)) + 1

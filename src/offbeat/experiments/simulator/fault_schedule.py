@@ -41,7 +41,7 @@ class Carrier(Protocol):
     def cancelled(self, task: Task, request: GradientRequest) -> None: ...
 
 
-class Membership:
+class FaultSchedule:
     """Carries out a cluster's faults.
 
     A node that comes back begins a new life: with the present model, from a round that nobody has

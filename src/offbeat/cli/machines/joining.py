@@ -16,11 +16,11 @@ from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
-from ...experiments.processes.launch.agent import Agent, AgentSettings
-from ...experiments.processes.launch.control_channel import ControlChannel
+from ...experiments.processes.spawning.agent import Agent, AgentSettings
+from ...experiments.processes.spawning.control_channel import ControlChannel
 from ...experiments.processes.worker.control import Offer, RunEnded
 from ...experiments.runs import Run
-from ...experiments.training.world import Progress, process_count
+from ...experiments.training.experiment_setup import Progress, process_count
 from ...runtime.host.router import COORDINATOR
 from ...runtime.rendezvous.endpoints import tcp_address
 from ...system.interrupts import exit_on_sigterm

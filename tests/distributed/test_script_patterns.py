@@ -288,8 +288,8 @@ def save_when_another_has_left(out: Path) -> None:
     with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
         train(model, optimizer)
         if rank == 0:
-            optimizer._block.channel.wait(
-                lambda: optimizer._block.channel.has_left(1) or None, "rank 1 to leave"
+            optimizer._trainer.channel.wait(
+                lambda: optimizer._trainer.channel.has_left(1) or None, "rank 1 to leave"
             )
             with pytest.raises(RunError, match="requires all ranks, but rank 1 has exited"):
                 optimizer.state_dict(exact=True)
@@ -305,21 +305,21 @@ def leave_long_before_the_other(out: Path) -> None:
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
-        channel = optimizer._block.channel
+        channel = optimizer._trainer.channel
         train(model, optimizer)
         if rank == 0:
             channel.wait(lambda: channel.has_left(1) or None, "rank 1 to leave")
             time.sleep(1)
             train(model, optimizer)
         else:
-            leave = optimizer._block.local.departures.leave_loop
+            leave = optimizer._trainer.rank_host.departures.leave_loop
 
             def leave_with_little_patience() -> None:
                 channel.timeout = 0.1
                 leave()
                 channel.timeout = 60
 
-            optimizer._block.local.departures.leave_loop = leave_with_little_patience
+            optimizer._trainer.rank_host.departures.leave_loop = leave_with_little_patience
 
 
 def test_who_is_through_waits_for_the_others_however_long_they_take(tmp_path: Path):
@@ -331,7 +331,7 @@ def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
-        channel = optimizer._block.channel
+        channel = optimizer._trainer.channel
         train(model, optimizer)
         if rank == 0:
             channel.timeout = 3
@@ -382,13 +382,13 @@ def test_who_has_given_up_a_save_is_not_awaited_though_the_one_it_missed_has_spo
         monkeypatch.context() as as_if,
     ):
         sent = Sent(torch.zeros(0, 3, dtype=torch.int64))
-        as_if.setattr(optimizer._block.channel, "size", 3)
-        as_if.setattr(optimizer._block.channel, "unread", {1: [sent], 2: [Paused()]})
-        as_if.setattr(optimizer._block.channel, "send_to_others", lambda message: None)
+        as_if.setattr(optimizer._trainer.channel, "size", 3)
+        as_if.setattr(optimizer._trainer.channel, "unread", {1: [sent], 2: [Paused()]})
+        as_if.setattr(optimizer._trainer.channel, "send_to_others", lambda message: None)
         with pytest.raises(
             RankGone, match=r"state_dict\(\) requires all ranks, but rank 2 reports a missing rank"
         ):
-            optimizer._block.channel.exchange(sent, "state_dict()")
+            optimizer._trainer.channel.exchange(sent, "state_dict()")
 
 
 def fail(*_: object, **__: object) -> None:

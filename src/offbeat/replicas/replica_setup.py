@@ -13,18 +13,18 @@ from ..core.method import Holder
 from ..core.node import Node
 from ..experiments.experiment import Experiment
 from ..experiments.metrics import Metrics
-from ..experiments.training.world import World
+from ..experiments.training.experiment_setup import ExperimentSetup
 from .evaluation import ReplicaEvaluation
 from .model import StackedModel
 from .optimizers import optimizer_factory
 from .stack import Stack
 
 
-class ReplicaWorld(World):
+class ReplicaSetup(ExperimentSetup):
     """Shares the data of `single`, but has stacked parameters, shards and optimizers."""
 
     def __init__(
-        self, single: World, experiments: Sequence[Experiment], running: Sequence[int]
+        self, single: ExperimentSetup, experiments: Sequence[Experiment], running: Sequence[int]
     ) -> None:
         vars(self).update(vars(single))
         count = len(experiments)
@@ -58,7 +58,7 @@ class ReplicaWorld(World):
     def measure_replicas(
         self, replicas: list[int], nodes: Sequence[Holder], progress: dict[str, float]
     ) -> list[tuple[Metrics, Tensor]]:
-        """Return each given replica's metrics and model (d,), like `World.measure`."""
+        """Return each given replica's metrics and model (d,), like `ExperimentSetup.measure`."""
         models = self.stack.rows(self.experiment.method.model(nodes))[replicas]
         distances = self._consensus(nodes)[replicas].tolist()
         progress = progress | {"epoch": progress["samples"] / self.epoch_size}

@@ -19,17 +19,17 @@ from ....encoding import encode
 from ....runtime.engine.node_state import NodeState, OptimizerState, read_state
 from ....tensors.flat_optimizer import steps_alike_in_parts
 from ....tensors.parameters import COPIED, trained_parameters
-from ...training.world import World
+from ...training.experiment_setup import ExperimentSetup
 
 
-def may_share(world: World) -> bool:
+def may_share(setup: ExperimentSetup) -> bool:
     """Return whether the workers of a single-machine run can share one copy of the parameters.
 
     Small models are not shared: they are sent whole, and a full step is as fast as waiting for
     shards.
     """
-    experiment = world.experiment
-    workers, initial = experiment.cluster.workers, world.initial
+    experiment = setup.experiment
+    workers, initial = experiment.cluster.workers, setup.initial
     return (
         experiment.method.replicated
         and not experiment.method.survives_loss
@@ -40,11 +40,13 @@ def may_share(world: World) -> bool:
         and algorithm_for(experiment.cluster.all_reduce, on_one_machine=True) is SHARED
         and not is_whole(workers, initial.nbytes)
         and initial.nbytes > COPIED
-        and steps_alike_in_parts(_optimizer(world), experiment.threads)
+        and steps_alike_in_parts(_optimizer(setup), experiment.threads)
     )
 
 
-def with_full_optimizer_states(states: Mapping[int, bytes], world: World) -> dict[int, bytes]:
+def with_full_optimizer_states(
+    states: Mapping[int, bytes], setup: ExperimentSetup
+) -> dict[int, bytes]:
     """Return the captured worker states, each with the optimizer state of all shards.
 
     Raises:
@@ -54,7 +56,7 @@ def with_full_optimizer_states(states: Mapping[int, bytes], world: World) -> dic
     present = [state.optimizer for state in known if state.optimizer is not None]
     if len(present) < len(known):
         return dict(states)  # No step has been taken yet.
-    groups = _optimizer(world).param_groups
+    groups = _optimizer(setup).param_groups
     shapes = [parameter.shape for group in groups for parameter in group["params"]]
     merged = tuple(
         _merge_shards([optimizer.buffers[index] for optimizer in present], shape)
@@ -63,8 +65,8 @@ def with_full_optimizer_states(states: Mapping[int, bytes], world: World) -> dic
     return {state.rank: encode(_with_buffers(state, merged)) for state in known}
 
 
-def _optimizer(world: World) -> torch.optim.Optimizer:
-    return world.make_optimizer(trained_parameters(world.module))
+def _optimizer(setup: ExperimentSetup) -> torch.optim.Optimizer:
+    return setup.make_optimizer(trained_parameters(setup.module))
 
 
 def _merge_shards(

@@ -17,7 +17,7 @@ from .dtensors import local
 from .inner_optimizer import nested
 from .trained_parameters import TrainedParameters
 
-_OPEN: dict[Guard, set[Tensor]] = {}
+_OPEN: dict[WriteGuard, set[Tensor]] = {}
 """The parameters that each open block trains."""
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
@@ -27,7 +27,7 @@ def is_distributed(parameter: Tensor) -> bool:
     return any(parameter in parameters for parameters in list(_OPEN.values()))
 
 
-class Guard:
+class WriteGuard:
     """Watches the user's module and optimizer. Enter it around offbeat's own optimizer calls.
 
     Args:

@@ -1,4 +1,4 @@
-"""`MethodBlock`, which runs the method on one rank, and the `Membership` interface that it uses."""
+"""`MethodTrainer`, which runs the method on one rank, and the `Membership` that it uses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from ..tensors.batch_norm import set_synchronizer
 from ..tensors.parameters import COPIED
 from ..util.errors import Diverged, RunError
 from ..util.notices import say
-from .block import REFUSALS, Block, Phase
 from .checkpointing import Checkpoints, dcp
 from .checkpointing.optimizer_state import (
     OptimizerStates,
@@ -29,15 +28,16 @@ from .checkpointing.optimizer_state import (
 from .checkpointing.remains import Remains, require_finite
 from .consensus import consensus_model
 from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
-from .model.guard import Guard
 from .model.inner_optimizer import require_copyable
 from .model.trained_parameters import TrainedParameters
+from .model.write_guard import WriteGuard
 from .monitoring.counters import WAITING
 from .options import Options
 from .protocol.absences import TAKEN_OVER, UNUSED, LossReporter
 from .protocol.channel import RankGone, RankLeft
-from .protocol.join import Join
+from .protocol.operation_counts import OperationCounts
 from .protocol.rank_host import RankHost
+from .rank_trainer import REFUSALS, Phase, RankTrainer
 from .sharing.loop import LOOPS
 from .sharing.speeds import Speeds
 from .startup import JobSettings, require_possible
@@ -63,7 +63,7 @@ def unsupported(what: str, advice: str) -> NoReturn:
 class Membership(ABC):
     """Decides which ranks take part in a block, and how they start and finish together."""
 
-    block: MethodBlock
+    trainer: MethodTrainer
     """Set by the block before it calls any method."""
     is_elastic = False
     """Whether ranks may fail and join. Such a job drops non-finite values instead of raising."""
@@ -104,24 +104,24 @@ class Membership(ABC):
 
     def skips_step(self, *, overflow: bool) -> bool:
         """Return whether to skip a step, given whether this rank's GradScaler found an overflow."""
-        return self.block.gradients.are_skipped(overflow=overflow)
+        return self.trainer.gradients.are_skipped(overflow=overflow)
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
-        self.block.stepper.step(loss, is_averaged=is_averaged, has_data=has_data)
+        self.trainer.stepper.step(loss, is_averaged=is_averaged, has_data=has_data)
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
         return False
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        self.block.local.wait_for_device(True)
-        self.block.checkpoints.load(state_dict)
-        self.block.completed_steps = saved_steps(state_dict)
+        self.trainer.rank_host.wait_for_device(True)
+        self.trainer.checkpoints.load(state_dict)
+        self.trainer.completed_steps = saved_steps(state_dict)
 
     def release(self) -> None:
         """Drop all references to the user's objects."""
 
 
-class MethodBlock(Block):
+class MethodTrainer(RankTrainer):
     """Runs the method on this rank's worker and servers.
 
     Args:
@@ -138,14 +138,14 @@ class MethodBlock(Block):
         proxy: Optimizer,
         options: Options,
         membership: Membership,
-        previous: MethodBlock | None = None,
+        previous: MethodTrainer | None = None,
     ) -> None:
         method, kept = options.method, () if previous is None else previous.trained.parameters
         trained = TrainedParameters(module, optimizer, method, kept)
         super().__init__(trained, optimizer, proxy, options)
         if options.copy_reason is not None:
             require_copyable(optimizer, options.copy_reason)
-        self.membership, membership.block = membership, self
+        self.membership, membership.trainer = membership, self
         self.job = job = (
             membership.rendezvous() if previous is None else previous._next_job(trained)
         )
@@ -165,9 +165,9 @@ class MethodBlock(Block):
         self._remains: Remains | None = None
         self.log: GradientLog | None = None
         self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)
-        self.local = membership.connect()
-        self.host, self.channel = self.local.host, self.local.channel
-        self.guard = Guard(trained, optimizer, options.copy_reason)
+        self.rank_host = membership.connect()
+        self.host, self.channel = self.rank_host.host, self.rank_host.channel
+        self.guard = WriteGuard(trained, optimizer, options.copy_reason)
         try:
             if self.record is not None:
                 from .step.gradient_log import GradientLog  # It imports the code for replay.
@@ -196,7 +196,7 @@ class MethodBlock(Block):
 
     def _assemble(self) -> None:
         options, method, trained = self.options, self.options.method, self.trained
-        local, channel, is_own = self.local, self.channel, options.copy_reason is None
+        rank_host, channel, is_own = self.rank_host, self.channel, options.copy_reason is None
         self._node_factory = NodeFactory(
             trained,
             self.optimizer,
@@ -205,13 +205,13 @@ class MethodBlock(Block):
             options.seed,
             is_recorded=self.log is not None,
             guard=self.guard if is_own else None,
-            native=local.native,
+            native=rank_host.native,
             offloads_outer=options.offload_outer,
         )
-        self.settings = Hyperparameters(self.optimizer, local, self.log)
+        self.settings = Hyperparameters(self.optimizer, rank_host, self.log)
         self.gradients = UserGradients(self._proxy, trained, channel, self.log, options)
         self.checkpoints = Checkpoints(
-            local=local,
+            rank_host=rank_host,
             trained=trained,
             optimizer=self.optimizer,
             guard=self.guard,
@@ -224,17 +224,17 @@ class MethodBlock(Block):
         )
         self.cleanup.callback(self.checkpoints.close)
         with self.host.lock:
-            counts = Join(channel, self.settings.encoded)
+            counts = OperationCounts(channel, self.settings.encoded)
             self._speeds = Speeds(channel)
         is_quiet = self.membership.is_elastic or trained.shard or not method.survives_loss
         self.losses = None if is_quiet else LossReporter(channel)
         self._may_advise = method.can_share_batches and self.size > 1 and not trained.shard
-        self.stepper = Stepper(local, trained, self.gradients, self.guard, counts)
+        self.stepper = Stepper(rank_host, trained, self.gradients, self.guard, counts)
         averager = self.membership.averager_type(
             trained,
             channel,
             counts,
-            local.native,
+            rank_host.native,
             applies=applies_mean_gradient(method) and method.synchronous and self.size > 1,
             communicating=self._stepping,
         )
@@ -357,14 +357,14 @@ class MethodBlock(Block):
                 "again with another record directory"
             )
 
-    def restarted(self) -> MethodBlock:
+    def restarted(self) -> MethodTrainer:
         module, user, options = self.trained.module, self.optimizer, self.options
         self.require_restartable(self.trained.addition() or "")
         TrainedParameters(module, user, options.method)  # Validate before this block is closed.
         try:
             self.membership.finish()
             self._abort()
-            return MethodBlock(module, user, self._proxy, options, self.membership, self)
+            return MethodTrainer(module, user, self._proxy, options, self.membership, self)
         finally:
             self.end(succeeded=False)
 
@@ -382,7 +382,7 @@ class MethodBlock(Block):
             self.require_training("state_dict()")
         if self._remains is not None:
             return self._remains.state_dict()
-        self.local.wait_for_device(True)
+        self.rank_host.wait_for_device(True)
         self._check.read()
         if self._began_finite:
             require_finite(self.trained.parameters, self.rank, self.completed_steps)
@@ -471,7 +471,7 @@ class MethodBlock(Block):
 
     @contextlib.contextmanager
     def collective(self) -> Generator[None]:
-        self.local.wait_for_device(True)
+        self.rank_host.wait_for_device(True)
         with WAITING, self.ending_on_error(), self.checkpoints.collective():
             yield
 
@@ -493,7 +493,7 @@ class MethodBlock(Block):
     def _abort(self) -> None:
         if self._is_released:  # By a signal handler, during the call that now fails.
             return
-        self.local.wait_for_device(False)  # A collective may block the stream forever.
+        self.rank_host.wait_for_device(False)  # A collective may block the stream forever.
         try:
             if not self._has_restored:
                 # Use only local state, since other ranks are unreachable. A failed GPU may raise.
@@ -514,8 +514,8 @@ class MethodBlock(Block):
                 self.host.abort()
                 if self._has_started and self.phase is Phase.STOPPED and self._remains is None:
                     self._remains = self.checkpoints.remains(self.completed_steps)
-                if self.local.native is not None:
-                    self.local.native.close(succeeded=self.phase is Phase.FINISHED)
+                if self.rank_host.native is not None:
+                    self.rank_host.native.close(succeeded=self.phase is Phase.FINISHED)
                 if self.log is not None:
                     self.log.close()
 

@@ -42,12 +42,12 @@ REFUSALS = {
 }
 
 
-class Block(ABC):
+class RankTrainer(ABC):
     """One rank's training of a fixed set of parameters, from connecting to the final consensus.
 
-    `MethodBlock` runs the method. If a worker has several replicas, each of its ranks has a
-    `ReplicaBlock`, and the first one wraps a `MethodBlock`. Methods without a docstring implement
-    the `DistributedOptimizer` method of the same name.
+    `MethodTrainer` runs the method. If a worker has several replicas, each of its ranks has a
+    `DDPGroupTrainer`, and the first one wraps a `MethodTrainer`. Methods without a docstring
+    implement the `DistributedOptimizer` method of the same name.
 
     Args:
         optimizer: The user's optimizer.
@@ -138,7 +138,7 @@ class Block(ABC):
         """Raise ValueError if the job does not support this change to the trained parameters."""
 
     @abstractmethod
-    def restarted(self) -> Block:
+    def restarted(self) -> RankTrainer:
         """Finish this block and return one that also trains new parameters. All ranks call this."""
 
     @abstractmethod

@@ -26,7 +26,7 @@ from ...encoding import EncodingError
 from ...util.errors import CaptureError, RunError
 from .channel import POLL_INTERVAL, Channel
 from .quiescence import Quiescence
-from .rounds import Checkpointer
+from .rounds import RoundRewinder
 
 GRACE = 10.0
 """Seconds to wait for a rank of an asynchronous method to call `state_dict()` at a later step."""
@@ -63,7 +63,7 @@ class Part:
     nodes: dict[int, bytes]
 
 
-class Saves:
+class SnapshotVote:
     """Takes exact snapshots together with the other ranks.
 
     The training thread enters this object, as a context manager, for every step.
@@ -76,7 +76,7 @@ class Saves:
         self,
         channel: Channel,
         quiescence: Quiescence,
-        checkpointer: Checkpointer,
+        checkpointer: RoundRewinder,
         await_step: Callable[[], None],
     ) -> None:
         self._channel, self._host, self._await_step = channel, channel.host, await_step
