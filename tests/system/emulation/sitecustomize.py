@@ -67,8 +67,8 @@ multiprocessing.set_start_method("spawn")
 for method in ("fork", "forkserver"):
     del multiprocessing.context._concrete_contexts[method]
 # Importing the real runtime fails, and the C extensions are not built.
-for package in ("host", "rendezvous", "loop", "run"):
-    sys.modules[f"offbeat.runtime.{package}"] = None
+for package in ("runtime.host", "runtime.rendezvous", "distributed", "experiments.processes"):
+    sys.modules[f"offbeat.{package}"] = None
 sys.modules["offbeat.transport"] = sys.modules["offbeat.tensors._vectors"] = None
 warnings.filterwarnings("ignore", category=EncodingWarning)
 warnings.filterwarnings("error", category=EncodingWarning, module="offbeat")
