@@ -20,7 +20,7 @@ from ..util.notices import say
 from ..util.patches import wrap
 
 End = Callable[[bool], None]
-"""Ends a block, given whether the program has succeeded."""
+"""A function that ends a block. Its argument is whether the program has succeeded."""
 _TERMINATING = [
     number
     for number in signal.Signals
@@ -30,7 +30,7 @@ _TERMINATING = [
 
 @dataclass(frozen=True)
 class _Handler:
-    """Stands in for the script's handler of a signal that may announce a preemption."""
+    """Wraps the script's handler of a termination signal, to see whether it exits the program."""
 
     handle: Callable[..., Any]
     is_exiting: ClassVar[bool] = False
@@ -48,7 +48,7 @@ class _Handler:
 
 
 def is_preempted() -> bool:
-    """Return whether a signal handler is ending the program, which must then wait for no rank."""
+    """Return whether a signal handler is ending the program, so that it must not wait for peers."""
     return _Handler.is_exiting
 
 
@@ -71,7 +71,11 @@ def _set_handlers_again() -> None:
 
 
 class _OpenBlocks:
-    """The blocks of one process that no `with` statement manages."""
+    """The open blocks of one process that no `with` statement manages.
+
+    A block waits for the other ranks only if the program has succeeded. Exit handlers cannot see
+    the exit status, so this class watches the functions through which a program reports failure.
+    """
 
     def __init__(self) -> None:
         self._ends: dict[End, threading.Thread] = {}

@@ -60,14 +60,14 @@ class CollectiveCall:
 
 Observer = Callable[[CollectiveCall], None]
 _observers: dict[object, tuple[int | None, Observer]] = {}
-"""The thread and the callback of each open block."""
+"""The thread and the callback of each active `observe_collectives` context."""
 
 
 @contextmanager
 def observe_collectives(observer: Observer, *, any_thread: bool = False) -> Generator[None]:
     """Call `observer` before each call that this thread issues, except for offbeat's own.
 
-    If `observer` raises, the call is not issued. Blocks may nest and may end in any order.
+    If `observer` raises, the call is not issued. Contexts may nest and may end in any order.
     With `any_thread`, the calls of other threads are reported too, in those threads.
     """
     require(ALL_REDUCE, BARRIER)

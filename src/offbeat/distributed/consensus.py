@@ -67,7 +67,7 @@ def _is_elementwise(method: Method) -> bool:
 
 
 def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
-    """Return what each local node adds to the model and its offset, avoiding copies."""
+    """Return the offset and the values of each local node's part of the model, avoiding copies."""
     host, scheduler = channel.host, channel.host.scheduler
     method, shards = scheduler.method, scheduler.nodes[channel.rank].shards
     found: list[tuple[int, Snapshot]] = []

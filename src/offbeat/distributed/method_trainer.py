@@ -64,11 +64,11 @@ class Membership(ABC):
     """Decides which ranks take part in a block, and how they start and finish together."""
 
     trainer: MethodTrainer
-    """Set by the block before it calls any method."""
+    """The trainer, which sets this attribute before it calls any method."""
     is_elastic = False
     """Whether ranks may fail and join. Such a job drops non-finite values instead of raising."""
     is_joiner = False
-    """Whether this rank has joined a running job, and got its state from a peer."""
+    """Whether this rank has joined a running job, and received its state from a peer."""
     averager_type: type[GradientAverager] = GradientAverager
     all_ranks: Rendezvous | None = None
     """The rendezvous of all ranks of all workers, or None if `rendezvous` has not created one."""
@@ -125,7 +125,7 @@ class MethodTrainer(RankTrainer):
     """Runs the method on this rank's worker and servers.
 
     Args:
-        previous: The finished block that this one continues with more parameters.
+        previous: The finished trainer that this one continues with more parameters.
     """
 
     statistics: SharedStatistics | None = None
@@ -360,7 +360,7 @@ class MethodTrainer(RankTrainer):
     def restarted(self) -> MethodTrainer:
         module, user, options = self.trained.module, self.optimizer, self.options
         self.require_restartable(self.trained.addition() or "")
-        TrainedParameters(module, user, options.method)  # Validate before this block is closed.
+        TrainedParameters(module, user, options.method)  # Validate before this trainer is closed.
         try:
             self.membership.finish()
             self._abort()
@@ -491,7 +491,7 @@ class MethodTrainer(RankTrainer):
             raise
 
     def _abort(self) -> None:
-        if self._is_released:  # By a signal handler, during the call that now fails.
+        if self._is_released:  # A signal handler has ended the block during the failing call.
             return
         self.rank_host.wait_for_device(False)  # A collective may block the stream forever.
         try:
@@ -522,7 +522,7 @@ class MethodTrainer(RankTrainer):
     def _release(self) -> None:
         """Drop all references to the user's objects and to large tensors.
 
-        The parts of a block refer to each other, so they are freed only by the garbage collector,
+        The parts of a trainer refer to each other, so they are freed only by the garbage collector,
         which may not run until several more models have been trained.
         """
         self._is_released = True

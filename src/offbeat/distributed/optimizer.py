@@ -210,7 +210,7 @@ class DistributedOptimizer(Optimizer):
     _observed_step = Optimizer.profile_hook_step(_step)
 
     def _current(self, what: str) -> RankTrainer:
-        """Return the open block, after restarting it if the optimizer has new parameters."""
+        """Return the trainer, after restarting it if the optimizer has new parameters."""
         self._trainer.require_training(what)
         if self._trainer.trained.addition() is not None:
             require_outside_loop("step() with new parameters")
@@ -520,7 +520,7 @@ def _open_trainer(
     """Connect to the other ranks and start the method. This is a collective.
 
     Returns:
-        The block, and the `Rendezvous` of all ranks, which is None in an elastic job.
+        The trainer, and the `Rendezvous` of all ranks, which is None in an elastic job.
     """
     require_types(module, optimizer)
     arguments, has_minimum = (module, optimizer, proxy), min_workers_of(options.method) is not None

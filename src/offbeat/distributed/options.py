@@ -1,4 +1,4 @@
-"""The options of a `distribute` call, and how they determine who takes the steps."""
+"""The options of a `distribute` call, their validation and the choices that follow from them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """See `distribute`."""
+    """The validated arguments of `distribute`, which documents them."""
 
     method: Method
     scaler: GradScaler | None
@@ -109,7 +109,7 @@ class Options:
         if method.family == ServerMethod.family:
             return f"the parameter server method {name}"
         if any(part.background and not is_built_in_type(type(part)) for part in parts(method)):
-            return f"{name}, a method with background coroutines,"  # Those can step at any time.
+            return f"{name}, a method with background coroutines,"  # They may step at any time.
         return None
 
     @property

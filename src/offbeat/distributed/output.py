@@ -1,4 +1,4 @@
-"""What a job records, and the values that it reads from the script's own output."""
+"""The settings for recording a job, and the metrics that are parsed from the script's output."""
 
 from __future__ import annotations
 

@@ -139,7 +139,7 @@ class RankTrainer(ABC):
 
     @abstractmethod
     def restarted(self) -> RankTrainer:
-        """Finish this block and return one that also trains new parameters. All ranks call this."""
+        """Finish, and return a trainer that includes the new parameters. All ranks call this."""
 
     @abstractmethod
     def live_state(self) -> Mapping[Tensor, Any]:

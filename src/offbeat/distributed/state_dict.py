@@ -29,7 +29,7 @@ LOAD_LATEST = (
     "load the latest checkpoint on every rank, from a shared disk or a copy on each machine"
 )
 Origins = Mapping[int, tuple[object, int]]
-"""For each rank, who saved the state that it has loaded, if known, and after how many steps."""
+"""For each rank, the saver of the state that it has loaded (None if unknown) and its step count."""
 
 
 @message
@@ -194,7 +194,7 @@ def is_loader(stateful: Stateful) -> bool:
 
 
 def encodable(value: Any) -> Any:
-    """The `replace` argument of `encode` for the state dict of a user's object."""
+    """Convert a value in a user's state dict to a type that `encode` supports."""
     if isinstance(value, torch.nn.Parameter):
         return value.detach()
     return dict[Any, Any](cast(Any, value)) if isinstance(value, Mapping) else value

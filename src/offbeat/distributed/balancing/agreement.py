@@ -1,4 +1,4 @@
-"""What the ranks post to each other, and the plan that they derive from it."""
+"""The messages that ranks post to the store, and the batch sizes that they derive from them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from .sizes import MAX_STEPS, CannotBalance, Plan, Timing, divide, revised
 TIMEOUT = 60.0
 """Seconds after which a rank takes its own batches instead of waiting for another's post."""
 WATCHED_EXCHANGES = 4
-"""The exchanges before fixed speeds apply. Their steps show whether the script can be balanced."""
+"""Fixed speeds apply after this many exchanges, which show whether the script can be balanced."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +32,8 @@ class Post:
         block: The number of batches until the next exchange.
         drawn: The number of batches that the rank's loader has requested so far.
         batches: For each batch number, the batch's size and the indices that the rank gives away.
-        leaves: Set if the rank has left the epoch: to the problem, or else to an empty string.
+        leaves: None while the rank takes part in the epoch. Afterwards, the reason why it cannot
+            balance batches, or an empty string if it has simply finished.
     """
 
     plan: Plan = field(default_factory=Plan)
@@ -56,7 +57,7 @@ class Agreement:
         self.job, self.settings, self.least = job, settings, least
         self.plan, self.sizes = Plan(), list[int]()
         self.problem: str | None = None
-        """Why batches stay equal from now on."""
+        """The reason why balancing was turned off, or None while it is on."""
         self.seconds = deque[float](maxlen=MAX_STEPS)
         """This rank's time for its latest batches under the current plan."""
         self.stale_keys: list[str] = []
@@ -68,7 +69,7 @@ class Agreement:
 
     @property
     def is_open(self) -> bool:
-        """A loader's worker processes inherit this object, but must not use its store."""
+        """Whether the store may be used. False after `close`, and in a loader's forked workers."""
         return self._process == os.getpid()
 
     def say_once(self, text: str) -> None:
@@ -116,13 +117,13 @@ class Agreement:
         return posts
 
     def differs(self, name: str, text: str) -> bool:
-        """Return whether any rank passes another text. Call this before a collective."""
+        """Return whether `text` differs between ranks. All ranks call this before a collective."""
         with waiting():
             values = Exchange(self.job, name, text.encode()).result(TIMEOUT)
         return len({*values} - {ABSENT}) > 1
 
     def _decide(self, posts: Sequence[Post]) -> Plan:
-        """Start from rank 0's plan. A rank whose epoch ended early may have missed a change."""
+        """Return the next plan. It builds on rank 0's, since a rank may have missed a change."""
         plan, batch_size = posts[0].plan, posts[0].batch_size
         if len(sizes := {post.batch_size for post in posts}) > 1:
             raise CannotBalance(f"the ranks' loaders have the batch sizes {sorted(sizes)} already")

@@ -30,13 +30,16 @@ from .epoch import Epoch, Split
 from .settings import Balance, averages_every_gradient
 
 UNFED_STEPS = 10
-"""The number of backward passes without a loader after which the user is told so."""
+"""Balancing is turned off after this many backward passes without a batch from a loader."""
 RECENT_STEPS = 5
-"""An error within this many steps of new sizes may be due to them."""
+"""If the script fails within this many steps of a change of sizes, the change is reported."""
 
 
 class Balancer:
-    """Balances the batches of one rank until `close`. Creating it is no collective.
+    """Balances the batches of one rank until `close`. The constructor does not communicate.
+
+    It patches `DataLoader.__iter__` to route sample indices through an `Epoch`, and
+    `torch.autograd.backward` to weight each gradient by its batch size and to time the step.
 
     Args:
         worker_size: The number of consecutive ranks that form a worker.
@@ -57,11 +60,11 @@ class Balancer:
         self._iterated = weakref.WeakSet[DataLoader[Any]]()
         self._current: Epoch | None = None
         self._drawn_from: dict[Epoch, None] = {}
-        """The epochs that were drawn from since the last backward pass, the latest last."""
+        """The epochs that have yielded a batch since the last backward pass, in order of use."""
         self._has_forward = False
         self._unfed = self._double_fed = 0
         self._changed, self._recent = Split(0), 0
-        """The first batch with the latest sizes, and for how many more draws they count as new."""
+        """The first split with the current sizes, and for how many more draws they are new."""
         self._timed: Split | None = None
         self._clock: BusyClock[Split | None] | None = None
         self.cleanup = cleanup = contextlib.ExitStack()
@@ -199,7 +202,7 @@ class Balancer:
         self._measure(split)
 
     def _weight(self, split: Split | None) -> float:
-        """Return the factor with which the ranks' mean gradient is that of all their samples."""
+        """Return the weight that turns the mean over ranks into the gradient of all samples."""
         if split is None or split.sizes is None:
             self.share = 1.0
             return 1.0
@@ -234,7 +237,7 @@ class Balancer:
         self.agreement.decline(problem)
 
     def leave(self) -> None:
-        """Call this before waiting for ranks that still train, in case an iterator is open."""
+        """Leave the current epoch, if any. Call this before waiting for ranks that still train."""
         if self._current is not None:
             self._current.leave()
 

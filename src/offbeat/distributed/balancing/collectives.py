@@ -17,7 +17,7 @@ _ALLOW_ANY_SIZE = (
     "torch.distributed.algorithms.",
 )
 STREAK = 3
-"""The number of consecutive steps that make something a habit of the script."""
+"""A pattern must occur in this many consecutive steps before it turns balancing off."""
 
 
 class Phase(enum.Enum):
@@ -28,16 +28,17 @@ class Phase(enum.Enum):
 
 
 class CollectiveWatch:
-    """Judges calls by the phase of the step. The owner sets `phase` and `batch_size`."""
+    """Detects collectives that need equal batches. The `Balancer` sets `phase` and `batch_size`."""
 
     def __init__(self, job: Agreement) -> None:
         self._job, self.phase = job, Phase.OTHER
         self.batch_size: int | None = None
-        """That of the latest training step, while its epoch lasts."""
+        """The batch size of the latest training step, or None outside a training epoch."""
         self._checked = set[tuple[str, torch.Size]]()
         self._counted = self._streak = 0
 
     def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
+        """Return why this call prevents unequal batches, or None if it is harmless."""
         self._counted += call.group is dist.group.WORLD
         if self.phase is Phase.BACKWARD:  # These are DDP's, or mirror those of the forward pass.
             return None
@@ -53,13 +54,17 @@ class CollectiveWatch:
         if "gather" in call.method and own.dim():
             return problem if self._follows_batch(call, own.shape) else None
         is_count = call.method == "allreduce" and own.numel() == 1 and not own.is_floating_point()
-        # A loss that is divided by a count over all ranks is a sum, and is so from the first step.
+        # A loss that is divided by an all-reduced count is a sum. Such a script reduces the count
+        # from its first step, so this check ends once batches are divided.
         if is_count and self.phase is not Phase.OTHER and not (is_summed or self._job.has_divided):
             return f"{problem} (if the loss is divided by it, {self._job.settings.declare_sum})"
         return None
 
     def _follows_batch(self, call: CollectiveCall, shape: torch.Size) -> bool:
-        """Guess while batches are equal. Later, the ranks can compare their shapes."""
+        """Return whether a gathered shape depends on the batch size.
+
+        While batches are equal, this is a guess. Once they differ, the ranks compare their shapes.
+        """
         if not (self._job.has_divided and call.group.size() == self._job.job.size):
             return bool(self.batch_size and shape.numel() > 1 and shape[0] % self.batch_size == 0)
         if (call.location, shape) in self._checked:
@@ -71,6 +76,6 @@ class CollectiveWatch:
         self._counted = world_collectives()
 
     def has_hidden_collectives(self) -> bool:
-        """Call this once per step, to find collectives that bypass Python."""
+        """Return whether recent steps had collectives that bypass Python. Call it once per step."""
         self._streak = self._streak + 1 if world_collectives() > self._counted else 0
         return self._streak >= STREAK

@@ -22,7 +22,7 @@ class Cursor:
         self._position, self._lag = -1, None
 
     def on_draw(self, *, has_ended: bool) -> None:
-        """Note a call of `next`. The one that ends the epoch counts too."""
+        """Count a call of `next`, including the one that raises `StopIteration`."""
         self._draws += not self.has_ended
         self.has_ended |= has_ended
         self._is_threaded |= threading.current_thread() is not threading.main_thread()
@@ -38,7 +38,7 @@ class Cursor:
         return self.has_ended and self._position < self._draws - 2
 
     def on_backward(self) -> int | None:
-        """Return the number of the batch, or None if the epoch's batches are used up."""
+        """Count a backward pass. Return the number of its batch, or None if all are used up."""
         position, drawn = self._position + 1, self._draws - self._seen_draws
         if drawn and not self._seen_draws:
             self.first_draws = 0 if self._is_threaded else drawn

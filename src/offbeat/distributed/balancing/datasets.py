@@ -21,7 +21,10 @@ _KNOWN = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
 
 
 def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
-    """Load a few samples where the loader would: some datasets work only in worker processes."""
+    """Return the fingerprint of a loader's dataset.
+
+    Samples are loaded in a worker process if the loader has any, since some datasets need that.
+    """
     if loader not in _KNOWN:
         workers = min(loader.num_workers, 1)
         probe = DataLoader(
@@ -41,7 +44,7 @@ def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
 
 
 def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
-    """Processors round differently, so equal samples need not have equal bits."""
+    """Return whether fingerprints match, with a tolerance because processors round differently."""
     return all(
         math.isnan(a + b) or math.isclose(a, b, rel_tol=1e-4)
         for other in fingerprints[1:]
@@ -51,11 +54,13 @@ def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
 
 
 class _Probe(Dataset[Fingerprint]):
+    """A dataset whose only item is the fingerprint of another dataset."""
+
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
 
     def __getattr__(self, name: str) -> Any:
-        """A `worker_init_fn` may set up the dataset."""
+        """Forward to the wrapped dataset, which a `worker_init_fn` may need to set up."""
         return getattr(vars(self).get("_dataset"), name)
 
     def __getitem__(self, _: int) -> Fingerprint:
@@ -67,7 +72,7 @@ class _Probe(Dataset[Fingerprint]):
         return found
 
     def _load(self, index: int) -> list[float]:
-        """Seed random augmentations alike on all ranks, and restore the script's generators."""
+        """Summarize one sample. Random augmentations get the same seed on all ranks."""
         python, numpy, generator = random.getstate(), np.random.get_state(), torch.get_rng_state()
         random.seed(0)
         np.random.seed(0)
@@ -83,7 +88,7 @@ class _Probe(Dataset[Fingerprint]):
 
 
 def _length(dataset: Any) -> list[float]:
-    """Return a checksum, because close numbers count as equal."""
+    """Return a checksum of the length, since `are_alike` would accept two close lengths."""
     return [*_numbers(str(len(dataset) if hasattr(dataset, "__len__") else 0))]
 
 

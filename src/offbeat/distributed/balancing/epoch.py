@@ -22,7 +22,7 @@ from .loaders import batch_size_of, has_state, problem_of
 from .sizes import Timing
 
 FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 16, 1, 16
-"""The job's first blocks are short, so that sizes settle early."""
+"""The first `FIRST_BLOCKS` blocks have `FIRST_BLOCK` steps, so that batch sizes settle early."""
 _REMEMBERED = 4096
 
 
@@ -31,8 +31,9 @@ class Split:
     """How one step's samples are divided.
 
     Args:
+        own: This rank's batch size.
         sizes: The batch size of each rank, or None if each has its own batch.
-        speeds: Those of the plan that gave these sizes.
+        speeds: The speeds from which `sizes` were computed.
     """
 
     own: int
@@ -49,7 +50,7 @@ class Epoch(Iterator[list[Any]]):
     """
 
     loader: DataLoader[Any]
-    """Set while the script holds the loader's iterator."""
+    """The loader. This attribute exists only while the script holds the loader's iterator."""
 
     def __init__(self, batches: Iterator[Any], job: Agreement) -> None:
         self._batches, self._job = batches, job
@@ -94,7 +95,7 @@ class Epoch(Iterator[list[Any]]):
         return self._ahead[number - self._drawn]
 
     def join(self) -> None:
-        """Call this in the first backward pass, which all ranks take at the same step."""
+        """Start exchanging. Call this in the first backward pass, which all ranks take together."""
         with self._lock:
             job, self.has_joined = self._job, True
             self._name = str(job.next_epoch())
@@ -124,11 +125,12 @@ class Epoch(Iterator[list[Any]]):
                 self._job.stale_keys += [*self._keys, last.key]
 
     def _block(self) -> int:
-        """A loop that draws many batches at once must not wait for a post in their midst."""
+        """Return the next block's length. It covers all batches that the loop draws at once."""
         is_early = self._job.plan.exchanges < FIRST_BLOCKS
         return max(FIRST_BLOCK if is_early else BLOCK, self.cursor.first_draws)
 
     def _post(self, start: int, count: int) -> None:
+        """Post this rank's timing, and its surplus indices for `count` batches from `start`."""
         job, plan = self._job, self._job.plan
         if job.problem is not None:
             self.leave()
@@ -156,6 +158,7 @@ class Epoch(Iterator[list[Any]]):
         self._keys, self._posts = [self._pending.key], self._posts + 1
 
     def _exchange(self) -> None:
+        """At the end of a block, collect the pending posts and post for the next block."""
         job = self._job
         if self._pending is None:  # The sampler cannot be read ahead.
             self._post(self._drawn, 1)
@@ -174,6 +177,7 @@ class Epoch(Iterator[list[Any]]):
             self._post(self._boundary + self._depth, self._block())
 
     def _divide(self, posts: Sequence[Post]) -> None:
+        """Pool each batch's surplus indices, and hand them to the faster ranks in rank order."""
         rank, speeds = self._job.job.rank, posts[0].plan.speeds
         for number, (length, _) in posts[rank].batches.items():
             entries = [post.batches.get(number, (0, [])) for post in posts]

@@ -1,7 +1,7 @@
 """An all-gather through the job's store that runs in the background and cannot hang.
 
-Each rank has a key, whose first value is final. A rank that tires of waiting fills the missing keys
-with a marker, so all ranks read the same values, whenever they arrive.
+Each rank has a key, whose first value is final. A rank that times out fills the missing keys with
+`ABSENT`, so all ranks read the same values, no matter when they arrive.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Exchange:
         return self._values
 
     def cancel(self) -> None:
-        """Only post. Other ranks may still need the value."""
+        """Stop collecting. This rank's value is still posted, since other ranks may need it."""
         self._is_cancelled = True
         self._is_due.set()
 

@@ -39,7 +39,7 @@ def has_indices(loader: DataLoader[Any]) -> bool:
 
 
 def problem_of(loader: DataLoader[Any], least: int, settings: Balance) -> str | None:
-    """Return why this loader's batches cannot be divided, if so."""
+    """Return why this loader's batches cannot be divided, or None if they can."""
     if isinstance(loader.dataset, IterableDataset):
         return f"{type(loader.dataset).__name__} is an iterable dataset, which has no indices"
     if loader.batch_sampler is None:
@@ -56,7 +56,7 @@ def problem_of(loader: DataLoader[Any], least: int, settings: Balance) -> str | 
 
 
 class EpochSampler:
-    """A batch sampler that passes each of another one's iterators through `begin`."""
+    """Wraps a batch sampler, and passes each of its iterators through `begin`."""
 
     def __init__(self, sampler: Any, begin: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
         self._sampler, self._begin = sampler, begin
@@ -71,7 +71,9 @@ class EpochSampler:
 def iterate(
     original: Callable[..., Any], loader: DataLoader[Any], sampler: EpochSampler, is_new: bool
 ) -> Any:
-    """Return the loader's iterator with another batch sampler, which a loader does not let us set.
+    """Return an iterator over a copy of the loader that uses `sampler` as its batch sampler.
+
+    The copy is needed because a `DataLoader` does not allow its batch sampler to be replaced.
 
     Args:
         is_new: Whether persistent workers, if the loader has any, were started without `sampler`.
@@ -84,7 +86,7 @@ def iterate(
 
 
 class WatchedIterator(Iterator[Any]):
-    """Reports each draw, with whether the epoch has ended, and when the script drops it."""
+    """Wraps a loader's iterator. It calls `on_draw` after each `next`, and `on_drop` when freed."""
 
     def __init__(
         self, iterator: Any, on_draw: Callable[[bool], None], on_drop: Callable[[], None]

@@ -29,7 +29,7 @@ class Balance:
             raise ValueError(f"{self.name('loss')} is {self.loss!r}; it must be 'mean' or 'sum'")
 
     def name(self, setting: str = "") -> str:
-        """Return what the user calls a setting, or by default the feature itself."""
+        """Return the flag or argument name of a setting, or by default of the feature itself."""
         if self.is_launched:
             return f"--balance-{setting.replace('_', '-') or 'batches'}"
         return f"balance({setting}=)" if setting else "optimizer.balance()"

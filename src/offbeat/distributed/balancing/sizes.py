@@ -11,9 +11,9 @@ from dataclasses import dataclass, replace
 from ...util.apportion import apportion
 
 MIN_STEPS, MAX_STEPS = 4, 32
-"""The numbers of recent steps from which a rank's speed is estimated."""
+"""The minimum and maximum number of recent steps from which a rank's speed is estimated."""
 MIN_SECONDS = 0.002
-"""The least saving per step that justifies other sizes."""
+"""The minimum saving per step that justifies a change of batch sizes."""
 SAME = 1.1
 """Speeds or times count as equal within this factor."""
 
@@ -29,21 +29,22 @@ class Timing:
 
     @classmethod
     def of(cls, seconds: Collection[float]) -> Timing | None:
-        """The median ignores random stalls, validation and compilation."""
+        """Summarize step times, if there are enough. The median ignores stalls and validation."""
         if (count := len(seconds)) < MIN_STEPS:
             return None
+        # Sorted values this far from the middle bound the median with about 80% confidence.
         ordered, outside = sorted(seconds), int(count / 2 - 0.65 * math.sqrt(count))
         return cls(ordered[outside], ordered[count // 2], ordered[-1 - outside], count)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """What the ranks have agreed on.
+    """The division of batches that all ranks have agreed on.
 
     Args:
         speeds: The proportions in which batches are divided, or None to keep them equal.
-        equal_seconds: The slowest rank's time with equal batches, until other sizes have surely
-            changed it.
+        equal_seconds: The slowest rank's step time with equal batches. It is reset to None once
+            measurements show that the new sizes have changed that time.
         reads_ahead: False if the sampler of any rank must not be read before a batch is due.
         exchanges: The number of complete exchanges so far.
     """
@@ -55,12 +56,12 @@ class Plan:
 
 
 class CannotBalance(Exception):
-    """The message completes "batches stay equal, because ..."."""
+    """Balancing must be turned off. The message completes "keeps equal batches, because ..."."""
 
 
 @functools.lru_cache(16)
 def divide(batch_size: int, speeds: tuple[float, ...], least: int, most: int | None) -> list[int]:
-    """Return each rank's size, for a step in which each would have had `batch_size` samples."""
+    """Return each rank's batch size, proportional to its speed, with a mean of `batch_size`."""
     if not least < batch_size < (most or math.inf):
         return [batch_size] * len(speeds)
     return apportion(batch_size * len(speeds), speeds, least, most or math.inf)
@@ -69,7 +70,7 @@ def divide(batch_size: int, speeds: tuple[float, ...], least: int, most: int | N
 def revised(
     plan: Plan, timings: Sequence[Timing], batch_size: int, least: int, most: int | None
 ) -> Plan:
-    """Return the plan with new speeds, if those surely save enough time.
+    """Return the plan, with new speeds if even a pessimistic estimate saves enough time.
 
     Raises:
         CannotBalance: If the slowest rank is as slow as it was with equal batches.

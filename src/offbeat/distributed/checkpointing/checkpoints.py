@@ -80,7 +80,7 @@ class Checkpoints:
     restart: Callable[[], None]
     """Starts replaced nodes and loads the worker's parameters into the module."""
     ending_on_error: Callable[..., AbstractContextManager[None]]
-    """Ends training on this rank if its block raises `RunError`."""
+    """Returns a context that ends training on this rank if its body raises `RunError`."""
 
     def __post_init__(self) -> None:
         self._channel, self._host = self.rank_host.channel, self.rank_host.host
@@ -168,7 +168,7 @@ class Checkpoints:
         return embed(result, saved, self.trained.named)
 
     def remains(self, steps: int) -> Remains:
-        """Return what a state dict needs once the optimizer has its state back."""
+        """Capture the method state that `state_dict()` needs after training has stopped."""
         saved = self._header(steps) | {"outer": {}}
         with suppress(RuntimeError):  # The device may have failed, or be out of memory.
             saved["outer"] = self._outer_state()
@@ -302,7 +302,10 @@ class Checkpoints:
         )
 
     def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
-        """With `keeps_weights`, the module's parameters take precedence over the saved ones."""
+        """Resume exactly if every rank has its part of a snapshot, and else from rank 0's state.
+
+        With `keeps_weights`, the module's parameters take precedence over the saved ones.
+        """
         checkpointer, paused = self.rank_host.checkpointer, self.rank_host.quiescence.paused
         restored = self._restored(state_dict, exact=not keeps_weights)
         with self.collective():
@@ -323,7 +326,7 @@ class Checkpoints:
                     self._load_portable(self._broadcast(state_dict, keeps_weights=keeps_weights))
 
     def _restore_settings(self, changed: list[Mapping[str, Any]]) -> None:
-        """Apply what a scheduler changed between the last step and the save."""
+        """Apply the hyperparameters that a scheduler changed between the last step and the save."""
         if (own := self._worker.own) is not None:
             own.commit(with_settings=True)
             for group, values in zip(self.optimizer.param_groups, changed, strict=True):
@@ -388,7 +391,7 @@ class Checkpoints:
         return portable
 
     def _load_portable(self, portable: Portable) -> None:
-        """Start the method again from the same state on all ranks."""
+        """Restart the method from the same state on all ranks."""
         checkpointer = self.rank_host.checkpointer
         with self.rank_host.quiescence.paused(_LOAD):
             self._load_optimizer(portable)

@@ -26,7 +26,7 @@ from ..startup import JobSettings
 from ..step.nodes import applies_mean_gradient
 
 _ATTRIBUTE = "_offbeat_continuation"
-"""Stored on the user's optimizer, which omits it from copies and state dicts."""
+"""The optimizer attribute that holds a `Continuation`. Copies and state dicts omit it."""
 
 
 @dataclass(kw_only=True)

@@ -134,7 +134,9 @@ def receive_checkpoint(channel: Channel, source: int, what: str) -> Any:
 
 
 def gather_states(channel: Channel) -> OptimizerStates:
-    """Collect the optimizer state of this rank's worker and all servers. A collective with servers.
+    """Collect the optimizer state of this rank's worker and of all servers.
+
+    This is a collective if the method has servers.
 
     Raises:
         RunError: If a rank that the method needs has failed or timed out.

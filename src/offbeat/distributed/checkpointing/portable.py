@@ -43,7 +43,7 @@ class Portable:
     parameters: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     outer: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     custom: dict[str, Any] = field(default_factory=dict[str, Any])
-    """In place of `states` and `groups`, the state dict of an optimizer with its own format."""
+    """The state dict of an optimizer with its own format. It replaces `states` and `groups`."""
 
     def read_standard(self, saved: Mapping[str, Any], optimizer: Optimizer, named: Named) -> None:
         """Read `state` and `param_groups`, matching parameters by position as torch does."""

@@ -27,7 +27,7 @@ def require_finite(parameters: list[nn.Parameter], rank: int, steps: int) -> Non
 
 
 def report_missing(ranks: list[int]) -> None:
-    """Say that the optimizer state of the servers on these ranks is not in a state dict."""
+    """Warn that a state dict lacks the optimizer state of the servers on these ranks."""
     if ranks:
         say(
             f"this checkpoint lacks the optimizer state on {named('rank', ranks)}, which cannot "

@@ -39,6 +39,7 @@ class WorkerAverager(BackwardAverager):
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         self._has_begun, self._deferred = False, None
         buffers, siblings = self.shared_buffers(), self._siblings
+        # The ranks check that their buffers match, as part of a collective that they need anyway.
         sums = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
 
         def total(numbers: list[int]) -> list[int]:

@@ -46,12 +46,12 @@ _OPEN: list[DDPGroupTrainer] = []
 
 
 class DDPGroupTrainer(RankTrainer):
-    """The block of each rank of such a worker. Its methods run the leader's.
+    """The trainer on each rank of such a worker. It forwards calls to the leader's `MethodTrainer`.
 
     Args:
         job: The ranks of this worker.
         worker: The index of this worker.
-        open_block: Creates the leader's block.
+        open_trainer: Creates the leader's `MethodTrainer`.
     """
 
     def __init__(
@@ -207,12 +207,12 @@ class DDPGroupTrainer(RankTrainer):
             group.update({k: v for k, v in values.items() if not isinstance(group.get(k), Tensor)})
 
     def _share_nested(self) -> None:
-        """Broadcast the parameters of all open blocks, since a leader without data steps in all."""
+        """Broadcast the parameters of all open trainers, since `join` may have stepped them all."""
         for other in _OPEN:
             if other.phase is Phase.TRAINING:
                 other._share_parameters()
 
-    # The attributes of a block
+    # The attributes of a `RankTrainer`
 
     @property
     def completed_steps(self) -> int:

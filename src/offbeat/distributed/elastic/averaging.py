@@ -47,7 +47,7 @@ class ElasticAverager(GradientAverager):
         return missing_tensors(tensors)
 
     def _contribution(self, gradient: Tensor) -> Tensor:
-        """Drop a non-finite gradient. It has not been applied, so the worker's state is intact."""
+        """Return the gradient, marked as missing if it is non-finite. It has not been applied."""
         if self.is_scaled or all_finite([gradient]):
             self._drops = 0
             return gradient

@@ -39,6 +39,8 @@ class Unsendable:
 
 @dataclass(kw_only=True)
 class LoopState:
+    """The part of the handover that is sent together with the worker's state."""
+
     source: int
     epoch: int
     steps: int
@@ -77,7 +79,7 @@ class Handover:
         self._received: dict[str, Any] | None = None
         """A peer's state dicts by name, until this rank's next step."""
         self._groups: list[dict[str, Any]] = []
-        """The hyperparameters that arrived with those state dicts."""
+        """The hyperparameters that arrived with `_received`."""
         self._awaiting_settings: list[int] = []
         self._awaiting_objects: list[int] = []
         self._epoch = self._steps = 0
@@ -131,7 +133,7 @@ class Handover:
         return encode_apart(state, inline, encodable)
 
     def publish_objects(self) -> None:
-        """Send the other objects to the ranks that have just got their state from this one."""
+        """Send the registered objects, except loaders, to the ranks that have just joined."""
         if not self._awaiting_objects:
             return
         states = {name: _state_of(stateful) for name, stateful in self._objects.items()}
@@ -191,14 +193,14 @@ class Handover:
         return states
 
     def load_objects(self) -> bool:
-        """At the start of a step, load what was received for registered objects, if anything."""
+        """Load the received states into the registered objects. Return whether there were any."""
         received, self._received = self._received or {}, None
         for name in received.keys() & self._objects.keys():
             self._load(name, self._objects[name], received[name])
         return bool(received)
 
     def repair_objects(self) -> None:
-        """Load what was received only into objects with non-finite tensors, and drop the rest.
+        """Load the received states only into objects with non-finite tensors, and drop the rest.
 
         This is for a peer's state that is older than this rank's, which would rewind a scheduler.
         """

@@ -1,4 +1,6 @@
-"""A totally ordered log in a c10d store.
+"""A totally ordered log in a c10d store, from which every rank derives the job's membership.
+
+The log uses these keys:
 
 entry/N      written once with `claim`, so a writer that dies leaves no gap
 floor        the first entry that has not been deleted

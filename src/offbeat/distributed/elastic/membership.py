@@ -46,7 +46,7 @@ class ElasticMembership(Membership):
 
     is_elastic, averager_type = True, ElasticAverager
     _finished_blocks: ClassVar[dict[str, int]] = {}
-    """Block counts by store address. A failed block is not counted, so that a retry rejoins it."""
+    """The number of finished blocks by store address. A retry of a failed block thus rejoins it."""
     _open: ClassVar[threading.Lock] = threading.Lock()
 
     # Starting
@@ -81,7 +81,7 @@ class ElasticMembership(Membership):
         require_cancellable(method, trainer.job_settings.all_reduce)
         self._has_stepped = self._can_save = False
         self._is_copy = False
-        """Whether this rank has taken no step since it got a peer's state."""
+        """Whether this rank has taken no step since it received a peer's state."""
         self._skips = 0
         """The number of steps by which the peer's state is ahead of the training loop."""
         self._received: Tensor | None = None

@@ -18,11 +18,11 @@ class Entry(NamedTuple):
 
     rank: int
     token: str
-    """Identifies the process that wrote it, together with `shard`."""
+    """Together with `shard`, identifies the process that wrote the entry."""
     cursor: int
     """The number of entries that the process had read."""
     events: list[list[Any]]
-    """Each is the name of a `MembershipState._on_*` method followed by its arguments."""
+    """Each event is the name of a `MembershipState._on_*` method followed by its arguments."""
     shard: int = 0
 
 
@@ -67,7 +67,10 @@ Effect = Removal | Delivery
 
 @dataclass
 class MembershipState:
-    """Every process applies the same entries to its own copy, so no rank is special."""
+    """The processes, quorum and barrier of a job.
+
+    Every process applies the same entries to its own copy, so no rank is special.
+    """
 
     size: int
     min_workers: int
@@ -203,6 +206,7 @@ class MembershipState:
                 self.effects.append(Delivery(process, verdict, process.shards.recipient(verdict)))
 
     def _check_progress(self) -> None:
+        """Release a complete barrier, or end training if no member is left."""
         if self.quorum is None or self.is_finished:
             return
         if self.arrived:

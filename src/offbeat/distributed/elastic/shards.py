@@ -20,7 +20,7 @@ class Endpoint(NamedTuple):
 
 @dataclass
 class Shards:
-    """What each of a worker's `count` processes has told the job, by shard index."""
+    """The events that each of a worker's `count` processes has logged, by shard index."""
 
     count: int
     endpoints: dict[int, Endpoint] = field(default_factory=dict[int, Endpoint])

@@ -61,7 +61,7 @@ class Binding:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the training loop has the module: from `hold` until `absorb` or `reclaim`."""
+        """Whether the training loop is using the module, from `hold` to `absorb` or `reclaim`."""
         return self._loaded is not None
 
     @property
@@ -95,7 +95,7 @@ class Binding:
         self._loaded = vector
 
     def absorb(self, x: Tensor) -> None:
-        """Add what was written to the module since `hold` to the worker's parameters `x`.
+        """Add the changes made to the module since `hold` to the worker's parameters `x`.
 
         `x` must be the loaded vector if that is held in place. Call `hold` before the next forward.
         """

@@ -20,7 +20,7 @@ from ...util.private_names import require
 from .buffers import SharedBuffers
 
 _BLOCKS = weakref.WeakKeyDictionary[DistributedDataParallel, list["DisabledWrappers"]]()
-"""The open blocks that have disabled each wrapper."""
+"""The `DisabledWrappers` that have disabled each wrapper, one for each open block."""
 
 
 class DisabledWrappers:

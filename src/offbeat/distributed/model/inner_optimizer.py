@@ -28,7 +28,7 @@ def members(optimizer: Optimizer) -> list[Optimizer]:
 
 
 def nested(optimizer: Optimizer) -> list[Optimizer]:
-    """Return an optimizer and all that it wraps, directly or not."""
+    """Return an optimizer and all optimizers that it wraps, directly or indirectly."""
     found = [optimizer]
     for outer in found:
         for value in vars(outer).values():

@@ -127,7 +127,7 @@ class TrainedParameters:
         return [i for i, p in enumerate(self.parameters) if p.grad is None or not has_data]
 
     def no_gradients(self) -> list[Tensor]:
-        """Return what `gradients` returns if no parameter has one."""
+        """Return a tensor for each parameter that marks its gradient as missing."""
         return [self._missing(shape) for shape in self.layout.shapes]
 
     def set_gradients(self, tensors: Sequence[Tensor], missing: Collection[int]) -> None:

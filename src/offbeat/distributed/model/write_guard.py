@@ -74,7 +74,7 @@ class WriteGuard:
             self._hooks.pop().remove()
 
     def record_checksums(self) -> None:
-        """Remember the parameters that the module has just been given."""
+        """Record the checksums of the parameters that were just loaded into the module."""
         if self._copy_reason is not None:
             self._checksums = self._current_checksums()
 

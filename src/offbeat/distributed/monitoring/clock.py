@@ -16,10 +16,10 @@ T = TypeVar("T")
 
 
 class BusyClock(Generic[T]):
-    """Divides time into laps, each with a label. It runs until `close`.
+    """A stopwatch with labeled laps that pauses during waits for other ranks. Runs until `close`.
 
-    The host does not wait for an accelerator, nor for NCCL. So there the clock records events on
-    the current stream, and reads them once the device has passed them.
+    Kernels and NCCL calls are asynchronous. On an accelerator, the clock therefore records events
+    on the current stream, and reads them once the device has reached them.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -53,7 +53,7 @@ class BusyClock(Generic[T]):
         self._events = self._events[-1:]
 
     def finished(self, *, wait: bool = False) -> Iterator[tuple[T, float]]:
-        """Yield the label and the seconds of work of each lap that can be read by now."""
+        """Yield the label and the busy seconds of each lap that the device has completed."""
         while self._laps and not self._is_capturing():
             label, seconds, events = self._laps[0]
             if events and wait:

@@ -31,7 +31,7 @@ def is_sampled(step: int) -> bool:
 
 
 def tick(seconds: float) -> int:
-    """Return the number of the time interval in which asynchronous workers take one sample."""
+    """Return the index of a time interval. Asynchronous workers take one sample per interval."""
     return int(8 * math.sqrt(seconds))
 
 
@@ -41,6 +41,8 @@ def _take(tensor: Tensor, indices: Tensor) -> Tensor:
 
 
 class Coordinates:
+    """A random subset of the model's coordinates, which is the same on all workers."""
+
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         sizes = [local(parameter).numel() for parameter in parameters]
         total, ends = sum(sizes), np.cumsum(sizes)

@@ -49,6 +49,8 @@ WAITING = WaitClock()
 
 
 class BALANCED:
+    """The state that batch balancing publishes for the status line."""
+
     sizes: ClassVar[Sequence[int] | None] = None
     """Each rank's batch size: None unless batches are balanced, and empty if they cannot be."""
 
@@ -83,12 +85,14 @@ def _recorded(host: Host) -> dict[str, float]:
 
 
 class Counters:
+    """Tracks one worker's time, traffic and staleness, for `stats()` and `STEP_OBSERVERS`."""
+
     def __init__(self) -> None:
         self._start, self._waited = time.monotonic(), WAITING.seconds
         self._sent = self._version = self._sent_earlier = 0
 
     def carry_over(self, ended: Host) -> None:
-        """Keep counting the bytes of a host that another has replaced."""
+        """Keep the bytes of a host in the totals after a restart has replaced it."""
         self._sent_earlier += ended.records.bytes_sent
         self._sent, self._version = self._sent - ended.records.bytes_sent, 0
 

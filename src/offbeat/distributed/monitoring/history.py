@@ -56,7 +56,7 @@ class RunDirectory:
     """Keeps the job's run directory up to date. Thread-safe.
 
     Args:
-        recorder: Takes the errors of all methods but the constructor.
+        recorder: Turns errors into a warning, in all methods but the constructor.
         progress: Returns the time and number of this rank's latest step.
     """
 
@@ -168,6 +168,8 @@ class RunDirectory:
 
 
 class _Row:
+    """The sums and counts of named values in one interval, which ends at the time `end`."""
+
     def __init__(self) -> None:
         self.end, self.sums, self.counts = 0.0, Counter[str](), Counter[str]()
 
@@ -274,7 +276,7 @@ class History:
         heapq.heappush(self._events, (seconds, next(self._order), step, values))
 
     def update(self, now: float, absent: Collection[int]) -> None:
-        """Take in the events up to `now`, without waiting for the samples of `absent` workers."""
+        """Add the events up to `now` to the rows. Do not wait for samples of `absent` workers."""
         for sample, distance, excess in self._alignment.estimates(absent):
             self.consensus = distance
             if ESTIMATED not in self.run.notes:

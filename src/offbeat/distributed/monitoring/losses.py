@@ -18,7 +18,7 @@ from ..output import Recorder
 Scalar = Tensor | float
 """A value on an accelerator stays a tensor, because reading it would wait for the device."""
 SKIPPED = -math.inf
-"""Stands for the loss of a step that a `GradScaler` has skipped."""
+"""The placeholder for the loss of a step that a `GradScaler` has skipped."""
 
 
 class LossReader:
@@ -26,8 +26,9 @@ class LossReader:
 
     Args:
         after_backward: Called with the factor by which a `GradScaler` has scaled the gradients.
-        after_skip: Called with the ids of a scaler's optimizers if it has skipped the step.
-        parameters: Returns those of the optimizer. Without their gradients, the sum restarts.
+        after_skip: Called at each `GradScaler.update`, with the ids of the scaler's optimizers if
+            it has skipped the step, and with an empty list otherwise.
+        parameters: Returns the optimizer's parameters. Clearing their gradients restarts the sum.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class LossReader:
         self._recorder, self._parameters = recorder, parameters
         self._after_backward, self._after_skip = after_backward, after_skip
         self._losses: list[Scalar | None] = []
-        """One for each backward pass of the current step. None stands for an unknown loss."""
+        """The loss of each backward pass of the current step, or None where it is unknown."""
         self._is_outdated = False
         """Whether the next backward pass begins a new step."""
         self._scale: Scalar = 1.0

@@ -51,7 +51,7 @@ class _Unread(NamedTuple):
 
 
 class Monitor:
-    """Runs on the first rank of each worker. Its clock starts when it is created.
+    """Measures a worker's steps and reports them to rank 0. It runs on the worker's first rank.
 
     Args:
         output: If None, the job only prints its status, and the loss is not read.
@@ -69,7 +69,7 @@ class Monitor:
         *,
         has_resumed: bool = False,
     ) -> None:
-        # Before the work that only rank 0 does, so that all clocks start together.
+        # Start the clock before the setup that only rank 0 does, so that all clocks agree.
         self._start = time.monotonic()
         self._method, self._mailbox = method, Mailbox(job.store, worker)
         self._totals, self._sending, self._is_done = Totals(), threading.Lock(), False
@@ -130,7 +130,7 @@ class Monitor:
                 self._coordinates = Coordinates([p for p in self._parameters() if p.requires_grad])
 
     def note_resume(self) -> None:
-        """Call this when the script loads a checkpoint. It matters only before the first step."""
+        """Continue the earlier record if the script loads a checkpoint before its first step."""
         if self._directory is not None and not (self._has_resumed or self._totals.steps):
             self._has_resumed = True
             self._directory.resume()
@@ -142,7 +142,7 @@ class Monitor:
     # In the training thread
 
     def _after_skip(self, optimizers: list[int]) -> None:
-        """Count a step that a scaler has skipped without calling the optimizer, as methods do."""
+        """Count a step that a scaler has skipped without calling the optimizer."""
         if self._follows in optimizers and (optimizer := self._optimizer()) is not None:
             self.on_step(optimizer, 0)
 
@@ -164,7 +164,7 @@ class Monitor:
         staleness: int = 0,
         recorded: dict[str, float] | None = None,
     ) -> None:
-        """Note the end of any optimizer's step, for which this rank has sent `sent` bytes."""
+        """Record the end of any optimizer's step, for which this rank has sent `sent` bytes."""
         self._sent += sent
         self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
         if id(optimizer) != self._follows:
@@ -178,7 +178,7 @@ class Monitor:
             with self._recorder:
                 loss, rate = self._losses.take(), optimizer.param_groups[0].get("lr", 0.0)
                 rate = rate.clone() if isinstance(rate, Tensor) else float(rate or 0.0)
-        # Until its work is known, the whole step counts as waiting.
+        # The whole step counts as waiting until `_count_work` knows its compute time.
         step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
         self._clock.lap(_Unread(step, loss, rate, self._sample, self._key))
         self._sample, self._passes, self._passes_per_step = None, 0, self._passes
@@ -217,13 +217,14 @@ class Monitor:
         return figures
 
     def send_last_report(self) -> None:
-        """Call this after the last step. Rank 0 keeps collecting until `close`."""
+        """Send the remaining steps after the last one. Rank 0 keeps collecting until `close`."""
         if self._is_done:
             return
         with self._recorder, contextlib.suppress(RuntimeError):  # The device may have failed.
             self._count_work(wait=True)
             self._read()
-        with self._sending, self._recorder, contextlib.suppress(RuntimeError):  # Or the store.
+        # The store may have stopped.
+        with self._sending, self._recorder, contextlib.suppress(RuntimeError):
             self._is_done = True
             self._send()
 

@@ -1,4 +1,4 @@
-"""What a worker sends to rank 0, and how it gets there through the job's store."""
+"""The reports that workers send to rank 0 through the job's store."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Step(NamedTuple):
     bytes: int
     staleness: int
     recorded: dict[str, float] | None = None
-    """The method's own quantities."""
+    """The values that the method has passed to `node.record`."""
     is_skipped: bool = False
     """Whether the gradients overflowed, so that the step has no loss."""
 
@@ -41,6 +41,8 @@ class Totals:
 
 @dataclass(frozen=True, kw_only=True)
 class Report:
+    """A worker's totals, with the steps and samples since its previous report."""
+
     totals: Totals
     steps: list[Step]
     samples: list[Sample]

@@ -15,16 +15,16 @@ FIRST_STATUS, STATUS_EVERY = 10.0, 60.0
 SILENCE = 10.0
 """Seconds without a report after which a worker counts as absent."""
 SLOW = 1.3
-"""A worker is named if its steps take this many times as long as the others' median."""
+"""A worker counts as slow if its steps take this many times as long as the others' median."""
 MAX_LISTED = 16
 
 
 class Status:
-    """Follows the reports of all workers.
+    """Summarizes the reports of all workers as text.
 
     Args:
         unit: "rank", or "worker" if workers have several ranks.
-        advice: What to do about a slow worker, unless batches are balanced or shared already.
+        advice: The remedy to suggest for a slow worker, unless batches are balanced or shared.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Status:
         return {w for w, totals in enumerate(self.totals) if totals.steps != level} - self.finished
 
     def line(self, now: float) -> str | None:
-        """Describe the time since the last line, if another one is due."""
+        """Return a status line for the time since the previous one, or None if none is due."""
         if now < self._due:
             return None
         self._due = now + min(now, STATUS_EVERY)
@@ -98,7 +98,7 @@ class Status:
         return [*lines, *filter(None, [self.verdict()])]
 
     def verdict(self) -> str:
-        """Say who has been slow and how long the others have waited, if there are several."""
+        """Name the slowest worker and the time that the others waited. Empty for one worker."""
         end = max(totals.seconds for totals in self.totals)
         whole = [Totals(totals.steps, end, totals.computing) for totals in self.totals]
         return self._balance(whole) if len(whole) > 1 and any(t.steps for t in whole) else ""

@@ -1,4 +1,4 @@
-"""Ranks that are silent or gone: what to tell the user, and how AD-PSGD continues meanwhile."""
+"""Report ranks that have failed, and let AD-PSGD continue past neighbors that are silent."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ UNFINISHED = "its remaining steps are lost"
 def skip_silent_neighbor(channel: Channel) -> None:
     """End an AD-PSGD worker's wait for an answer. Call this after `SILENCE` seconds in a step.
 
-    A neighbor on this machine sends no heartbeats, but would have answered by now. One on another
-    machine may just be behind a slow link, and is awaited as long as anything arrives from it.
+    A neighbor on this machine sends no heartbeats, but would have answered by now. A neighbor on
+    another machine may be behind a slow link, so the worker waits while any data arrives from it.
     """
     host = channel.host
     with host.lock:
@@ -30,13 +30,13 @@ def skip_silent_neighbor(channel: Channel) -> None:
                 continue
             is_local = host.machines[peer] == host.machines[channel.rank]
             if is_local or peer in host.transport.silent(SILENCE):
-                host.limits_outbox = False  # It holds at most one offer for each neighbor.
+                host.limits_outbox = False  # The outbox holds at most one offer per neighbor.
                 host.scheduler.give_up(task)
         host.drain()
 
 
 class LossReporter:
-    """Says, on the lowest remaining rank, that the job continues without a rank."""
+    """Prints a notice on the lowest remaining rank when the job continues without a rank."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._known = channel, set[int]()

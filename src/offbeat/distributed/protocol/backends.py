@@ -30,7 +30,7 @@ _DEVICE_POLL = 1e-4
 
 
 class Backends:
-    """Gloo for the "host" side, and the backend `name` for tensors on `device`.
+    """Runs collectives on two *sides*: Gloo for "host" tensors, and `name` for "device" tensors.
 
     Args:
         ip: The address on which Gloo listens.

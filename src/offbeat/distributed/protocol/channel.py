@@ -36,7 +36,7 @@ class Channel:
     Args:
         size: The number of ranks.
         timeout: The default number of seconds to wait for a message.
-        unit: What messages call a rank. It is "worker" if each has several processes.
+        unit: The word for a rank in error messages: "worker" if each has several processes.
     """
 
     def __init__(self, host: Host, size: int, timeout: float, unit: str) -> None:
@@ -220,7 +220,7 @@ class Channel:
                 if (message := self.take(kind, rank)) is not None:
                     messages[rank] = message
                 elif not is_last and self.has_unread(Paused, rank):
-                    # That rank stopped waiting for a failed rank, whose message may have got here.
+                    # That rank gave up on a failed rank, whose message may still have arrived here.
                     raise RankGone(
                         f"{what} requires all ranks, but rank {rank} reports a missing rank"
                     )

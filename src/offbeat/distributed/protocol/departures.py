@@ -1,4 +1,9 @@
-"""The handshake by which a rank exits its training loop while others continue."""
+"""The handshake by which a rank exits its training loop while others continue.
+
+The rank sends `Left`. Each peer that still trains stops making new requests to it, and sends
+`RequestsDone`. The rank answers the remaining requests and sends `RepliesDone`, after which the
+peer treats it as departed.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ class Departures:
         self._early: list[tuple[int, Left | RepliesDone]] = []
         """Messages that arrived before the local roles began."""
         self._reasons: dict[int, str] = {}
-        """What is known about the departure of each rank."""
+        """The explanation of each rank's departure, where one is known."""
         self._host.router.on_departure = self._note_silence
         channel.subscribe(Left, self._handle, queue=True)
         channel.subscribe(RepliesDone, self._handle)

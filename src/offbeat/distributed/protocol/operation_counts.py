@@ -1,7 +1,8 @@
 """Uneven inputs: ranks that run out of data keep taking part in the others' communication.
 
-While no rank has joined, this costs no message. Afterwards, ranks that still train announce each
-operation to those that have joined, which perform it without a gradient.
+As in `DistributedDataParallel.join`, a rank *joins* when it runs out of data. Until one has, this
+protocol sends no messages. Afterwards, ranks that still train announce each operation to the
+joined ranks, which perform it without a gradient.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class Progress:
 
 
 class OperationCounts:
-    """Counts the steps and gradient reductions of a synchronous method, and who has joined.
+    """Counts a synchronous method's steps and gradient reductions, and tracks the joined ranks.
 
     Args:
         settings: Returns this rank's encoded hyperparameters.

@@ -18,7 +18,7 @@ from .control_messages import Copy, Counts, Paused
 _LAST_PAUSE = 1 << 62
 """The base number of the final pause, which is higher than that of any earlier pause."""
 _BALLOTS = 1 << 30
-"""Collective calls pause at multiples of this number. The ballots of `saves` use those between."""
+"""Collective calls number their pauses in multiples of this. `SnapshotVote` uses the rest."""
 
 
 @message

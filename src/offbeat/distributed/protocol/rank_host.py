@@ -97,7 +97,7 @@ class RankHost:
             self.stream_lock.await_step()
 
     def begin(self, began: int) -> None:
-        """Start the roles, and tell them of ranks that have already exited."""
+        """Start the roles, and notify them of ranks that have already exited."""
         with self.host.lock:
             self.host.begin(began)
             self.departures.handle_early()

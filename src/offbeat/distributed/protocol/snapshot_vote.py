@@ -92,7 +92,7 @@ class SnapshotVote:
         self._declined: Position | None = None
         self._answering = False
         self.depth = 0
-        """The steps and collective calls in progress. Only a signal handler or hook sees any."""
+        """The number of steps and collective calls in progress. A signal handler may see one."""
         self._is_interrupted = False
         """Whether the worker may be anywhere in its round, so that it cannot be captured."""
         self.was_cached = False

@@ -29,7 +29,7 @@ from .backends import Backends
 from .channel import Channel, RankGone
 
 DEFAULT_BACKENDS = {"cuda": "nccl"} if distributed.is_nccl_available() else {}
-"""By device type. On CPUs offbeat's transport is faster than Gloo."""
+"""The default backend by device type. CPUs have none: offbeat's transport is faster than Gloo."""
 
 Completion = Callable[[], None]
 """Waits for an operation and hands its result to the worker."""

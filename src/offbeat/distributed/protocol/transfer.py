@@ -15,7 +15,7 @@ from .channel import Channel
 
 SLICE_BYTES = 4 << 20
 WINDOW = 8
-"""The slices after which the sender waits for the receivers. A collective waits after each one."""
+"""The number of slices after which the sender waits for receipts. A collective waits after each."""
 COLLECTIVE = -1
 """The tag of transfers between training threads, which all ranks make in the same order."""
 CHECKPOINT = -2
@@ -53,7 +53,8 @@ def send_values(
     """Send values to ranks that call `receive_values`. Ranks that disconnect are skipped.
 
     Args:
-        to: The receivers, by default all other ranks. A holder of the lock may remove some.
+        to: The receivers, by default all other ranks. Another thread may remove ranks from
+            this collection while it holds the host's lock.
         tag: Separates transfers between the same ranks that can overlap in time.
         replace: See `encode`.
 

@@ -24,7 +24,7 @@ def compresses_gradients(method: Method) -> bool:
 
 
 class UnusedParameters:
-    """Every rank reports in each step, but only ranks with unused parameters wait for reports."""
+    """Exchanges the indices of unused parameters. Only ranks that have some wait for the others."""
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._step = channel, 0

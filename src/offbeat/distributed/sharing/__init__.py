@@ -1,1 +1,1 @@
-"""Let fast ranks do more of a loop's work. Read `loop`, then `steps` and `batches`."""
+"""Let fast ranks do more of a loop's work. Start with `loop`, then read `steps` and `batches`."""

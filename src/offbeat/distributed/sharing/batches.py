@@ -35,8 +35,12 @@ class BatchLoop(SharedLoop[Any]):
     Workers claim whole *windows*, the batches between two optimizer steps, whose size they observe.
     A shard's *tail*, an incomplete last window, stays with its owner and comes after all others.
 
-    No rank has an empty epoch, so a shard's first window stays with its owner too, unless that is
-    still in an earlier loop. Then it draws a *surplus* window, whose steps are left out.
+    Scripts expect every epoch to have a batch, so a shard's first window stays with its owner too,
+    unless the owner is still in an earlier loop. If another worker has then taken the whole shard,
+    the owner draws a *surplus* window, whose optimizer steps are skipped.
+
+    Fast and slow ranks step their schedulers different numbers of times. The first worker to reach
+    its tail therefore publishes its counts and hyperparameters as "end", and the others catch up.
     """
 
     def __init__(self, shards: Shards, prefetcher: Prefetcher, balancing: str) -> None:
@@ -45,7 +49,7 @@ class BatchLoop(SharedLoop[Any]):
         self._batches = shards.batches(shards.index)
         self._drawn = self._claimed = self._failed = 0
         self._undrawn = 0
-        """The number of claimed batches that no other worker will use, once sharing has begun."""
+        """After this rank's own batches, the number that it has claimed but not yet drawn."""
         self._tail = len(self._batches)
         self._is_surplus = self._is_in_tail = self._has_finished_own = False
         self._steps: dict[Optimizer, list[int]] = {}
@@ -75,7 +79,7 @@ class BatchLoop(SharedLoop[Any]):
             return
         super().join(job)
         self._start, job.batches = job.batches, job.batches + len(self)
-        job.advice = (  # Until the loop finishes.
+        job.advice = (  # `_finish` clears it if the loop runs to its end.
             f"sharing may have saved no time, because rank 0 left the loop of {self.location} "
             f"early; {_FINISH_LOOP}{self.alternative}"
         )
@@ -180,6 +184,7 @@ class BatchLoop(SharedLoop[Any]):
         return self._drawn < self._claimed
 
     def _finish(self) -> Iterator[Any]:
+        """Yield batches taken over from other workers, then this rank's tail."""
         store, key, self._has_finished_own = self.store, f"{self.number}/end", True
         self._tail = min(self._tail, self._own.unclaimed.tail)
         self._undrawn = len(self) - self._tail
@@ -264,6 +269,7 @@ class BatchLoop(SharedLoop[Any]):
         return applying(optimizer, due, own)
 
     def _count_step(self, optimizer: Optimizer) -> None:
+        """Record a step, and infer the window from the optimizer that steps least often."""
         steps = self._steps.setdefault(optimizer, [])
         is_short = bool(steps) and 0 < self._drawn - steps[-1] < self._window
         is_rarest = len(steps) == min(map(len, self._steps.values()))
@@ -296,9 +302,10 @@ class BatchLoop(SharedLoop[Any]):
         )
 
     def _end(self, steps: int) -> str:
-        """Describe how far the schedule advances before the tail, which this rank has reached."""
+        """Return the schedulers' step counts and the hyperparameters at the tail, as JSON."""
         lost = self._tail // self._window - steps if self._failed else 0
-        # All ranks' schedulers must end alike, however many batches each has failed to load.
+        # Make up for batches that failed to load, so that all ranks' schedulers end alike. A count
+        # that is not a multiple of `steps` belongs to a scheduler that steps after every batch.
         counts = [
             count + (self._failed if count % steps else count // steps * max(0, lost))
             for count in self._scheduler_steps.values()

@@ -1,7 +1,9 @@
 """Decide which worker gets each batch of an epoch, so that each is used exactly once.
 
 A shard's owner claims its batches from the front, and other workers claim them from the back. Each
-claim is one compare-and-set of the shard's key in the store.
+claim is one compare-and-set of the shard's key in the store. The value of that key is
+"front back tail worker checksum": the `Unclaimed` range, the last worker to change it, and a
+checksum of the shard's batches. A missing key means that no batch has been claimed.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ T = TypeVar("T")
 
 
 class Unclaimed(NamedTuple):
-    """The batches `front:back` of a shard. Those from `tail` on stay with its owner."""
+    """The unclaimed batches `front:back` of a shard. Batches from `tail` on stay with its owner."""
 
     front: int
     back: int
@@ -69,6 +71,7 @@ class Shard:
         return range(after.back, min(before.back, after.tail)) if after != before else range(0)
 
     def _change(self, change: Callable[[Unclaimed], Unclaimed]) -> tuple[Unclaimed, Unclaimed]:
+        """Apply `change` atomically, retrying after a race. Return the old and the new range."""
         while (after := change(before := self.unclaimed)) != before:
             # The worker's index distinguishes its claim from an identical one by another worker.
             claim = f"{after.front} {after.back} {after.tail} {self._store.worker} "
@@ -80,7 +83,7 @@ class Shard:
 
 
 class Search:
-    """Claims the batches of other workers. One request tells which of them have none left.
+    """Claims batches from other workers' shards, skipping those that were reported as empty.
 
     Args:
         shareable: The batches after a shard's first window and before its tail.
@@ -95,7 +98,7 @@ class Search:
         self._shard: Shard | None = None
         self._allowed = shareable
         self.left = 0
-        """How many batches the last claim has left in its shard."""
+        """The number of batches that remained in the shard after the last claim."""
 
     def claim(self, count: int) -> list[Any]:
         """Return up to `count` batches, or none if no worker has a window left."""
@@ -133,7 +136,7 @@ class Search:
 
 
 class Reserve(Generic[T]):
-    """Items that this rank has claimed but not used. It claims ahead if the store is far away.
+    """Items that this rank has claimed but not used. It claims ahead if store requests are slow.
 
     Args:
         claim: Returns up to that many items, and none only if there will be no more.
@@ -155,7 +158,7 @@ class Reserve(Generic[T]):
         """Return the items of one step, or fewer if there are no more.
 
         Args:
-            spare: Returns how many items to hold besides, even if the store is near.
+            spare: Returns the number of extra items to claim ahead, even if requests are fast.
         """
         self._store.begin_step()
         ahead = window * self._store.ahead

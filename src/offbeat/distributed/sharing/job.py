@@ -1,4 +1,4 @@
-"""The ranks that share loops."""
+"""The state that lasts across the shared loops of a job, and the notices about them."""
 
 from __future__ import annotations
 
@@ -45,20 +45,20 @@ class SharingJob:
     loops: int = 0
     """The number of shared loops that have begun."""
     batches: int = 0
-    """The sum of their loaders' lengths."""
+    """The total length of the loaders of all shared loops that have begun."""
     steps: tuple[int, int] = (0, 0)
-    """How many steps this rank has taken in those that have ended, and how many DDP would."""
+    """The number of steps in finished loops: this rank's, and the number that DDP would take."""
     has_drifted: bool = False
     could_share: bool = False
-    """Whether any of them was long enough to share, and ran to its end."""
+    """Whether any loop was long enough to share, and ran to its end."""
     advice: str | None = None
-    """Why a loop was not shared, for the end of training."""
+    """A notice about an unfinished loop, which is printed at the end of training."""
     samplers: dict[type, bool] = field(default_factory=dict[type, bool])
     """Whether each class of samplers can be shared."""
     schedules: list[JobSchedule] = field(default_factory=list[JobSchedule])
-    """One for each optimizer that steps in the loops."""
+    """The schedule of each optimizer that steps in the loops."""
     schedule: Callable[[], str | None] | None = None
-    """Until the first step after a loop, returns the hyperparameters that replace its own."""
+    """Returns the hyperparameters for the first step after a loop. None after that step."""
     overrun: Patch | None = None
     """Explains an `IndexError` while this rank is beyond the length of its loader."""
 
@@ -73,12 +73,12 @@ class SharingJob:
         return JobStore(self.ranks, self.workers)
 
     def say_once(self, text: str) -> None:
-        """Print a line on rank 0 only."""
+        """Print a notice on rank 0 only."""
         if self.ranks is not None and self.ranks.rank == 0:
             say(text)
 
     def note_drift(self, own: int, ddp: int, advice: str) -> None:
-        """Warn once if the steps so far, with these of the current loop, differ from DDP's."""
+        """Warn once if the step count differs from DDP's. The arguments cover the current loop."""
         own, ddp = self.steps[0] + own, self.steps[1] + ddp
         if own != ddp and not self.has_drifted:
             self.has_drifted = True

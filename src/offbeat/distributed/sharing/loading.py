@@ -33,7 +33,7 @@ class Shards:
     Args:
         index: The number of this rank's shard.
         batches: Returns the sample indices of each batch of a shard.
-        partition: Describes what must be the same on all ranks.
+        partition: A description of the sampler's settings, which must be the same on all ranks.
         subclass: The sampler's class, if it is not known to compute other ranks' shards.
     """
 
@@ -44,7 +44,10 @@ class Shards:
     subclass: type | None = None
 
     def obstacle(self, own: list[Any], ranks: Rendezvous, key: str) -> str | None:
-        """Return why the shards cannot be shared, if so. All ranks wait for the same answer."""
+        """Return why the shards cannot be shared, or None if they can. This is a collective.
+
+        Each rank computes the next rank's batches, and compares checksums with that rank.
+        """
         following, guess = (self.index + 1) % self.count, None
         with suppress(Exception):  # A subclass need not expect its rank to change.
             guess = checksum(self.batches(following))

@@ -46,13 +46,13 @@ class SharedLoop(ABC, Generic[T]):
     A loop joins the job when an optimizer steps in it, so a validation loop never does.
 
     Args:
-        balancing: How the script would balance its batches instead, if it could.
+        balancing: Advice on balancing batches instead, which is appended to error messages.
     """
 
     job: SharingJob
     store: JobStore
     number: int
-    """Counts the job's loops from 1. All ranks must run the same loops in order."""
+    """The number of this loop in the job, from 1. All ranks must run the same loops in order."""
 
     def __init__(self, balancing: str = "") -> None:
         self.location, self.alternative = user_line(), balancing and f", or {balancing}"
@@ -61,7 +61,7 @@ class SharedLoop(ABC, Generic[T]):
         """Whether an item was drawn since the last optimizer step."""
         self.in_scheduler = self.was_refused = False
         self.optimizers: dict[Optimizer, SharingJob] = {}
-        """Those that have stepped in this loop, each with the job of its own block."""
+        """The optimizers that have stepped in this loop, each with the job of its own block."""
         self._cleanup = ExitStack()
 
     def __iter__(self) -> LoopIterator[T]:
@@ -106,7 +106,8 @@ class SharedLoop(ABC, Generic[T]):
 
     def _on_collective(self, call: CollectiveCall) -> None:
         ranks, size = dist.get_process_group_ranks(call.group), self.store.worker_size
-        if self.job.loops and len({rank // size for rank in ranks}) > 1:  # Until training ends.
+        # `loops` is reset to zero when training ends, after which collectives are allowed again.
+        if self.job.loops and len({rank // size for rank in ranks}) > 1:
             raise self.collective_refusal(call.operation, call.location)
 
     def refusal(self, text: str) -> CannotShare:
@@ -147,15 +148,15 @@ class SharedLoop(ABC, Generic[T]):
 
     @abstractmethod
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[bool | None]:
-        """Return the context of a step. It gives True if the step must be left out."""
+        """Return the context of an optimizer step. Its value is True if the step is skipped."""
 
     @abstractmethod
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
-        """Note a call of `scheduler.step`, and return whether to carry it out."""
+        """Record a call of `scheduler.step`, and return whether to execute it."""
 
 
 class LoopIterator(Iterator[T]):
-    """Like a loader's own iterator, it has a length and continues after a dataset's error."""
+    """A shared loop's iterator. Like a loader's, it has a length and continues after an error."""
 
     def __init__(self, items: Generator[T | Failure], length: int) -> None:
         self._items, self._length, self.close = items, length, items.close

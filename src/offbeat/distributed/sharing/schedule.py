@@ -22,7 +22,7 @@ MAX_LAG = 16
 """A step that the job has passed by more than this many steps takes the job's latest settings."""
 STEPS_PER_KEY = 16
 _UNCHECKED = " "
-"""Precedes the settings of a worker that has lost a batch, which may make them differ."""
+"""Marks settings that may differ between ranks, because their worker failed to load a batch."""
 
 
 class CannotShare(RunError):
@@ -43,7 +43,7 @@ class JobSchedule:
     """Follows one optimizer's hyperparameters across the loops of a job.
 
     Args:
-        alternative: Ends a message with another way to train the script.
+        alternative: A suggestion of another way to train, which is appended to error messages.
     """
 
     def __init__(self, store: JobStore, index: int, alternative: str) -> None:
@@ -55,7 +55,7 @@ class JobSchedule:
         self._change_at: int | None = None
 
     def refresh(self, task: Callable[[], None]) -> None:
-        """Start a task that calls `advance`. Wait for it only if this rank has paused."""
+        """Submit a task that reads the latest step. Wait for it if the last reply is outdated."""
         is_outdated = self._store.is_outdated(self._read_at)
         if is_outdated or not self._store.ahead or self._pending is None or self._pending.done():
             self._pending = self._store.submit(task)
@@ -63,7 +63,7 @@ class JobSchedule:
             self._pending.result()
 
     def advance(self, loop: int, position: int, settings: str) -> None:
-        """Publish a step, unless the job has passed it, and learn of the latest one."""
+        """Publish a step, unless the job has passed it, and read the job's latest step."""
         own = Latest(loop, position, settings)
         self._change(
             lambda now: own._replace(last_loop=now.last_loop) if own[:2] > now[:2] else now
@@ -72,6 +72,7 @@ class JobSchedule:
             raise self._uneven(self._latest.last_loop)
 
     def finish(self, loops: int) -> None:
+        """Publish the end of training. Raise CannotShare if the ranks' loop counts differ."""
         self._change(lambda now: now._replace(last_loop=now.last_loop or loops))
         if self._latest.loop > loops or self._latest.last_loop != loops:
             raise self._uneven(min(loops, self._latest.last_loop))
@@ -85,7 +86,7 @@ class JobSchedule:
                 self._value = self._store.compare_set(self._key, self._value, json.dumps(after))
             self._latest, self._read_at = Latest(*json.loads(self._value or "[]")), start
             after = change(self._latest)
-            # Far from the store, a race within one loop is not worth another round trip.
+            # If requests are slow, a race within one loop is not worth another round trip.
             is_minor = (after.loop, after.last_loop) == (self._latest.loop, self._latest.last_loop)
             if after == self._latest or (is_minor and self._store.ahead):
                 return
@@ -106,10 +107,11 @@ class JobSchedule:
         return self.overriding(loops, math.inf, loops)
 
     def check_change(self, settings: str, batch: int, window: int, *, is_own: bool) -> None:
-        """Find a change of the learning rate that follows the script's own step counter.
+        """Raise CannotShare if the learning rate follows the script's own step counter.
 
-        What the script sets during other workers' batches is undone. If it computes the value from
-        its place in the data, it makes the change again when its own batches get there.
+        A change that the script makes during other workers' batches is undone. If the script
+        computes the value from its position in the data, it repeats the change when its own batches
+        reach that position. A change that is not repeated came from a step counter.
 
         Args:
             batch: The lengths of the earlier loops, plus the batches drawn in this one.
@@ -163,11 +165,11 @@ class LoopSchedule:
         return [self._name, *(f"{self._name}/{n}" for n in range(batches // STEPS_PER_KEY + 1))]
 
     def add(self, settings: str, *, is_checked: bool) -> None:
-        """Note what the script has set for a step on this worker's own batches."""
+        """Record the script's settings for a step on this worker's own batches."""
         self._own.append(settings if is_checked else _UNCHECKED + settings)
 
     def next_position(self) -> int:
-        """Count a step, and return which of DDP's it is. Uncounted steps make that an estimate."""
+        """Count a step, and return the matching step of DDP, estimated if a reply is pending."""
         self._steps += 1
         self.job.refresh(self.exchange)
         counted, position = self._counted
@@ -198,6 +200,7 @@ class LoopSchedule:
         self.job.advance(self._loop, position, self.at(position) or "")
 
     def _publish(self, key: str, number: int) -> None:
+        """Extend one table with this rank's settings, and check them against the published ones."""
         start, table = number * STEPS_PER_KEY, self._tables.get(number, "")
         own = self._own[start : start + STEPS_PER_KEY]
         while len(lines := table.splitlines()) < len(own):

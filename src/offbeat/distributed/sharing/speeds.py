@@ -18,7 +18,7 @@ MIN_GAIN, MIN_SECONDS = 0.2, 1.0
 
 
 def is_sharing_requested() -> bool:
-    """Return whether the job has `--share-batches`, which says itself why it shares nothing."""
+    """Return whether the job was launched with `--share-batches`, which prints its own notices."""
     return bool(os.environ.get("OFFBEAT_LAUNCH_SHARES_BATCHES"))
 
 

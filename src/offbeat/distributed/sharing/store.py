@@ -1,4 +1,4 @@
-"""Requests to the job's store. If it is far away, they run ahead in a background thread."""
+"""Requests to the job's store. If its latency is high, they run ahead in a background thread."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class JobStore:
         self._operations, self._round_trip = itertools.count(), self._probe()
         self._thread, self._pending = ThreadPoolExecutor(1, "offbeat-sharing"), deque[Future[Any]]()
         self._steps = deque[float](maxlen=6)
-        """When the latest steps began."""
+        """The start times of the latest steps."""
 
     def _probe(self) -> float:
         store, key, times = self._store, f"probe/{self._rank}", list[float]()
@@ -75,14 +75,14 @@ class JobStore:
 
     @property
     def ahead(self) -> int:
-        """By how many steps a request must precede its use. Zero means that it should block."""
+        """The number of steps by which a request must precede its use, or zero if it blocks."""
         if self._round_trip < NEAR or self.worker_size > 1:
             return 0
         ratio = self._round_trip / self._step_seconds
         return math.ceil(LEAD * ratio) if ratio >= NEGLIGIBLE else 0
 
     def is_outdated(self, read_at: float) -> bool:
-        """Return whether this rank has paused since a reply, rather than just taken a step."""
+        """Return whether a reply is much older than one step, because this rank has paused."""
         return time.monotonic() - read_at > 2 * (LEAD * self._round_trip + self._step_seconds)
 
     def submit(self, task: Callable[[], T]) -> Future[T]:
@@ -146,7 +146,7 @@ class JobStore:
                 self._delete_in_turns(keys)
 
     def _delete_in_turns(self, keys: list[str]) -> None:
-        """Let the requests of the next loop pass between two deletions."""
+        """Delete one key per task, so that the next loop's requests do not wait for all of them."""
         self._store.delete_key(keys.pop())
         if keys:
             self.tidy(lambda: self._delete_in_turns(keys))

@@ -101,7 +101,7 @@ class BackwardAverager(ABC):
         return averaged
 
     def discard(self) -> bool:
-        """Note that `.grad` is being cleared, and return whether only `step()` communicates."""
+        """Reset the flag as `.grad` is cleared, and return whether only `step()` communicates."""
         is_local, self.is_averaged = not (self.is_averaged or self._automatic), False
         return is_local or not self._applies
 

@@ -1,4 +1,4 @@
-"""Non-finite gradients: steps that the training loop skips on one rank, and steps that it takes."""
+"""Detect non-finite gradients, both in steps that the loop takes and in steps that it skips."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def all_finite(tensors: Sequence[Tensor]) -> bool:
 
 
 class GradientCheck:
-    """Names the rank and the step of a non-finite gradient."""
+    """Raises `Diverged` for a non-finite gradient, naming the rank and the step."""
 
     def __init__(self, trained: TrainedParameters, rank: int) -> None:
         self._parameters, self._rank = trained.parameters, rank
@@ -88,7 +88,7 @@ class DiscardedSteps:
             self._hook.remove()
 
     def begin_step(self) -> bool:
-        """Note a call of `step()`, and return whether `zero_grad()` has taken that step already."""
+        """Record a call of `step()`, and return whether `zero_grad()` has taken it already."""
         is_taken = self._was_counted and not self._passes
         self._passes_per_step = self._passes or self._passes_per_step
         self._passes, self._was_counted = 0, False

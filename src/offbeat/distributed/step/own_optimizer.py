@@ -89,6 +89,7 @@ class OwnOptimizer(ExternalOptimizer):
         self.hidden_modes: list[dict[str, bool]] | None = None
         """The worker's own `modes`, saved while the module holds the consensus model."""
         self._counted = set[str]()
+        """The keys of parameter groups whose values the optimizer's own step changes."""
         self._adopted: dict[tuple[int, str], Any] = {}
         """Another rank's hyperparameters, for steps that this rank takes without data."""
         self._restored: OptimizerState | None = None
@@ -158,7 +159,7 @@ class OwnOptimizer(ExternalOptimizer):
 
     @contextlib.contextmanager
     def _settings(self, scale: float) -> Generator[None]:
-        """Override hyperparameters temporarily, and note which values the step itself changes."""
+        """Override hyperparameters temporarily, and record which values the step changes."""
         groups = self.inner.param_groups
         temporary = dict(self._adopted)
         if scale != 1.0:

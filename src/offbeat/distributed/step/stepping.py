@@ -223,7 +223,7 @@ class Stepper:
                 seconds = min(seconds, 0.1)
 
     def _details(self) -> str:
-        """Describe what the method awaits, unless that would name servers instead of ranks."""
+        """Describe the method's pending waits, unless that would name servers instead of ranks."""
         if self._host.scheduler.method.server_count:
             return ""
         return f" ({'; '.counts(self._host.status().waiting)})"

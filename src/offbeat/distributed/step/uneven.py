@@ -21,7 +21,7 @@ from .own_optimizer import OwnOptimizer
 from .stepping import Stepper
 
 _OPEN: dict[UnevenInputs, threading.Thread] = {}
-"""The open blocks of synchronous methods, outermost first, and their threads."""
+"""The instance and the thread of each open block with a synchronous method, outermost first."""
 
 
 @dataclass(kw_only=True, eq=False)

@@ -58,7 +58,7 @@ def report_single_worker(method: Method, *, is_sharded: bool) -> None:
 
 
 def split(job: Rendezvous, ranks: int) -> tuple[Rendezvous, Rendezvous]:
-    """Return the job of this worker's `ranks` ranks, and that of all workers' first ranks."""
+    """Return the rendezvous of this worker's ranks, and that of all workers' first ranks."""
     if len(found := set(job.exchange("ranks_per_worker", str(ranks)).values())) > 1:
         raise ValueError(f"ranks_per_worker differs between ranks: {' and '.join(sorted(found))}")
     worker, rank = divmod(job.rank, ranks)
@@ -77,7 +77,7 @@ class _Restartable(Rendezvous):
 def worker_rendezvous(
     connect: Callable[[str], Store], ranks: int, timeout: float
 ) -> tuple[int, Rendezvous]:
-    """Return this worker's index and the job of its ranks, in a store that outlives them."""
+    """Return this worker's index and the rendezvous of its ranks, in a store that outlives them."""
     worker, rank = divmod(launched_rank_and_size()[0], ranks)
     with awaited(rank, f"the other ranks of worker {worker}"):
         connection = connect(f"offbeat/worker/{worker}")
@@ -116,7 +116,7 @@ def require_shardable(method: Method, optimizer: Optimizer) -> None:
 def shard_group(
     job: Rendezvous, across: DeviceMesh | None, within: DeviceMesh | None
 ) -> tuple[Rendezvous, int]:
-    """Return the job of the ranks that hold this rank's shard, and the shard's index.
+    """Return the rendezvous of the ranks that hold this rank's shard, and the shard's index.
 
     Args:
         across: The one-dimensional mesh of those ranks. Inferred from `within` if None.

@@ -26,6 +26,10 @@ BUCKET = 16 << 20
 
 
 def checksums(text: str) -> list[int]:
+    """Return a hash and its square, whose sums over ranks `Siblings.are_equal` compares.
+
+    The hash has 24 bits, so that the sum of the squares fits into an int64.
+    """
     code = zlib.crc32(text.encode()) >> 8
     return [code, code * code]
 
@@ -49,7 +53,7 @@ class Siblings(Backends):
         self._backend("host", self._everyone)
 
     def barrier(self, call: str, flag: bool = False, timeout: float | None = None) -> bool:
-        """Like `sum_in_call`, but return whether any rank has set `flag`."""
+        """Wait until all ranks make the same call, and return whether any has set `flag`."""
         return self.sum_in_call(call, [flag], timeout)[0] > 0
 
     def sum_in_call(self, call: str, numbers: list[int], timeout: float | None = None) -> list[int]:
@@ -71,7 +75,11 @@ class Siblings(Backends):
         return sums[: len(numbers)]
 
     def are_equal(self, codes: int, squares: int) -> bool:
-        """Return whether all ranks had the same text, given the sums of their `checksums`."""
+        """Return whether all ranks had the same text, given the sums of their `checksums`.
+
+        The n hashes are equal exactly if their variance, squares / n - (codes / n)^2, is zero.
+        Sums are all that this needs, so the check can share an all-reduce with other numbers.
+        """
         return codes * codes == squares * self.size
 
     def share(self, value: Any) -> Any:
