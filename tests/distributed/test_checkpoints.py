@@ -121,7 +121,7 @@ OUTER = [
     methods.SlowMo(period=4),
     methods.BMUF(local_steps=4, block_momentum=0.5),
 ]
-"""With the same data on all ranks, their results do not depend on the world size."""
+"""Methods whose results do not depend on the world size if all ranks have the same data."""
 MODES = (None, True, False)
 
 
@@ -229,7 +229,7 @@ def resume_on_three_ranks(out):
         train(model, optimizer, [0])
 
 
-def test_two_ranks_save_and_three_resume(tmp_path):
+def test_checkpoints_from_two_ranks_resume_on_three(tmp_path):
     assert_fine(run_ranks(save_on_two_ranks, 2, tmp_path))
     assert_fine(run_ranks(resume_on_three_ranks, 3, tmp_path))
 

@@ -1,4 +1,4 @@
-"""What the ranks of a user's loop must have alike: what differs is named on every rank."""
+"""Ranks must have the same model, method and optimizer. Every rank reports a difference."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def differ(out: Path) -> None:
         assert str(raised.value) == DIFFERENT[case], case
 
 
-def test_what_differs_between_ranks_is_named_on_all_of_them(tmp_path: Path):
+def test_mismatch_between_ranks_is_reported_on_all_ranks(tmp_path: Path):
     assert_fine(run_ranks(differ, 2, tmp_path))
 
 
@@ -79,7 +79,7 @@ def step_by_other_kernels(out: Path) -> None:
         optimizer.step()
 
 
-def test_ranks_may_compute_the_same_step_in_other_ways(tmp_path: Path):
+def test_ranks_may_differ_in_the_foreach_flag(tmp_path: Path):
     assert_fine(run_ranks(step_by_other_kernels, 2, tmp_path))
 
 
@@ -97,14 +97,14 @@ def remember_other_steps(out: Path) -> None:
         torch.save(model.state_dict(), out / f"inside-{rank}.pt")
 
 
-def test_ranks_that_make_the_same_steps_remember_the_same(tmp_path: Path):
+def test_all_reduce_replicas_start_from_the_same_optimizer_state(tmp_path: Path):
     assert_fine(run_ranks(remember_other_steps, 3, tmp_path))
     first, *others = (torch.load(tmp_path / f"inside-{rank}.pt") for rank in range(3))
     assert all(torch.equal(other["weight"], first["weight"]) for other in others)
 
 
 class Scaled(nn.Linear):
-    """With a buffer whose elements are one number in memory."""
+    """A layer with an expanded buffer, whose columns share their memory."""
 
     def __init__(self, scale: float) -> None:
         super().__init__(3, 2)
@@ -128,7 +128,7 @@ def expanded(out: Path) -> None:
     assert torch.equal(model.scale, torch.tensor([[1.0] * 3, [2.0] * 3]))
 
 
-def test_buffers_may_be_expanded(tmp_path: Path):
+def test_expanded_buffers_are_broadcast(tmp_path: Path):
     assert_fine(run_ranks(expanded, 2, tmp_path))
 
 
@@ -138,26 +138,26 @@ def left(out: Path) -> None:
     with distribute(model, sgd, method=SGD(), timeout=60) as optimizer:
         model(torch.ones(1, 3)).sum().backward()
         optimizer.step()
-    # At once, where they would wait for ranks that are elsewhere by now.
+    # These calls must not wait for the other ranks, which have left the block.
     with pytest.raises(RunError, match=r"^consensus\(\) was called after the with block ended"):
         optimizer.consensus().__enter__()
     optimizer.load_state_dict(optimizer.state_dict())
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_nothing_is_asked_of_ranks_that_have_left(size: int, tmp_path: Path):
+def test_calls_after_the_block_do_not_wait_for_other_ranks(size: int, tmp_path: Path):
     assert_fine(run_ranks(left, size, tmp_path))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Odd(SGD):
-    """Settings whose text, or comparison, is not as plain as that of numbers."""
+    """A method whose fields, a set and a tensor, are hard to print and to compare."""
 
     names: frozenset[str] = frozenset()
     weights: torch.Tensor = field(default_factory=lambda: torch.ones(2))
 
 
-def test_the_text_of_settings_is_the_same_in_every_process():
+def test_method_label_is_deterministic_with_set_and_tensor_fields():
     assert label(Odd(names=frozenset("dacb"))).startswith("Odd(names={a, b, c, d}")
     model = nn.Linear(3, 2)
     with distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), method=Odd(), timeout=60):

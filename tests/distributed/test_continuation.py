@@ -166,7 +166,7 @@ def weights_loaded_between_blocks_are_used(rank):
             model.load_state_dict(mlp().state_dict())
 
 
-def test_parameter_servers_continue_too():
+def test_parameter_server_state_carries_over_to_the_next_block():
     for method in (methods.AsyncLocalSGD(local_steps=2), methods.AveragedAsyncSGD(start=1)):
         two, one = in_blocks(0, method, range(5), range(5, 8)), in_blocks(0, method, range(8))
         assert torch.equal(two[0], one[0]), method

@@ -69,7 +69,7 @@ def script(out, port, worker, name, is_sharded):
 
 
 def survive_a_nan(model, rank, is_sharded):
-    """It reaches one shard only, or the buffers of a follower."""
+    """Recover from a NaN that reaches only one shard, or the buffers of a follower."""
     model.register_buffer("seen", torch.zeros(()))
     inner, method = adamw(model), StreamingDiLoCo(local_steps=4, overlap=1, min_workers=2)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.9)
@@ -193,7 +193,7 @@ def test_a_reduction_commits_for_all_shards_or_for_none():
         ({}, {"ranks_per_worker": 2}, "a worker consists of all 1 ranks of its launcher"),
     ],
 )
-def test_invalid_variables_are_named(variables, options, error, monkeypatch):
+def test_invalid_worker_environment_variables_are_rejected(variables, options, error, monkeypatch):
     valid = {"OFFBEAT_STORE": "127.0.0.1:1", "OFFBEAT_WORKER": "0", "OFFBEAT_WORKERS": "2"}
     for name, value in (valid | variables).items():
         if value is not None:

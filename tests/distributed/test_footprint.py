@@ -86,7 +86,7 @@ def test_a_step_makes_few_calls():
     with offbeat.distribute(model, optimizer, method=methods.AsyncSGD()) as optimizer:
         for _ in range(3):
             step()
-        # The whole step runs in this thread. The transport's only ticks, at times of its own.
+        # The whole step runs in this thread. The transport thread's timers are not counted.
         sys.setprofile(count)
         try:
             step()

@@ -145,7 +145,7 @@ def keep_the_model_still(out):
         train(model, optimizer, 100)
 
 
-def test_an_interrupt_keeps_the_model_still_and_a_preempted_rank_waits_for_nobody(tmp_path):
+def test_model_is_unchanged_after_an_interrupt_and_a_preempted_rank_exits_at_once(tmp_path):
     assert_fine(run_ranks(keep_the_model_still, 2, tmp_path))
     assert torch.equal(*(torch.load(tmp_path / f"final-{rank}.pt") for rank in range(2)))
 
@@ -205,7 +205,7 @@ def pause(out):
                 train(model, optimizer, 2)
 
 
-def test_only_the_timeout_limits_the_wait_for_a_rank_that_is_needed(tmp_path):
+def test_frozen_rank_is_dropped_only_if_the_method_can_continue_without_it(tmp_path):
     ended = run_ranks(pause, 2, tmp_path)
     assert_fine(ended)
     (line,) = [line for line in ended[0].output.splitlines() if "rank 1 is gone" in line]
@@ -219,7 +219,7 @@ def test_only_the_timeout_limits_the_wait_for_a_rank_that_is_needed(tmp_path):
     ("method", "patience", "message"),
     [(LocalSGD(), 60, "LocalSGD cannot continue without a rank"), (ADPSGD(), 1, "at least 2 s")],
 )
-def test_an_unusable_patience_is_refused(method, patience, message):
+def test_invalid_patience_is_rejected(method, patience, message):
     with pytest.raises(ValueError, match=message):
         distribute(*fresh(), method=method, patience=patience)
 

@@ -69,7 +69,7 @@ def test_peak_memory_is_close_to_ddp():
         assert 4 * 4 * 34 < int(row["peak_mb"]) <= int(row["limit_mb"]), row
 
 
-def test_latency_does_not_grow_with_the_model_size():
+def test_bucket_count_is_bounded_for_large_models():
     assert bucketed.bucket_count(28e9, 256) == bucketed.bucket_count(4e9, 2) == 32
     assert bucketed.bucket_count(128 << 20, 2) == 16
     assert bucketed.bucket_count(128 << 20, 256) == 1

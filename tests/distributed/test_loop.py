@@ -1,4 +1,4 @@
-"""The user's own loop: the same methods inside a plain PyTorch loop, among real ranks."""
+"""`distribute` runs each method inside a plain PyTorch training loop, on real processes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ OF_THE_LOOP = {
 
 
 def run_job(out: Path, size: int, runs: dict[str, dict]) -> list[Ended]:
-    """Let ranks do the runs one after the other."""
+    """Start `size` ranks, which perform the runs in order."""
     return run_ranks(main, size, out, runs)
 
 
@@ -59,9 +59,9 @@ def assert_common(out: Path, method: Method, size: int) -> None:
     assert torch.equal(replayed(out, method, size), models[0])
 
 
-def test_every_method_trains_in_the_user_s_loop_and_replays(tmp_path: Path):
+def test_every_method_trains_under_distribute_and_replays(tmp_path: Path):
     size = 4  # The test of uneven loaders runs every method on two ranks.
-    # So few steps from parameters that are older still, on a busy machine, may teach nothing.
+    # On a busy machine, Downpour's parameters could be too stale to learn in so few steps.
     fields = {"Downpour": {"fetch": "wait"}}
     runs = {
         name: {"method": name, "fields": fields.get(name, {}), "record": True, "consensus": True}
@@ -72,7 +72,7 @@ def test_every_method_trains_in_the_user_s_loop_and_replays(tmp_path: Path):
         out = tmp_path / name
         assert_common(out, method(**fields.get(name, {})), size)
         results = [json.loads((out / f"result-{rank}.json").read_text()) for rank in range(size)]
-        # A rank that is done before the others begin has learnt alone, from stale parameters.
+        # Check only the best rank: one that finishes before the others begin has trained alone.
         begun = [result["losses"][0] for result in results]
         assert min(min(result["losses"][-5:]) for result in results) < sum(begun) / size, name
         for result in results:
@@ -99,7 +99,7 @@ def test_batch_norm_and_dropout_train_and_ranks_estimate_the_same_statistics(tmp
         assert right > 0.7, name
 
 
-def test_uneven_loaders_hang_nobody_and_servers_live_on_the_ranks(tmp_path: Path):
+def test_every_method_finishes_with_uneven_loaders_and_sharded_servers_replay(tmp_path: Path):
     uneven = {"steps": [10, 25], "record": True}
     runs = {name: {"method": name, **uneven} for name in OF_THE_LOOP}
     runs["sharded"] = {"method": "AsyncSGD", "fields": {"servers": 2}, "record": True}
@@ -112,9 +112,9 @@ def test_uneven_loaders_hang_nobody_and_servers_live_on_the_ranks(tmp_path: Path
 WITH_SERVERS = {name: method for name, method in OF_THE_LOOP.items() if method().server_count}
 
 
-def test_servers_go_on_on_a_rank_that_has_left_and_learn_who_leaves_after_it(tmp_path: Path):
+def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path):
     orders = itertools.cycle(([3, 9, 6], [6, 3, 9], [9, 6, 3]))
-    # One method in every order, and every method in one.
+    # AsyncSGD runs with all three orders, and every other method with one of them.
     names = ["AsyncSGD"] * 3 + [name for name in WITH_SERVERS if name != "AsyncSGD"]
     runs = {
         f"{name} {steps}": {"method": name, "steps": steps, "record": True}
@@ -128,11 +128,11 @@ def test_servers_go_on_on_a_rank_that_has_left_and_learn_who_leaves_after_it(tmp
 
 
 INCREMENTS = 6
-"""Runs in which averagings are under way when a rank leaves."""
+"""The number of repetitions, so that some ranks leave while an averaging is in flight."""
 
 
 def leaving_one_by_one(out: Path) -> None:
-    """Known gradients, so that what all ranks together hold is known, too."""
+    """Train with constant gradients, so that the mean of all ranks' parameters is known."""
     rank, _ = rank_and_size()
     means = []
     for _ in range(INCREMENTS):
@@ -147,7 +147,7 @@ def leaving_one_by_one(out: Path) -> None:
     (out / f"means-{rank}.json").write_text(json.dumps(means))
 
 
-def test_what_is_asked_of_a_rank_before_it_leaves_is_answered(tmp_path: Path):
+def test_adpsgd_loses_no_averaging_when_ranks_finish_one_by_one(tmp_path: Path):
     size = 3
     assert_fine(run_ranks(leaving_one_by_one, size, tmp_path))
     mean = sum((5 + 20 * rank) * (rank + 1.0) for rank in range(size)) / size
@@ -173,7 +173,7 @@ def plain_loop(steps: int) -> tuple[torch.Tensor, list[float]]:
     return torch.cat([p.detach().reshape(-1) for p in model.parameters()]), losses
 
 
-def test_one_rank_alone_is_the_plain_loop_to_the_bit(monkeypatch: pytest.MonkeyPatch):
+def test_single_rank_is_bitwise_identical_to_a_plain_loop(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     expected, losses = plain_loop(25)
     torch.manual_seed(0)
@@ -190,13 +190,13 @@ def test_one_rank_alone_is_the_plain_loop_to_the_bit(monkeypatch: pytest.MonkeyP
             optimizer.zero_grad()
     final = torch.cat([p.detach().reshape(-1) for p in model.parameters()])
     assert torch.equal(final, expected)
-    # Nobody reads a trace here, and in a long job it would take all memory.
+    # `distribute` keeps no trace, which would exhaust the memory in a long job.
     records = optimizer.host.records
     assert records.computed == 25
     assert not any(records.trace.rows.values())
 
 
-def test_models_that_differ_are_refused_on_the_rank_that_differs(tmp_path: Path):
+def test_different_model_shapes_are_reported_on_both_ranks(tmp_path: Path):
     ended = run_job(tmp_path, 2, {"run": {"method": "AsyncSGD", "hidden": [16, 8]}})
     assert ended[1].returncode != 0
     assert (
@@ -206,7 +206,7 @@ def test_models_that_differ_are_refused_on_the_rank_that_differs(tmp_path: Path)
 
 
 def gradients_returned(out: Path, steps: list[int]) -> None:
-    """Blocks one after the other; what a rank was told that did not get to an end."""
+    """Run eight blocks in a row, and save the errors that this rank gets."""
     rank, _ = rank_and_size()
     said = []
     for seed in range(8):
@@ -232,7 +232,7 @@ def test_servers_that_need_every_worker_accept_uneven_inputs(steps: list[int], t
 
 
 @pytest.mark.parametrize("name", ["ADPSGD", "StochasticGradientPush"])
-def test_the_others_finish_when_a_rank_dies_that_they_wait_for(name: str, tmp_path: Path):
+def test_gossip_survivors_finish_when_a_neighbor_is_killed(name: str, tmp_path: Path):
     run = {"method": name, "dies": [None, 12, None]}
     ended = run_job(tmp_path, 3, {"run": run})
     assert [rank.returncode for rank in ended] == [0, -9, 0], ended[0].output + ended[2].output
@@ -240,7 +240,7 @@ def test_the_others_finish_when_a_rank_dies_that_they_wait_for(name: str, tmp_pa
     assert torch.equal(first, last)
 
 
-def test_averagings_under_way_at_the_end_are_part_of_the_model(tmp_path: Path):
+def test_final_model_includes_averagings_in_flight(tmp_path: Path):
     runs = {f"{k}": {"method": "ADPSGD", "steps": [5, 5], "record": True} for k in range(40)}
     assert_fine(run_job(tmp_path, 2, runs))
     for name in runs:
@@ -248,7 +248,7 @@ def test_averagings_under_way_at_the_end_are_part_of_the_model(tmp_path: Path):
 
 
 def agreed(out: Path) -> None:
-    """Constant gradients: all steps of both ranks can be told from the sum."""
+    """Train with constant gradients, so that the consensus shows whether any step is missing."""
     rank, _ = rank_and_size()
     found: dict[str, float] = {}
     for method in (AsyncSGD(), methods.ADPSGD(), methods.LocalSGD()):
@@ -270,12 +270,12 @@ def agreed(out: Path) -> None:
     assert found == {"AsyncSGD": -20, "ADPSGD": -10, "LocalSGD": -10}
 
 
-def test_the_common_model_has_all_steps_though_a_rank_is_slow(tmp_path: Path):
+def test_consensus_includes_all_steps_of_a_slow_rank(tmp_path: Path):
     assert_fine(run_ranks(agreed, 2, tmp_path))
 
 
 @pytest.mark.parametrize("leaves", [True, False], ids=["leaves the block", "does not"])
-def test_a_loop_in_a_thread_outlives_the_main_one_and_nothing_outlives_the_loop(
+def test_training_thread_can_outlive_the_main_thread_and_the_process_exits(
     leaves: bool, tmp_path: Path
 ):
     ended = run_ranks(train_in_a_thread, 2, tmp_path, leaves)
@@ -299,13 +299,13 @@ def train_in_a_thread(out: Path, leaves: bool) -> None:
         print("trained", flush=True)
 
     threading.Thread(target=train).start()
-    # As at the end of a program, after which nothing waits for multiprocessing's own.
+    # Shut down as the interpreter does, but skip multiprocessing's own exit code.
     threading._shutdown()
     os._exit(0)
 
 
-def test_a_loop_takes_in_itself_what_arrives_also_after_a_pause(tmp_path: Path):
-    """The transport's own thread does when the loop pauses; left to itself it would go on so."""
+def test_training_thread_resumes_receiving_messages_after_a_pause(tmp_path: Path):
+    """The transport thread takes over while the loop pauses, and must hand back afterwards."""
     assert_fine(run_ranks(steps_after_a_pause, 2, tmp_path))
     for rank in range(2):
         taken = json.loads((tmp_path / f"taken-{rank}.json").read_text())
@@ -327,7 +327,7 @@ def steps_after_a_pause(out: Path) -> None:
 
         optimizer.host.router.receive = noting
         for step in range(80):
-            # The message of each step is there long before the gradient is.
+            # Each step's message arrives long before its gradient is ready.
             time.sleep(0.005 if step >= 40 else 3 * GRACE_SECONDS)
             model(torch.ones(4, 64)).square().sum().backward()
             optimizer.step()
@@ -335,7 +335,7 @@ def steps_after_a_pause(out: Path) -> None:
     (out / f"taken-{rank}.json").write_text(json.dumps(taken[:80]))
 
 
-def test_gradients_of_a_rank_are_clipped(monkeypatch: pytest.MonkeyPatch):
+def test_clip_norm_clips_the_local_gradient(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     model = nn.Linear(4, 1, bias=False)
     start = model.weight.detach().clone()
@@ -346,7 +346,7 @@ def test_gradients_of_a_rank_are_clipped(monkeypatch: pytest.MonkeyPatch):
     assert torch.linalg.vector_norm(model.weight - start).item() == pytest.approx(0.5, rel=1e-4)
 
 
-def test_a_group_s_settings_that_are_names_hold_inside_the_block(monkeypatch: pytest.MonkeyPatch):
+def test_string_hyperparameters_apply_inside_the_block(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     model, plain = nn.Linear(4, 3), nn.Linear(4, 3)
     plain.load_state_dict(model.state_dict())
@@ -367,7 +367,7 @@ def test_a_group_s_settings_that_are_names_hold_inside_the_block(monkeypatch: py
     assert torch.equal(model.bias, plain.bias)
 
 
-def test_what_cannot_work_is_refused(monkeypatch: pytest.MonkeyPatch):
+def test_unsupported_optimizers_and_invalid_options_are_rejected(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     model = nn.Linear(4, 1)
     lbfgs = torch.optim.LBFGS(model.parameters())
@@ -393,7 +393,7 @@ def test_a_step_after_the_block_is_an_error(monkeypatch: pytest.MonkeyPatch):
         optimizer.step()
 
 
-def test_a_failure_after_the_last_step_is_told(monkeypatch: pytest.MonkeyPatch):
+def test_failure_after_the_last_step_is_raised_when_the_block_ends(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     model = nn.Linear(4, 1)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -404,8 +404,8 @@ def test_a_failure_after_the_last_step_is_told(monkeypatch: pytest.MonkeyPatch):
         optimizer.host.fail(RunError("a role broke"))
 
 
-def test_a_rank_that_has_left_counts_in_the_rounds_that_it_took_part_in():
-    # One that is slower hears of it in such a round, and must not do without it there.
+def test_departed_rank_stays_live_in_the_rounds_it_took_part_in():
+    # A slower rank may learn of the departure during such a round, and must keep its neighbors.
     experiment = small_experiment(methods.StochasticGradientPush(), workers=3)
     setup = ExperimentSetup(experiment)
     node = setup.node(0, Simulation(experiment), setup.initial)
@@ -419,7 +419,7 @@ def test_a_rank_that_has_left_counts_in_the_rounds_that_it_took_part_in():
     assert not node.is_live(1)
 
 
-def test_recorded_gradients_are_found_by_the_number_of_their_request(tmp_path: Path):
+def test_gradient_log_is_indexed_by_request_number(tmp_path: Path):
     log = GradientLog(tmp_path, 0)
     for step in (0, 2):  # The request between them was cancelled.
         log.write(step, torch.full((3,), float(step)))

@@ -76,7 +76,7 @@ class Loader:
 def train(
     out, method, *, fault=None, waits=False, schedules=True, silence=30.0, loads=False, **options
 ):
-    """With `waits`, pause before step RETURN until a rank asks to join."""
+    """Train one rank. With `waits`, pause before step RETURN until a rank asks to join."""
     member.HEARTBEAT_TIMEOUT, log.SNAPSHOT_INTERVAL = silence, 8
     worker.SLICE_BYTES = transfer.SLICE_BYTES = 16
     nodes.LARGE, bucketed.BUCKET = 0, 128
@@ -219,7 +219,7 @@ def test_a_killed_rank_rejoins(method, victim, sync, launcher, tmp_path, request
         assert torch.equal(replayed, torch.cat([results[0]["model"][n].flatten() for n in names]))
 
 
-def test_a_frozen_rank_commits_nothing_and_late_or_mismatched_ranks_are_told(launcher, tmp_path):
+def test_frozen_rank_is_removed_and_late_or_mismatched_ranks_are_rejected(launcher, tmp_path):
     launcher.size, method = 2, AllReduceSGD(min_workers=1)
     frozen = launcher.start(0, method, silence=2.0, fault=signal.SIGSTOP)
     survivor = launcher.start(1, method, silence=2.0, waits=True)
@@ -263,7 +263,7 @@ def test_a_partitioned_rank_commits_nothing_and_rejoins_after_a_restart(launcher
     assert_equal(launcher.results(), "own")
 
 
-def test_below_the_minimum_the_state_can_be_saved_and_resumed(launcher):
+def test_job_below_min_workers_can_be_saved_and_resumed(launcher):
     launcher.size, method = 2, DiLoCo(min_workers=2, local_steps=4)
     launcher.start(0, method, fault=signal.SIGKILL)
     output = launcher.expect(1, launcher.start(1, method, step_timeout=1.0))
@@ -422,7 +422,7 @@ def test_results_match_without_faults_and_survive_overflows_nans_and_a_bad_link(
     launcher.expect(0, *(launcher.start(r, method, train_through_faults) for r in range(3)))
 
 
-def test_an_older_state_of_a_peer_replaces_only_non_finite_objects():
+def test_older_peer_state_is_loaded_only_into_non_finite_objects():
     _, inner = build()
     scheduler = torch.optim.lr_scheduler.ExponentialLR(inner, 0.5)
     objects = {"scheduler": scheduler, "poisoned": nn.Linear(2, 1), "finite": nn.Linear(2, 1)}
@@ -474,7 +474,7 @@ def start_unreachable(out, method, closed_port):
     offbeat.distribute(*build(), method=method)
 
 
-def test_both_ranks_name_the_address_that_cannot_be_reached(launcher, port):
+def test_both_ranks_report_an_unreachable_address(launcher, port):
     launcher.size, method = 2, DiLoCo(min_workers=2)
     for rank in [launcher.start(r, method, start_unreachable, closed_port=port) for r in range(2)]:
         assert re.search(

@@ -1,4 +1,4 @@
-"""`distribute(out=...)`: what a job records, prints and leaves unchanged."""
+"""`distribute(out=...)` records a job and prints its status, without changing its result."""
 
 import io
 import json
@@ -115,7 +115,7 @@ def recorded(tmp_path_factory):
 
 
 @pytest.mark.parametrize(("name", "label"), [("all-reduce", "AllReduceSGD"), ("diloco", "DiLoCo")])
-def test_the_summary_and_calibrate_find_the_rank_that_sleeps(recorded, name, label):
+def test_summary_and_calibration_identify_the_slow_rank(recorded, name, label):
     out, output = recorded
     assert re.search(rf"{label}\S*: rank 1 was [\d.]+ times slower; the others waited \d+%", output)
     table = pd.read_csv(out / name / "workers.csv").groupby("worker").last()
@@ -135,7 +135,7 @@ def test_the_summary_and_calibrate_find_the_rank_that_sleeps(recorded, name, lab
     assert (settings["workers"], settings["shapes"]) == (2, ((2, 3),))
 
 
-def test_the_record_has_the_losses_and_the_distance_of_the_workers(recorded):
+def test_run_directory_has_worker_losses_and_consensus_distance(recorded):
     run, seen = load_run(recorded[0] / "diloco"), torch.load(recorded[0] / "diloco-0.pt")
     assert [row.steps for row in run.metrics] == [20, 40]
     for row, steps in zip(run.metrics, (range(10), range(10, 20)), strict=True):
@@ -162,11 +162,11 @@ def test_the_first_step_has_its_staleness_and_all_clocks_start_together(recorded
     assert trace.gradients[trace.gradients["node"] == 0]["start_ns"].min() >= 0.5e9
 
 
-def test_a_loop_warns_about_copies_of_different_saves(recorded):
+def test_loading_different_checkpoints_on_two_ranks_prints_a_warning(recorded):
     assert "different checkpoints: step 7 on rank 0 and step 3 on rank 1" in recorded[1]
 
 
-def test_commands_read_the_record_or_say_why_they_cannot(recorded, tmp_path, capsys):
+def test_cli_commands_read_a_recorded_job_or_explain_why_they_cannot(recorded, tmp_path, capsys):
     folders = [str(recorded[0] / name) for name in ("all-reduce", "diloco")]
     assert main(["report", *folders, "--out", str(tmp_path / "report.html")]) == 0
     page = (tmp_path / "report.html").read_text()
@@ -190,7 +190,7 @@ def killed(out):
     model = nn.Linear(3, 2, bias=False)
     sgd = torch.optim.SGD(model.parameters(), 0.01)
     optimizer = distribute(model, sgd, method=methods.LocalSGD(), out=out / "run")
-    while len(load_run(out / "run").metrics) < 2:  # It is readable all the while.
+    while len(load_run(out / "run").metrics) < 2:  # The run can be read during training.
         distance(model, 0).backward()
         optimizer.step()
         optimizer.zero_grad()
@@ -205,7 +205,7 @@ def test_a_running_or_killed_job_can_be_read(tmp_path):
     assert "still running or was killed" in (tmp_path / "report.html").read_text()
 
 
-def test_the_loss_is_summed_unscaled_and_left_out_where_it_is_unknown():
+def test_loss_reader_sums_unscaled_losses_and_returns_none_if_unknown():
     weight, scaler, scales = torch.ones(2, requires_grad=True), torch.GradScaler("cpu"), []
     backward, reader = torch.autograd.backward, LossReader(Recorder("it"), scales.append)
     try:
@@ -226,7 +226,7 @@ def test_the_loss_is_summed_unscaled_and_left_out_where_it_is_unknown():
     assert torch.autograd.backward is backward
 
 
-def test_sampled_coordinates_estimate_the_distance_by_time():
+def test_samples_aligned_by_time_estimate_the_consensus_distance():
     generator = torch.Generator().manual_seed(0)
     models = [[torch.randn(size, generator=generator) for size in (30_000, 7, 9_000)] for _ in "ab"]
     fast, slow = (Coordinates(model).sample(1.0).numpy() for model in models)

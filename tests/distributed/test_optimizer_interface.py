@@ -1,4 +1,4 @@
-"""What PyTorch users do in a loop: mixed precision, accumulation, loaders, schedulers, freezing."""
+"""`DistributedOptimizer` with mixed precision, loaders, schedulers, hooks and frozen parameters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ ALONE = [
     and not method.unequal_rounds
 ]
 OVERFLOWS = {3: 1, 6: 0}
-"""Which rank's gradients overflow at which attempt."""
+"""The rank whose gradients overflow, by step."""
 ATTEMPTS = 12
 
 
@@ -94,7 +94,7 @@ def mixed_precision(out: Path) -> None:
             torch.save(kept, out / f"{name}-{unscale}-{rank}.pt")
 
 
-def test_ranks_of_a_synchronous_method_skip_a_step_together_and_others_alone(tmp_path: Path):
+def test_overflow_skips_the_step_on_all_ranks_only_under_synchronous_methods(tmp_path: Path):
     assert_fine(run_ranks(mixed_precision, 2, tmp_path))
     expected = {
         "both": [1024.0] * 3 + [512.0] * 3 + [256.0] * 4 + [512.0] * 2,
@@ -113,7 +113,7 @@ def test_ranks_of_a_synchronous_method_skip_a_step_together_and_others_alone(tmp
 
 
 def overflow_alone(out: Path) -> None:
-    """Rank 0 skips more steps than any method lets its workers be apart, and then all meet."""
+    """Rank 0 skips more steps than any staleness bound allows. Then all ranks enter `consensus`."""
     rank, _ = rank_and_size()
     for name in ALONE:
         torch.manual_seed(0)
@@ -131,7 +131,7 @@ def overflow_alone(out: Path) -> None:
                 assert flat(common).isfinite().all(), name
 
 
-def test_ranks_that_skip_steps_alone_meet_afterwards(tmp_path: Path):
+def test_consensus_completes_after_one_rank_skips_many_steps(tmp_path: Path):
     assert_fine(run_ranks(overflow_alone, 2, tmp_path))
 
 
@@ -152,7 +152,7 @@ def step_inside_autocast(out: Path) -> None:
     assert torch.equal(*finals)
 
 
-def test_what_a_method_computes_stays_in_full_precision(tmp_path: Path):
+def test_autocast_around_step_does_not_change_the_result(tmp_path: Path):
     assert_fine(run_ranks(step_inside_autocast, 2, tmp_path))
 
 
@@ -189,7 +189,7 @@ def constants_and_loaders(out: Path) -> None:
 
 
 class Reporter:
-    """Writes down what sockets a loader's worker has."""
+    """A `worker_init_fn` that writes the open sockets of a loader's worker to a file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -211,7 +211,7 @@ def sockets() -> set[str]:
     return found
 
 
-def test_constants_are_rank_0_s_and_loaders_workers_hold_no_connections(tmp_path: Path):
+def test_frozen_tensors_come_from_rank_0_and_loader_workers_inherit_no_sockets(tmp_path: Path):
     assert_fine(run_ranks(constants_and_loaders, 2, tmp_path))
     starts, ends = (
         [torch.load(tmp_path / f"{when}-{rank}.pt") for rank in range(2)]
@@ -226,7 +226,7 @@ def test_constants_are_rank_0_s_and_loaders_workers_hold_no_connections(tmp_path
     assert not torch.equal(ends[0]["2.weight"], starts[0]["2.weight"])
 
 
-# One rank, against PyTorch alone
+# One rank, compared with plain PyTorch
 
 
 @pytest.fixture(autouse=True)
@@ -235,7 +235,7 @@ def alone(monkeypatch: pytest.MonkeyPatch):
 
 
 def twice(train, make=torch.optim.SGD, model=small, **settings) -> None:
-    """`train(model, optimizer, user's optimizer)` alone and inside distribute: the same bits."""
+    """Assert that `train` gives bitwise identical results with and without `distribute`."""
     finals = []
     for inside in (False, True):
         torch.manual_seed(0)
@@ -253,7 +253,7 @@ def twice(train, make=torch.optim.SGD, model=small, **settings) -> None:
 
 
 @pytest.mark.parametrize("unscale", [False, True])
-def test_a_gradscaler_does_what_it_does_alone(unscale: bool):
+def test_gradscaler_matches_a_plain_loop(unscale: bool):
     def train(model, optimizer, user):
         scaler = scaler_of()
         for step in range(ATTEMPTS):
@@ -263,7 +263,7 @@ def test_a_gradscaler_does_what_it_does_alone(unscale: bool):
     twice(train, lr=0.1, momentum=0.9)
 
 
-def test_a_closure():
+def test_step_with_a_closure_matches_a_plain_loop():
     def train(model, optimizer, user):
         for step in range(5):
 
@@ -279,7 +279,7 @@ def test_a_closure():
 
 
 @pytest.mark.parametrize("on_user_s", [False, True])
-def test_schedulers_on_either_optimizer_and_hooks(on_user_s: bool):
+def test_schedulers_work_on_either_optimizer_and_step_hooks_run(on_user_s: bool):
     calls = []
 
     def train(model, optimizer, user):
@@ -303,7 +303,7 @@ def test_schedulers_on_either_optimizer_and_hooks(on_user_s: bool):
     assert calls == ["post"] * 12
 
 
-def test_hooks_and_the_profiler_see_each_step_that_they_are_there_for():
+def test_hooks_and_the_profiler_see_only_the_steps_while_they_are_active():
     seen = []
     hook = register_optimizer_step_pre_hook
     model = small()
@@ -320,7 +320,7 @@ def test_hooks_and_the_profiler_see_each_step_that_they_are_there_for():
         step()
         everybody_s.remove()
         own.remove()
-        # The last is what the method does in it.
+        # The last call is the method's step of the inner optimizer.
         assert [call[0] for call in seen] == [optimizer, "own", optimizer.node.optimizer.inner]
         assert seen[0][1:] == ((optimizer,), {})
         seen.clear()
@@ -363,7 +363,7 @@ def test_sgd_changes_values_and_version_counters_as_in_a_plain_loop(settings, fu
         assert train(model, optimizer) == train(plain, own)
 
 
-def test_a_scheduler_may_have_come_before():
+def test_scheduler_created_before_distribute_works():
     model = small()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.5)
@@ -377,7 +377,7 @@ def test_a_scheduler_may_have_come_before():
     torch.testing.assert_close(model[0].weight, before - 0.1 * gradient)
 
 
-def test_a_rate_that_is_a_tensor():
+def test_tensor_learning_rate_matches_a_plain_loop():
     def train(model, optimizer, user):
         for step in range(6):
             model(inputs(step)).square().mean().backward()
@@ -411,7 +411,7 @@ def rounds(model, optimizer) -> None:
 @pytest.mark.parametrize("method", [methods.SyncSGD(), methods.LocalSGD()], ids=str)
 @pytest.mark.parametrize("after", ["alone", "in a second block"])
 @pytest.mark.parametrize("make", [torch.optim.Adam, torch.optim.SGD])
-def test_what_the_optimizer_remembers_inside_goes_on_after_the_block(method, after, make):
+def test_optimizer_state_carries_over_after_the_block(method, after, make):
     settings = {"momentum": 0.9} if make is torch.optim.SGD else {"amsgrad": True}
     finals, states = [], []
     for inside in (False, True):
@@ -438,9 +438,9 @@ def test_what_the_optimizer_remembers_inside_goes_on_after_the_block(method, aft
 
 
 class Counting(torch.optim.Optimizer):
-    """A rate that falls with the steps, which are counted in the group, and momentum in the state.
+    """SGD with momentum, whose learning rate decays with a step counter in the parameter group.
 
-    Of each parameter it also keeps what cannot be written down.
+    It also stores `keeps`, which may be unserializable, in each parameter's state.
     """
 
     def __init__(self, params, lr: float, keeps: object = None) -> None:
@@ -461,7 +461,7 @@ class Counting(torch.optim.Optimizer):
 
 @pytest.mark.parametrize("method", [SGD(), methods.SyncSGD()], ids=str)
 @pytest.mark.parametrize("scheduled", [False, True])
-def test_what_an_optimizer_counts_in_its_groups_goes_on_inside_and_after(method, scheduled):
+def test_counters_in_parameter_groups_survive_a_reload_and_the_end_of_the_block(method, scheduled):
     finals, counts = [], []
     for inside in (False, True):
         torch.manual_seed(0)
@@ -493,7 +493,7 @@ def test_what_an_optimizer_counts_in_its_groups_goes_on_inside_and_after(method,
 
 
 def own_settings(out: Path) -> None:
-    """A rank's settings stay its own where the server, on another rank, has other ones."""
+    """Each rank keeps its hyperparameters, even if the server's rank has different ones."""
     rank, _ = rank_and_size()
     torch.manual_seed(0)
     model = small()
@@ -510,12 +510,12 @@ def own_settings(out: Path) -> None:
 
 
 @pytest.mark.parametrize("size", [1, 2])
-def test_settings_after_the_block_are_the_rank_s_own(size: int, tmp_path: Path):
+def test_each_rank_keeps_its_hyperparameters_after_the_block(size: int, tmp_path: Path):
     assert_fine(run_ranks(own_settings, size, tmp_path))
 
 
 def unwritable(out: Path) -> None:
-    """What a server's optimizer remembers but cannot tell stays on its rank, and ends nothing."""
+    """Unserializable optimizer state stays on the server's rank, and the job still finishes."""
     rank, _ = rank_and_size()
     torch.manual_seed(0)
     model = small()
@@ -526,7 +526,7 @@ def unwritable(out: Path) -> None:
     assert len(optimizer.state) == (4 if rank == 0 else 0)
 
 
-def test_states_that_cannot_travel_are_named(tmp_path: Path):
+def test_unserializable_server_state_is_reported(tmp_path: Path):
     ended = run_ranks(unwritable, 2, tmp_path)
     assert_fine(ended)
     line = "offbeat: rank 0 cannot send its server's optimizer state for 0.weig"
@@ -535,7 +535,7 @@ def test_states_that_cannot_travel_are_named(tmp_path: Path):
 
 
 def memory_of_servers(out: Path) -> None:
-    """Two servers, one on each rank, remember what goes to both optimizers."""
+    """Train with one server on each rank, and save the optimizer state that each rank ends with."""
     rank, _ = rank_and_size()
     torch.manual_seed(0)
     model = small()
@@ -549,7 +549,7 @@ def memory_of_servers(out: Path) -> None:
     torch.save({"state": adam.state_dict()["state"], "final": flat(model)}, out / f"{rank}.pt")
 
 
-def test_every_rank_gets_what_servers_remember(tmp_path: Path):
+def test_every_rank_receives_the_optimizer_state_of_all_servers(tmp_path: Path):
     assert_fine(run_ranks(memory_of_servers, 2, tmp_path))
     torch.manual_seed(0)
     model = small()
@@ -568,7 +568,7 @@ def test_every_rank_gets_what_servers_remember(tmp_path: Path):
                 torch.testing.assert_close(kept["state"][key][name], value, rtol=1e-4, atol=1e-5)
 
 
-def test_a_frozen_parameter_s_state_stays_its_own():
+def test_optimizer_state_of_a_frozen_parameter_is_unchanged():
     model = small()
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     rounds(model, sgd)
@@ -579,11 +579,11 @@ def test_a_frozen_parameter_s_state_stays_its_own():
     assert torch.equal(sgd.state[model[0].weight]["momentum_buffer"], before)
 
 
-# What is refused
+# Gradient ownership and unsupported uses
 
 
 class OneLate(SGD):
-    """Each gradient is applied a step late, although the loop uses its tensors again by then."""
+    """Applies each gradient one step late, when the loop has already reused its tensors."""
 
     held: ClassVar[list[Gradient]] = []
 
@@ -594,7 +594,7 @@ class OneLate(SGD):
 
 
 @pytest.mark.parametrize("large", [False, True])
-def test_a_gradient_that_a_method_keeps_is_its_own(monkeypatch, large):
+def test_gradient_kept_by_a_method_is_not_overwritten_by_the_loop(monkeypatch, large):
     if large:
         monkeypatch.setattr(loop_gradients, "COPIED", 0)
     monkeypatch.setattr(OneLate, "held", [])
@@ -610,8 +610,8 @@ def test_a_gradient_that_a_method_keeps_is_its_own(monkeypatch, large):
     assert model.weight.tolist() == [[-11.0] * 3]
 
 
-def test_nobody_reads_a_gradient_while_it_is_copied(monkeypatch):
-    """A coroutine beside the worker may be reading it, in the transport's thread."""
+def test_kept_gradient_is_copied_under_the_host_lock(monkeypatch):
+    """A background coroutine may be reading the gradient in the transport thread."""
     owned, keep = [], PiecewiseVector.keep
 
     def watched(pieces):
@@ -629,7 +629,7 @@ def test_nobody_reads_a_gradient_while_it_is_copied(monkeypatch):
 
 
 @pytest.mark.filterwarnings("ignore:Using backward.. with create_graph")
-def test_gradients_may_have_a_graph_of_their_own():
+def test_backward_with_create_graph_matches_a_plain_loop():
     ends = []
     for distributed in (True, False):
         torch.manual_seed(0)
@@ -645,7 +645,7 @@ def test_gradients_may_have_a_graph_of_their_own():
     assert torch.equal(*ends)
 
 
-def test_the_module_computes_with_the_worker_s_own_parameters():
+def test_module_parameters_alias_the_worker_vector_except_in_consensus():
     model = small()
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=SGD()) as optimizer:
@@ -667,7 +667,7 @@ def begun(model: nn.Module):
     return distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), method=SGD())
 
 
-def test_what_may_not_change_inside_the_block(tmp_path):
+def test_recorded_job_rejects_parameter_changes_and_direct_steps(tmp_path):
     model = small()
     model[0].requires_grad_(False)
     user = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -686,11 +686,11 @@ def test_what_may_not_change_inside_the_block(tmp_path):
             optimizer.step()
         model[2].float()
         optimizer.step()
-    user.step()  # After the block it is the user's own again.
+    user.step()  # After the block, the wrapped optimizer can step again.
 
 
 class Scaled(torch.optim.Optimizer):
-    """SGD whose settings hold more than numbers."""
+    """SGD with a list among its hyperparameters."""
 
     def __init__(self, parameters: Any, lr: float, factors: list[float]) -> None:
         super().__init__(parameters, {"lr": lr, "factors": factors})
@@ -702,7 +702,7 @@ class Scaled(torch.optim.Optimizer):
                 parameter.sub_(parameter.grad, alpha=group["lr"] * sum(group["factors"]))
 
 
-def test_settings_of_an_optimizer_may_be_of_any_type():
+def test_list_valued_hyperparameters_are_supported():
     model, alone = small(), small()
     alone.load_state_dict(model.state_dict())
     of_model = Scaled(model.parameters(), 0.1, [0.25, 0.25])
@@ -717,7 +717,7 @@ def test_settings_of_an_optimizer_may_be_of_any_type():
 
 
 class Wrapping(torch.optim.Optimizer):
-    """Has others step, as Lookahead and combinations of two do."""
+    """Steps other optimizers, as Lookahead and combined optimizers do."""
 
     def __init__(self, *others: torch.optim.Optimizer) -> None:
         self.others = others
@@ -728,14 +728,14 @@ class Wrapping(torch.optim.Optimizer):
             other.step()
 
 
-def test_a_server_refuses_an_optimizer_that_has_another_one_step():
+def test_parameter_server_rejects_an_optimizer_that_wraps_another():
     model = small()
     inner = torch.optim.AdamW(model.parameters())
     with pytest.raises(ValueError, match=r"Wrapping wraps another optimizer \(AdamW\), but the"):
         distribute(model, Wrapping(inner), method=methods.AsyncSGD())
 
 
-def test_models_and_optimizers_that_do_not_fit_are_refused():
+def test_invalid_models_optimizers_and_arguments_are_rejected():
     model = small()
     with pytest.raises(ValueError, match="the model has no parameter that requires gradients"):
         begun(small().requires_grad_(False))

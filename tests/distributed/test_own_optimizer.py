@@ -272,7 +272,7 @@ def a_clamped_temperature_stays_bounded_or_is_refused(rank):
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
-def test_a_parameter_server_refuses_a_write_by_name(spelling):
+def test_parameter_server_rejects_a_parameter_write_and_names_the_parameter(spelling):
     model = Scaled()
     with distribute(model, schedule_free(model), methods.AsyncSGD()) as optimizer:
         before = model.scale.detach().clone()

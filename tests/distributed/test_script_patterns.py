@@ -1,4 +1,4 @@
-"""What people do in and around a loop beside stepping: it works, or is one line."""
+"""Reruns, saves, interrupts and exits in a training script either work or raise a clear error."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, steps: int = 2) ->
 
 
 @pytest.mark.usefixtures("alone")
-def test_a_notebook_s_cell_may_run_again():
+def test_distribute_accepts_the_optimizer_of_a_finished_block():
     model = nn.Linear(3, 2)
     optimizer = sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     for _ in range(2):
@@ -70,7 +70,7 @@ def test_a_notebook_s_cell_may_run_again():
 
 
 @pytest.mark.usefixtures("alone")
-def test_what_the_workers_would_not_learn_of_is_refused():
+def test_state_dict_calls_on_the_wrapped_optimizer_are_rejected_inside_the_block():
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     state = sgd.state_dict()
@@ -84,7 +84,7 @@ def test_what_the_workers_would_not_learn_of_is_refused():
 
 
 class Noting(torch.optim.SGD):
-    """As many do it."""
+    """Adds a key to its state dict, as many third-party optimizers do."""
 
     def state_dict(self):
         return super().state_dict() | {"note": 1}
@@ -94,7 +94,7 @@ class Noting(torch.optim.SGD):
 
 
 @pytest.mark.usefixtures("alone")
-def test_an_average_is_evaluated_inside_and_an_optimizer_may_add_to_its_state():
+def test_weights_can_be_swapped_in_consensus_and_a_custom_state_dict_reloads():
     model, average = nn.Linear(3, 2), nn.Linear(3, 2)
     sgd = Noting(model.parameters(), lr=0.1, momentum=0.9)
     with distribute(model, sgd, method=LocalSGD()) as optimizer:
@@ -110,11 +110,11 @@ def test_an_average_is_evaluated_inside_and_an_optimizer_may_add_to_its_state():
         train(model, optimizer)
 
 
-def test_a_job_that_is_started_anew_has_keys_of_its_own_in_the_same_store():
+def test_restarted_job_gets_fresh_keys_in_the_same_store():
     store = torch.distributed.HashStore()
     with ThreadPoolExecutor(3) as pool:
         for attempt in range(3):
-            # Rank 0 comes first or last, and finds the questions of the last attempt.
+            # Rank 0 arrives first or last, and finds the keys of the previous attempt.
             ranks = range(3) if attempt else range(2, -1, -1)
             coming = {rank: pool.submit(store_of_start, store, rank, 3, 30.0) for rank in ranks}
             stores = {rank: found.result() for rank, found in coming.items()}
@@ -138,7 +138,7 @@ def save_at_every_step(out: Path) -> None:
         train(model, optimizer)
 
 
-def test_a_job_whose_means_gloo_carries_can_be_saved_at_any_step(tmp_path: Path):
+def test_job_with_gloo_all_reduce_can_be_saved_at_any_step(tmp_path: Path):
     assert_fine(run_ranks(save_at_every_step, 2, tmp_path))
 
 
@@ -158,7 +158,7 @@ def die_as_all_leave(out: Path) -> None:
         train(model, optimizer)
 
 
-def test_a_rank_that_dies_as_all_leave_is_missed(tmp_path: Path):
+def test_rank_killed_in_the_final_synchronization_is_reported(tmp_path: Path):
     left, died = run_ranks(die_as_all_leave, 2, tmp_path)
     assert died.returncode == -signal.SIGKILL
     assert left.returncode == 1
@@ -182,12 +182,12 @@ def interrupt_as_others_train(out: Path) -> None:
         train(model, sgd)
 
 
-def test_an_interrupt_while_the_block_is_left_gives_the_optimizer_back(tmp_path: Path):
+def test_wrapped_optimizer_is_usable_after_an_interrupt_at_the_end_of_the_block(tmp_path: Path):
     assert_fine(run_ranks(interrupt_as_others_train, 2, tmp_path))
 
 
 def die_before_telling(kind: type, host: int) -> None:
-    """Have this rank be killed before it tells another that, when all it has said is heard."""
+    """Kill this rank just before it sends `kind` to `host`, once its earlier messages are out."""
     tell = Router.send_control
 
     def telling(self: Router, to: int, message: object) -> None:
@@ -201,7 +201,7 @@ def die_before_telling(kind: type, host: int) -> None:
 
 
 def fail_to_save(optimizer: DistributedOptimizer) -> None:
-    """Rank 2 is gone; whoever notices it first waits for the other before it goes on."""
+    """Check that an exact save fails without rank 2, and then synchronize the two survivors."""
     with pytest.raises(
         RunError, match=r"state_dict\(\) requires all ranks, but rank 2 has disconnected"
     ):
@@ -212,7 +212,7 @@ def fail_to_save(optimizer: DistributedOptimizer) -> None:
 
 
 def notice_late() -> None:
-    """Have this rank learn half a second after the others who is gone."""
+    """Delay this rank's detection of a lost connection by half a second."""
     on_lost = Router._on_lost
 
     def late(self: Router, host: int, graceful: bool) -> None:
@@ -223,7 +223,7 @@ def notice_late() -> None:
 
 
 def lose_one_that_can_be_spared(out: Path) -> None:
-    """Rank 2 dies when some have its copy for the common model, and others not."""
+    """Rank 2 dies in `consensus`, after its parameters have reached rank 0 but not rank 1."""
     rank, _ = rank_and_size()
     torch.manual_seed(rank)
     model = nn.Linear(3, 2)
@@ -239,7 +239,7 @@ def lose_one_that_can_be_spared(out: Path) -> None:
     torch.save(model.state_dict(), out / f"end-{rank}.pt")
 
 
-def test_ranks_that_are_left_have_one_model_and_go_on_though_they_cannot_save(tmp_path: Path):
+def test_survivors_agree_on_the_model_and_keep_training_after_an_exact_save_fails(tmp_path: Path):
     *left, died = run_ranks(lose_one_that_can_be_spared, 3, tmp_path)
     assert died.returncode == -signal.SIGKILL
     assert_fine(left)
@@ -249,7 +249,7 @@ def test_ranks_that_are_left_have_one_model_and_go_on_though_they_cannot_save(tm
 
 
 @pytest.mark.usefixtures("alone")
-def test_what_leaves_the_block_by_an_error_keeps_what_the_optimizer_remembers():
+def test_optimizer_state_survives_an_exception_inside_the_block():
     def half_trained() -> tuple[nn.Module, torch.optim.Optimizer]:
         torch.manual_seed(0)
         model = nn.Linear(3, 2)
@@ -267,7 +267,7 @@ def test_what_leaves_the_block_by_an_error_keeps_what_the_optimizer_remembers():
 
 
 @pytest.mark.usefixtures("alone")
-def test_a_second_interrupt_leaves_no_rank_connected_and_no_optimizer_locked(monkeypatch):
+def test_second_interrupt_still_disconnects_and_unlocks_the_optimizer(monkeypatch):
     def interrupt(nodes: object, *, copy: bool) -> NoReturn:
         raise KeyboardInterrupt
 
@@ -296,7 +296,7 @@ def save_when_another_has_left(out: Path) -> None:
             train(model, optimizer)
 
 
-def test_a_save_that_comes_too_late_does_not_keep_the_ranks_from_ending(tmp_path: Path):
+def test_exact_save_after_a_rank_has_finished_fails_without_hanging_the_job(tmp_path: Path):
     assert_fine(run_ranks(save_when_another_has_left, 2, tmp_path))
 
 
@@ -322,7 +322,7 @@ def leave_long_before_the_other(out: Path) -> None:
             optimizer._trainer.rank_host.departures.leave_loop = leave_with_little_patience
 
 
-def test_who_is_through_waits_for_the_others_however_long_they_take(tmp_path: Path):
+def test_finished_rank_waits_for_the_others_beyond_the_timeout(tmp_path: Path):
     assert_fine(run_ranks(leave_long_before_the_other, 2, tmp_path))
 
 
@@ -345,34 +345,34 @@ def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
             channel.timeout = 60
 
 
-def test_consensus_waits_for_the_slowest_and_keeps_silent_meanwhile(tmp_path: Path):
+def test_consensus_waits_for_the_slowest_rank_without_resending_counts(tmp_path: Path):
     assert_fine(run_ranks(come_to_a_common_moment_long_after_the_other, 2, tmp_path))
 
 
 def lose_one_while_saving(out: Path) -> None:
-    """Rank 2 dies when rank 0 has heard from it that all is quiet, and rank 1 has not."""
+    """Rank 2 dies in a save, after its message counts have reached rank 0 but not rank 1."""
     rank, _ = rank_and_size()
     model = nn.Linear(3, 2)
     if rank == 2:
         die_before_telling(Counts, 1)
     if rank == 1:
-        notice_late()  # When it hears already what rank 0 says in its next pause.
+        notice_late()  # By then, the messages of rank 0's next pause have arrived.
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
     with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
         train(model, optimizer)
         if rank == 2:
-            time.sleep(1)  # So that the others wait for it alone.
+            time.sleep(1)  # Arrive last, so that the others wait only for this rank.
         fail_to_save(optimizer)
         train(model, optimizer)
 
 
-def test_no_rank_waits_in_a_save_that_another_has_given_up(tmp_path: Path):
+def test_no_rank_hangs_when_a_rank_dies_during_a_save(tmp_path: Path):
     *left, _ = run_ranks(lose_one_while_saving, 3, tmp_path)
     assert_fine(left)
 
 
 @pytest.mark.usefixtures("alone")
-def test_who_has_given_up_a_save_is_not_awaited_though_the_one_it_missed_has_spoken(
+def test_exchange_raises_when_a_peer_has_abandoned_the_save(
     monkeypatch: pytest.MonkeyPatch,
 ):
     model = nn.Linear(3, 2)
@@ -396,7 +396,7 @@ def fail(*_: object, **__: object) -> None:
 
 
 @pytest.mark.usefixtures("alone")
-def test_the_user_s_own_error_ends_all_though_nothing_can_be_copied(
+def test_script_error_stops_all_threads_even_if_tensors_cannot_be_copied(
     monkeypatch: pytest.MonkeyPatch,
 ):
     model = nn.Linear(3, 2)
@@ -412,7 +412,7 @@ def test_the_user_s_own_error_ends_all_though_nothing_can_be_copied(
 
 
 @pytest.mark.usefixtures("alone")
-def test_an_error_while_the_block_is_left_keeps_what_the_optimizer_remembers(
+def test_optimizer_state_survives_an_error_while_disconnecting(
     monkeypatch: pytest.MonkeyPatch,
 ):
     model = nn.Linear(3, 2)

@@ -51,7 +51,7 @@ def replayed(folder):
     return replay_loop(folder, model, sgd, method=methods.AsyncSGD(), workers=2)
 
 
-def test_a_recorded_job_follows_each_senders_schedule_and_replays(tmp_path):
+def test_recorded_server_follows_the_schedule_of_each_sender_and_replays(tmp_path):
     assert_fine(run_ranks(record, 2, tmp_path))
     final = torch.load(tmp_path / "job" / "final.pt")
     assert replayed(tmp_path / "job").equal(final)
@@ -70,7 +70,7 @@ def test_a_recorded_job_follows_each_senders_schedule_and_replays(tmp_path):
     torch.testing.assert_close(final, flat(model))
 
 
-def test_a_released_recording_replays_with_the_schedule_of_the_servers_rank(tmp_path):
+def test_recording_from_release_0_3_0_still_replays(tmp_path):
     released = unpack("0.3.0", tmp_path) / "async-recording"
     torch.testing.assert_close(replayed(released), torch.load(released / "final.pt"))
 
@@ -95,5 +95,5 @@ def decay(out):
     dist.destroy_process_group()
 
 
-def test_a_late_ranks_gradients_count_after_the_servers_rank_has_decayed_to_zero(tmp_path):
+def test_server_applies_late_gradients_with_the_learning_rate_of_their_sender(tmp_path):
     assert_fine(run_ranks(decay, 2, tmp_path))

@@ -102,7 +102,7 @@ class Step(NamedTuple):
 
 
 def train(case, pace):
-    """Return a `Step` for each that was applied. Without `pace`, train as DDP would."""
+    """Return the steps that were applied. Without `pace`, train as DDP would."""
     rank, model, steps, window, drawn = dist.get_rank(), Slots(), [], [], 0
     loader = loader_of(
         case.samples, batch_size=2, drop_last=case.drop_last, **dict(case.loading if pace else ())
@@ -199,7 +199,7 @@ def all_cases(out):
     dist.destroy_process_group()
 
 
-def test_shared_epochs_use_ddps_samples_windows_and_learning_rates(tmp_path):
+def test_shared_epochs_match_ddp_in_samples_accumulation_and_learning_rates(tmp_path):
     assert_fine(run_ranks(all_cases, RANKS, tmp_path))
 
 
@@ -244,7 +244,7 @@ def validation_and_the_store():
     with optimizer:
         for _ in range(3):
             if optimizer.rank == 0:
-                next(iter(shared))  # A look at the data on one rank.
+                next(iter(shared))  # Only one rank peeks at the data.
             taken = 0
             for _ in shared:
                 pace.work()
@@ -277,7 +277,7 @@ def two_optimizers():
 
 
 def refused(error, pattern, body, items=None):
-    """Rank 0 must stop and name a line of this file. Rank 1 is held in its first batch."""
+    """Assert that rank 0 raises `error` in a shared loop, while rank 1 is in its first batch."""
     model, optimizer = block()
     pace, state = Pace((1, 1000)), SimpleNamespace(model=model, optimizer=optimizer, count=0)
     state.loader = items or loader_of(20)
@@ -366,7 +366,7 @@ def accumulating(state, index):
 
 
 def on_the_slow_rank(pattern, body):
-    """Rank 1 must stop once rank 0 has taken its batches. `body` returns whether to break."""
+    """Assert that rank 1 raises after rank 0 took its batches. `body` returns whether to break."""
     model, optimizer = block()
     pace, state = Pace((1, 1000)), SimpleNamespace(model=model, optimizer=optimizer)
     state.loader, state.scheduler = loader_of(20), schedulers.ExponentialLR(optimizer, 0.5)
@@ -431,7 +431,7 @@ def loops(out):
     dist.destroy_process_group()
 
 
-def test_other_loops_are_shared_left_alone_or_refused_with_their_line(tmp_path):
+def test_share_handles_ranges_and_validation_and_rejects_unsupported_loops(tmp_path):
     ended = run_ranks(loops, 2, tmp_path)
     assert_fine(ended)
     before, _, output = ended[0].output.partition("notices:\n")

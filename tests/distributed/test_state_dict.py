@@ -1,4 +1,4 @@
-"""state_dict and load_state_dict in the user's loop: a job that goes on as if never interrupted."""
+"""`state_dict` and `load_state_dict` resume a job as if it had never been interrupted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.runtime import distribute
 
 STEPS = 20
 SAVED_AT = (7, 10)
-"""In the middle of periods, with DiLoCo's fragments on their way; right after a change of rate."""
+"""Steps between synchronizations, with fragments in flight. Step 10 changes the learning rate."""
 
 
 def job(method, rank: int, seed: int):
@@ -50,7 +50,7 @@ def steps(model, optimizer, scheduler, rank: int, first: int, last: int) -> None
 
 
 def saved_by(size: int) -> list[type[Method]]:
-    """Every second method by two ranks, the others by three."""
+    """Return the methods to test at this world size. Sizes 2 and 3 each get half of them."""
     return IN_LOOPS[size % 2 :: 2]
 
 
@@ -67,7 +67,7 @@ def interrupted(out: Path) -> None:
             model, optimizer, scheduler = job(kind(), rank, seed)
             with optimizer:
                 if saved is not None:
-                    # What was done before is forgotten, whatever it was.
+                    # Loading must discard the effects of these steps.
                     steps(model, optimizer, scheduler, rank, 0, 2)
                     optimizer.load_state_dict(saved[0])
                     scheduler.load_state_dict(saved[1])
@@ -82,19 +82,19 @@ def interrupted(out: Path) -> None:
 
 
 def gradients_used(optimizer) -> int:
-    """By the nodes of a rank, be it servers or workers who make steps: in one, dropped, or kept."""
+    """Count the gradients that this rank's nodes have applied, dropped or are still holding."""
     scheduler = optimizer.host.scheduler
     if scheduler.method.family != "parameter server":
         worker = scheduler.nodes[optimizer.rank]
         return worker.samples // worker._samples_per_gradient
     servers = [node for node in scheduler.nodes.values() if node.is_server]
     if not issubclass(type(scheduler.method), GatheringSGD):
-        return sum(node.versions[0] for node in servers)  # A step is of one gradient.
+        return sum(node.versions[0] for node in servers)  # Each step applies one gradient.
     return sum(node.samples + len(node.state(Gathered).taken_at) for node in servers)
 
 
 @pytest.mark.parametrize("size", [2, 3])
-def test_a_job_that_is_saved_and_resumed_twice_goes_on(size: int, tmp_path: Path):
+def test_job_resumed_twice_matches_an_uninterrupted_job(size: int, tmp_path: Path):
     assert_fine(run_ranks(interrupted, size, tmp_path))
     for kind in saved_by(size):
         name = kind.__name__
@@ -113,7 +113,7 @@ def alone(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
 
 
-def test_states_that_do_not_fit_are_refused(tmp_path: Path):
+def test_mismatched_or_corrupt_state_dicts_are_rejected(tmp_path: Path):
     model, optimizer, scheduler = job(methods.AsyncSGD(), 0, 0)
     with optimizer:
         steps(model, optimizer, scheduler, 0, 0, 3)
@@ -161,11 +161,11 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         steps(model, optimizer, scheduler, rank, 0, 3)
         late = optimizer.state_dict()
         own, other = (3, 0) if rank == 0 else (0, 3)
-        first = 1 if rank == 0 else 0  # That differs.
+        first = 1 if rank == 0 else 0  # The first rank whose checkpoint differs from this one's.
         said = f"rank {rank} saved after {own} steps and rank {first} after {other};"
         with pytest.raises(ValueError, match=said):
             optimizer.load_state_dict(late if rank == 0 else early)
-        # The job goes on, and from parts that belong together.
+        # The job survives the error, and can load parts of the same checkpoint.
         optimizer.load_state_dict(late)
         steps(model, optimizer, scheduler, rank, 0, 1)
         if rank == 1:
@@ -180,14 +180,14 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
 
 
 @pytest.mark.parametrize("kind", [methods.AllReduceSGD, methods.ADPSGD])
-def test_parts_of_different_saves_or_of_too_few_ranks_are_refused(
+def test_mixed_checkpoints_and_exact_saves_with_a_missing_rank_are_rejected(
     kind: type[Method], tmp_path: Path
 ):
     assert_fine(run_ranks(out_of_step, 3, tmp_path, kind))
 
 
 @pytest.mark.parametrize("copied", [copy.deepcopy, copy.copy, pickle.dumps])
-def test_a_rank_s_optimizer_is_no_thing_to_copy(copied: Callable[[object], object]):
+def test_distributed_optimizer_cannot_be_copied_or_pickled(copied: Callable[[object], object]):
     model, optimizer, scheduler = job(SGD(), 0, 0)
     with optimizer:
         with pytest.raises(TypeError, match="cannot be copied or pickled; save its state_dict"):
@@ -195,7 +195,7 @@ def test_a_rank_s_optimizer_is_no_thing_to_copy(copied: Callable[[object], objec
         steps(model, optimizer, scheduler, 0, 0, 1)
 
 
-def test_a_state_is_a_copy_and_a_recorded_job_is_not_resumed(tmp_path: Path):
+def test_state_dict_is_a_copy_and_a_recorded_job_cannot_load_one(tmp_path: Path):
     model, optimizer, scheduler = job(SGD(), 0, 0)
     with optimizer:
         steps(model, optimizer, scheduler, 0, 0, 3)
@@ -212,7 +212,7 @@ def test_a_state_is_a_copy_and_a_recorded_job_is_not_resumed(tmp_path: Path):
 
 
 class Jittered(SGD):
-    """Draws, in every third round twice before it asks for its gradient, in every second after."""
+    """Draws random numbers before every third gradient and after every second one."""
 
     async def step(self, node: Node) -> None:
         scale = node.rng.random() + node.rng.random() if node.round % 3 == 0 else 1.0
@@ -221,7 +221,7 @@ class Jittered(SGD):
 
 
 @pytest.mark.parametrize("saved_after", range(1, 7))
-def test_what_was_drawn_before_a_gradient_is_drawn_again(saved_after: int):
+def test_resume_repeats_random_draws_made_before_the_gradient_request(saved_after: int):
     model, optimizer, scheduler = job(Jittered(), 0, 0)
     with optimizer:
         steps(model, optimizer, scheduler, 0, 0, saved_after)
@@ -244,12 +244,12 @@ class Note:
 
 
 class Talkative(SGD):
-    """Hears from another worker, or from itself, before it asks for its gradient."""
+    """Receives a message from another worker, or from itself, before it requests its gradient."""
 
     messages = (Note,)
 
     async def step(self, node: Node) -> None:
-        # Each waits for the other, and what it says to itself is here already.
+        # Two workers wait for each other. A single worker receives its own message at once.
         if node.rank == 0:
             node.send(node.workers[-1], Note(node.round))
         await node.recv(Note)
@@ -269,7 +269,7 @@ def talk(out: Path) -> None:
 REFUSED = "this method does not support state_dict(): it receives messages"
 
 
-def test_who_reads_before_its_gradient_cannot_be_saved(tmp_path: Path):
+def test_method_that_receives_before_its_gradient_cannot_be_saved(tmp_path: Path):
     ended = run_ranks(talk, 2, tmp_path)
     assert [one.returncode for one in ended] == [1, 1]
     assert any(REFUSED in one.output for one in ended)
