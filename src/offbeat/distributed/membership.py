@@ -126,7 +126,7 @@ class FixedMembership(Membership):
         if states is not None:
             Continuation(
                 settings=trainer.job_settings,
-                trainer=str(rank_host.quiescence.pause_number()),
+                block=str(rank_host.quiescence.pause_number()),
                 states=states,
                 checksum=checksum(trainer.trained),
                 elapsed=trainer.host.elapsed,

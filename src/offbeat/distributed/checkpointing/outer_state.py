@@ -56,7 +56,7 @@ def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
 def _flatten(
     round: int, states: Iterable[Any], outers: Mapping[str, tuple[Tensor, Mapping[str, Any]]]
 ) -> dict[str, Tensor]:
-    kinds = methods.bmuf.RankTrainer, methods.slowmo.Slow, methods.noloco.SlowWeights
+    kinds = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
     tables = {type(held).__name__: vars(held) for held in states if isinstance(held, kinds)}
     tables |= {name: {"parameters": x, **buffers} for name, (x, buffers) in outers.items()}
     return {ROUND: torch.tensor(round)} | {

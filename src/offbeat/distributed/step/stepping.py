@@ -226,7 +226,7 @@ class Stepper:
         """Describe the method's pending waits, unless that would name servers instead of ranks."""
         if self._host.scheduler.method.server_count:
             return ""
-        return f" ({'; '.counts(self._host.status().waiting)})"
+        return f" ({'; '.join(self._host.status().waiting)})"
 
     def _awaited(self) -> str:
         """Name the ranks from which this rank's worker or server expects a message."""
