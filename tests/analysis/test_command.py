@@ -37,7 +37,7 @@ def command(saved, tmp_path, monkeypatch):
     return lambda line: main(["analyze", *line.split(), "--out", str(tmp_path / "out")])
 
 
-def test_table_files_and_report_agree_with_the_functions(saved, command, tmp_path, capsys):
+def test_printed_table_files_and_report_match_the_python_api(saved, command, tmp_path, capsys):
     assert command("sgd async --samples 5000 --p inf --radii [0.01] --directions 2") == 0
     model, train = PROBLEM.model(), PROBLEM.data().train
     model.load_state_dict(saved[1].state_dict)
@@ -56,7 +56,7 @@ def test_table_files_and_report_agree_with_the_functions(saved, command, tmp_pat
     assert cell in capsys.readouterr().out
 
 
-def test_a_diverged_run_keeps_the_other_results_and_no_extra_is_needed(
+def test_other_runs_are_analyzed_despite_a_diverged_run_and_missing_curvlinops(
     command, monkeypatch, capsys
 ):
     monkeypatch.delitem(sys.modules, "offbeat.analysis.operator", raising=False)
@@ -81,14 +81,16 @@ def test_a_diverged_run_keeps_the_other_results_and_no_extra_is_needed(
         ("sgd --device abacus", "device 'abacus' is not available"),
     ],
 )
-def test_invalid_input_is_one_line_and_writes_nothing(line, message, command, tmp_path, capsys):
+def test_invalid_input_prints_a_single_error_and_writes_nothing(
+    line, message, command, tmp_path, capsys
+):
     assert command(line) == 2
     (error,) = capsys.readouterr().err.splitlines()
     assert message in error
     assert not (tmp_path / "out").exists()
 
 
-def test_the_code_of_a_run_is_named_before_it_is_imported(command, tmp_path, monkeypatch, capsys):
+def test_user_code_file_is_announced_before_it_is_imported(command, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "path", [*sys.path])
     source = tmp_path / "analyzed_problem.py"
     source.write_text(

@@ -20,7 +20,7 @@ def test_a_run_stops_at_the_target_training_loss(train):
     assert 0 < run.reached(2.0, "train_loss").samples <= run.metrics[-1].samples < 160_000
 
 
-def test_the_target_needs_the_training_loss():
+def test_train_loss_budget_requires_evaluating_the_training_loss():
     with pytest.raises(ValueError, match="evaluate_train is 0"):
         offbeat.simulate(AllReduceSGD(), budget=BUDGET, evaluate_train=0)
 

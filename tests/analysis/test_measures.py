@@ -1,4 +1,4 @@
-"""The measures against closed forms and dense Hessians."""
+"""Compare the measures with closed forms and dense Hessians."""
 
 import copy
 import math
@@ -78,7 +78,7 @@ def network():
     [[3.0], [1, -9, 4], [-90, *range(50)], [2.0] * 64, [0.0] * 50, [5.0] + [0.0] * 50],
     ids=["scalar", "small", "indefinite", "identity", "zero", "rank one"],
 )
-def test_spectrum_of_a_quadratic(curvatures):
+def test_eigenvalues_trace_and_density_of_a_quadratic_match_closed_forms(curvatures):
     arguments, top = quadratic(curvatures), sorted(curvatures, reverse=True)[:3]
     assert hessian_eigenvalues(*arguments, len(top)) == pytest.approx(top, rel=1e-3, abs=1e-8)
     assert hessian_trace(*arguments, probes=4).value == pytest.approx(sum(curvatures))
@@ -105,7 +105,7 @@ def test_density_has_the_mass_of_each_cluster():
 
 
 @pytest.mark.parametrize(("p", "mean_square"), [(1, 3 / 10), (2, 3 / 5), (math.inf, 1)])
-def test_ball_around_an_isotropic_quadratic(p, mean_square):
+def test_ball_sharpness_of_an_isotropic_quadratic_matches_closed_forms(p, mean_square):
     ball = ball_sharpness(*quadratic([4.0] * 3, at=9.0), [2, 1], p, directions=300)
     assert ball.loss_change == pytest.approx(2 * mean_square * np.array([1, 4]), rel=0.08)
     if p == 2:
@@ -115,20 +115,20 @@ def test_ball_around_an_isotropic_quadratic(p, mean_square):
     assert ball.verdict == "isotropic"
 
 
-def test_top_ratio_finds_a_direction_that_random_ones_miss():
+def test_top_ratio_detects_a_sharp_direction_that_random_directions_miss():
     ball = ball_sharpness(*quadratic([10.0] + [1.0] * 9999), 1.0)
     assert ball.spread[0] < 0.05
     assert ball.top_ratio == pytest.approx([10], rel=0.02)
     assert ball.verdict == "anisotropic"
 
 
-def test_spread_of_a_valley():
+def test_spread_detects_an_anisotropic_valley():
     ball = ball_sharpness(*quadratic([1.0, 0.0]), 1.0, directions=300)
     assert ball.spread == pytest.approx([math.sqrt(math.pi**2 / 8 - 1)], rel=0.1)
     assert ball.verdict == "anisotropic"
 
 
-def test_sensitivity_of_least_squares():
+def test_sensitivity_of_least_squares_matches_the_closed_form():
     x = torch.randn(40, 3) * torch.tensor([1e-3, 1, 1e3])
     z = x / x.square().mean(0).sqrt()
     expected = (2 * z.T @ z / 40).norm(dim=0).tolist()
@@ -164,7 +164,7 @@ def test_layer_sensitivity_is_the_root_mean_square_of_its_coordinates():
         assert value == pytest.approx(np.mean(squares) ** 0.5, rel=0.15)
 
 
-def test_noise_scale_of_estimating_a_mean():
+def test_noise_scale_of_mean_estimation_matches_the_closed_form():
     x = 3 * torch.randn(200, 50).double() + 1
     model, loss = Point([0.0] * 50), lambda r, _: r.square().sum(1).mean() / 2
     exact = gradient_noise_scale(model, loss, x.split(1), fraction=1)
@@ -182,7 +182,7 @@ def test_slices_move_each_filter_by_its_own_norm():
     assert plane.losses[:, 2] == pytest.approx(line.losses)
 
 
-def test_path_across_a_double_well():
+def test_loss_path_finds_the_barrier_of_a_double_well():
     path = loss_path(
         Point([-1.0]), lambda w, _: (w * w - 1) ** 2 + w, [torch.zeros(1)], Point([1.0])
     )
@@ -245,7 +245,7 @@ class PeakMemory(TorchDispatchMode):
         return result
 
 
-def test_memory_is_a_fixed_number_of_vectors():
+def test_peak_memory_is_a_bounded_number_of_parameter_vectors():
     model, loss, batches = quadratic(np.geomspace(1, 100, 20_000))
     with PeakMemory() as peak:
         ball_sharpness(model, loss, batches, 1.0, directions=25)
@@ -271,7 +271,7 @@ def test_memory_is_a_fixed_number_of_vectors():
         (sensitivity, {"model": nn.ReLU()}, "no parameters"),
     ],
 )
-def test_invalid_arguments(function, changes, message):
+def test_invalid_arguments_are_rejected(function, changes, message):
     arguments = dict(zip(("model", "loss_function", "batches"), quadratic([1, 2]), strict=True))
     with pytest.raises(ValueError, match=message):
         function(**arguments | changes)
@@ -323,7 +323,7 @@ def test_a_wrong_second_derivative_is_refused(function):
             measure(*with_kinks(function))
 
 
-def test_kinks_casts_and_sampling_pass_the_check():
+def test_hessian_check_accepts_relu_kinks_dtype_casts_and_dropout():
     expected = hessian_eigenvalues(*with_kinks(torch.tanh))
     cast = hessian_eigenvalues(*with_kinks(lambda x: x.float().tanh()))
     np.testing.assert_allclose(cast, expected, rtol=1e-3)

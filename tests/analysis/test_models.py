@@ -1,4 +1,4 @@
-"""Models whose derivatives need special handling, against dense Hessians and plain loops."""
+"""Check models whose derivatives need special handling against dense Hessians and plain loops."""
 
 from functools import partial
 
@@ -21,7 +21,7 @@ def gradient(model, loss, x, y, point):
 
 
 def dense_hessian(model, loss, x, y):
-    """Central differences of the gradient, which need no double backward."""
+    """Return the Hessian from central differences of the gradient, without double backward."""
     at, w = partial(gradient, model, loss, x, y), parameters_to_vector(model.parameters()).detach()
     rows = [(at(w + e) - at(w - e)) / 2e-5 for e in 1e-5 * torch.eye(len(w), dtype=w.dtype)]
     at(w)
@@ -38,7 +38,7 @@ def dense_hessian(model, loss, x, y):
         nn.utils.weight_norm,
     ],
 )
-def test_weight_normalized_layers_get_their_hessian(normalized):
+def test_hessian_of_weight_normalized_layers_matches_finite_differences(normalized):
     torch.manual_seed(0)
     x, y = torch.randn(32, 3).double(), torch.randint(3, (32,))
     layers = normalized(nn.Linear(3, 4)), nn.Tanh(), normalized(nn.Linear(4, 3))
@@ -106,7 +106,7 @@ def test_a_model_that_differentiates_in_its_inputs_is_trained_and_analyzed(kind)
         assert analyze(run).eigenvalues[0] == pytest.approx(top, rel=2e-3)
 
 
-def test_a_loss_that_differentiates_is_told_where_to_do_so():
+def test_autograd_in_the_loss_raises_an_error_that_suggests_forward():
     class Both(Residual):
         def forward(self, t):
             return self.u(t := t.detach().requires_grad_()), t

@@ -23,7 +23,7 @@ def linear():
     return nn.Linear(3, 2, bias=False)
 
 
-def test_sharpness_with_class_weights_equals_the_dense_hessians():
+def test_top_eigenvalue_with_class_weights_matches_the_dense_hessian():
     model, loss = linear(), nn.CrossEntropyLoss(weight=WEIGHTS)
     hessian = torch.autograd.functional.hessian(
         lambda w: loss(INPUTS @ w.view(2, 3).T, CLASSES), model.weight.detach().flatten()

@@ -1,4 +1,4 @@
-"""Sharpness averaged over a ball, with a test of whether all directions are alike."""
+"""Sharpness averaged over a ball around the parameters, with a test for isotropy."""
 
 from __future__ import annotations
 
@@ -75,6 +75,7 @@ def ball_sharpness(
         center_loss, center_gradient = f.loss_and_gradient(f.center)
 
         def changes(offset: Tensor) -> Array:
+            """Return the loss and gradient changes (2, radii), averaged over both signs."""
             result = np.zeros((2, len(radii)))
             for k, r in enumerate(radii.tolist()):
                 for step in (r, -r):
@@ -103,6 +104,7 @@ def ball_sharpness(
 
 
 def _point_in_unit_ball(size: int, p: float, generator: np.random.Generator) -> Array:
+    """Sample a point uniformly from the unit ball of the p-norm."""
     point = generator.uniform(-1, 1, size)
     if math.isinf(p):
         return point

@@ -92,7 +92,7 @@ def _inverse_scales(f: Objective) -> Tensor:
                 hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
             elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names:
                 hooks.enter_context(layer.register_forward_hook(record_sparse))
-        # With gradients enabled, Transformer layers do not take their fused path around the hooks.
+        # Gradients stay enabled, or Transformer layers would take a fused path that skips hooks.
         for _ in f.batch_losses(f.center):
             pass
     inverse = torch.ones_like(f.center)

@@ -1,8 +1,8 @@
 """Finite differences of the gradient, to check autograd's second derivative or to replace it.
 
 A step that crosses a kink, such as ReLU's, makes the gradient jump. The forward and backward
-differences then contradict each other, so such a step is evidence for neither side. Steps in
-float64 are short enough to cross none.
+differences then disagree, so such a step neither confirms nor contradicts autograd. In float64,
+steps can be short enough to avoid the kinks.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..tensors.mixed_precision import converted
 TOLERANCE = 5e-3
 """The relative error up to which a Hessian-vector product agrees with the differences."""
 STEPS = {torch.float64: (1e-7, 1e-8, 1e-6, 1e-9, 1e-4, 1e-3), torch.float32: (1e-3, 3e-4, 1e-4)}
-"""Relative to the root mean square of the parameters."""
+"""The step sizes to try in order, relative to the root mean square of the parameters."""
 SAMPLES = 32
 PRODUCT_STEPS = (1e-7, 1e-8, 1e-9, 1e-10)
 PRODUCT_TOLERANCE = 1e-4
@@ -88,7 +88,7 @@ def _scale(vector: Tensor) -> float:
 
 
 def first_samples(batch: Batch) -> Batch:
-    """Return enough of a batch for a check, or all of it if it cannot be cut."""
+    """Return the first `SAMPLES` samples of a batch, or all of it if it cannot be sliced."""
     inputs, targets = batch
     if all(isinstance(x, Tensor) and x.ndim for x in batch) and len(inputs) == len(targets):
         return inputs[:SAMPLES], targets[:SAMPLES]

@@ -75,8 +75,8 @@ def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array
         values, vectors = np.linalg.eigh(np.stack([multiply(row) for row in np.eye(f.size)]))
     else:
         values, vectors = _lanczos(multiply, f.size, k, tolerance)
-        # One Lanczos run may see only one eigenvector of a repeated eigenvalue. Look for others
-        # in the complement of those found, until its largest eigenvalue adds nothing.
+        # One Lanczos run may find only one eigenvector of a repeated eigenvalue. Search the
+        # orthogonal complement of the eigenvectors found until it has no larger eigenvalue.
         for _ in range(k - 1):
             least, scale = values.min(), np.abs(values).max()
             deflated = partial(_deflated, multiply, vectors, least - scale)

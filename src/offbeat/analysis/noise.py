@@ -47,7 +47,8 @@ def gradient_noise_scale(
             total, samples, count = total + batch.weight, samples + batch.count, count + 1
             mean.lerp_(gradient, batch.weight / total)
             # The variance of a ratio estimator, by Welford's algorithm. Without class weights,
-            # `weight` is the number of samples and `center` equals `mean`.
+            # `weight` is the number of samples and `center` equals `mean`. `emphasis` is the
+            # running sum of `weight`.
             weight, deviation = batch.weight**2 / batch.count, gradient - center
             squares += float(deviation.square().sum()) * weight * emphasis / (emphasis + weight)
             emphasis += weight

@@ -40,7 +40,7 @@ class NotFinite(ValueError):
 
 
 class AnalysisWarning(UserWarning):
-    """A reservation about a measure. `analyze` turns it into a note."""
+    """A warning that a measure may be inaccurate. `analyze` turns it into a note."""
 
 
 class BatchDependenceWarning(AnalysisWarning):
@@ -91,7 +91,7 @@ class Objective:
         self.batches = [as_batch(batch) for batch in batches]
         self._seed, self._gpus, self._is_checked = torch.initial_seed(), _gpus(model), False
         self._underived: str | None = None
-        """An operator without a second derivative, once one has been met."""
+        """The name of an operator found to have no second derivative, or None."""
         self.center_loss = self.loss(self.center)
         if not math.isfinite(self.center_loss):
             raise NotFinite(f"the loss is {self.center_loss}; a diverged model cannot be analyzed")
@@ -114,7 +114,7 @@ class Objective:
         return ((mean.value.sum(), mean.weight) for mean in self.batch_means(point))
 
     def batch_means(self, point: Tensor) -> Iterator[BatchMean[Tensor]]:
-        """Yield the loss at `point` of each batch that has any weight."""
+        """Yield each batch's loss at `point`, skipping batches whose total weight is zero."""
         return (mean for _, mean in self._numbered_means(point))
 
     def _numbered_means(self, point: Tensor) -> Iterator[tuple[int, BatchMean[Tensor]]]:
@@ -189,7 +189,7 @@ class Objective:
             return function.at(self.views(point))
 
     def _autograd_product(self, vector: Tensor) -> Tensor | None:
-        """Return None if autograd can compute the gradient but cannot differentiate it."""
+        """Return the Hessian-vector product, or None if autograd has no second derivative."""
         count, product = 0.0, torch.zeros_like(self.center)
         # Fused attention has no second derivative.
         with sdpa_kernel(SDPBackend.MATH), ElementaryWeightNorm():
@@ -261,7 +261,8 @@ def objective(
 ) -> Generator[Objective]:
     """Yield the model's objective with torch seeded, then restore the model and random state.
 
-    Parameters and buffers point to other storage in the block, so theirs is never written.
+    Inside the `with` block, parameters and buffers use temporary storage, so their original
+    values are never overwritten.
     """
     require_at_least(0, seed=seed)
     # Directions drawn with the seed that initialized the model would correlate with its weights.

@@ -29,7 +29,7 @@ __all__ = ["HessianOperator", "hutchinson_trace", "spectrum"]
 
 
 class HessianOperator(PyTorchLinearOperator):
-    """Multiplies by double backward.
+    """Computes Hessian-vector products by double backward.
 
     curvlinops' own `HessianLinearOperator` uses `torch.func`, which fewer models support.
     """

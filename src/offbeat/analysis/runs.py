@@ -38,7 +38,7 @@ SplitName = Literal["train", "validation", "test"]
 MEASURES: tuple[Measure, ...] = get_args(Measure)
 NOISE_BATCHES = 64
 MAX_SAVED_BYTES = 16 << 20
-"""Batches of a dataset grow until the tensors saved for backward reach this size."""
+"""The default batch size is raised until the tensors saved for backward reach this size."""
 
 _log = logging.getLogger(__name__)
 
@@ -111,7 +111,7 @@ class Analysis:
     notes: list[str]
 
     def summary(self) -> dict[str, Any]:
-        """Return the scalar results. Those of the ball are for its largest radius."""
+        """Return the scalar results, with ball sharpness at the largest radius."""
         row: dict[str, Any] = {"loss": self.loss, "parameter_norm": self.parameter_norm}
         if self.eigenvalues is not None:
             row["top_eigenvalue"] = float(self.eigenvalues[0])
@@ -187,7 +187,7 @@ def analyze(
 
 
 def path_between(first: Run, second: Run, settings: Settings | None = None) -> LossPath:
-    """Return the first run's loss on the line between the final models of two runs."""
+    """Evaluate the first run's loss function on the line between the two runs' final models."""
     settings = settings or Settings()
     model, samples, size = _prepare(first, settings)
     batches = _widen(model, _batches(samples, size, settings.seed))
@@ -206,7 +206,7 @@ def _prepare(run: Run, settings: Settings) -> tuple[nn.Module, Samples, int]:
                 "the saved parameters do not fit the problem's model; restore the code that the "
                 f"run used ({' '.join(str(error).split())})"
             ) from error
-        model.eval()  # After loading, since a layer may fold its weights here.
+        model.eval()  # After loading, because a layer may merge its weights in eval().
         samples: Samples = getattr(problem.data(), settings.split).sample(settings.samples)
         if not len(samples):
             raise ValueError(f"the {settings.split} split is empty; choose another split")
@@ -247,7 +247,7 @@ def _batches(samples: Samples, size: int, seed: int) -> list[Batch]:
 
 
 def sharpness(run: Run) -> dict[str, float]:
-    """Return the scalar measures that studies use. All are NaN if the run missed its target loss.
+    """Return the scalar measures that studies use, or NaNs if the run missed its target loss.
 
     "normalized" is the mean loss increase at step 0.25 along filter-normalized directions.
     """

@@ -22,7 +22,11 @@ from .objective import (
 
 @dataclass(frozen=True, eq=False)
 class LossSlice:
-    """`losses[i]` is the loss at `w + steps[i] u`; `losses[i, j]` adds `steps[j] v`."""
+    """The loss along random directions `u` and `v` from the parameters `w`.
+
+    `losses[i]` is the loss at `w + steps[i] u`. In two dimensions, `losses[i, j]` is the loss at
+    `w + steps[i] u + steps[j] v`.
+    """
 
     steps: Array
     losses: Array
