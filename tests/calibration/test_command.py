@@ -90,14 +90,14 @@ def test_srun_ranks_time_their_own_steps_and_rank_zero_reports():
         ("--problem.fault=exit", "rank 0 cannot reach another rank"),
     ],
 )
-def test_a_bad_rank_ends_the_job(option, message):
+def test_mismatched_or_crashed_rank_fails_the_calibration(option, message):
     (code, _, errors), _ = launched([], [option])
     assert code == 1
     assert message in errors
     assert not Path("cluster.yaml").exists()
 
 
-def test_a_local_failure_names_the_line_and_keeps_the_previous_file():
+def test_local_failure_reports_its_source_line_and_keeps_the_previous_file():
     Path("cluster.yaml").write_text("previous")
     code, _, errors = Command(*OWN, "--problem.fault=raise", "--overwrite").finish()
     assert code == 1
@@ -120,7 +120,7 @@ def test_a_local_failure_names_the_line_and_keeps_the_previous_file():
         (["real", "--out=."], "not a regular file"),
     ],
 )
-def test_invalid_input_gets_one_line(options, message, first_release, capsys):
+def test_invalid_input_prints_a_single_error(options, message, first_release, capsys):
     for run in ("simulated", "real"):
         Path(run).symlink_to(first_release / run)
     assert main(["calibrate", *options]) == 2

@@ -34,7 +34,7 @@ def fitted(monkeypatch, tmp_path):
     return fit
 
 
-def test_compute_times_recover_mean_spread_and_stragglers():
+def test_fit_compute_recovers_mean_spread_and_stragglers():
     rng, compute = np.random.default_rng(0), Lognormal(seconds=0.2, sigma=0.3)
     times = {rank: slow * compute.sample(rng, 4000) for rank, slow in enumerate([1, 3, 1, 1])}
     found = fit_compute(times)

@@ -62,7 +62,7 @@ def test_undetermined_settings_are_reported():
         traced([])
 
 
-def test_a_released_run_gives_a_file_that_simulates():
+def test_cluster_fitted_to_a_released_run_reproduces_its_gradient_times():
     assert main(["calibrate", "real"]) == 0
     options = ["--config", "real/experiment.yaml", "--config=cluster.yaml", "--out=again"]
     assert main(["simulate", *options]) == 0

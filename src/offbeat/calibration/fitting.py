@@ -19,23 +19,24 @@ from ..tensors.parameters import Layout
 Pair = tuple[int, int]
 """The ranks of a sender and a receiver."""
 Groups = Sequence[Sequence[int]]
+"""The ranks in each machine, region or site."""
 
 SPEED_TOLERANCE = 0.05
 BANDWIDTH_TOLERANCE = 0.2
 """Workers and links within these fractions of the median count as equal."""
 REGION_LATENCY = 2e-3
 REGION_RATIO = 4.0
-"""Latency between regions is at least this many seconds, and this multiple of that within one."""
+"""The smallest latency between regions: in seconds, and as a multiple of the latency within one."""
 
 
 def model_settings(layout: Layout, dtype: torch.dtype) -> dict[str, Any]:
-    """Return `shapes`, and `dtype` if a cluster can name it."""
+    """Return the `Cluster` setting `shapes`, and `dtype` if `Cluster` supports it."""
     name = str(dtype).removeprefix("torch.")
     return {"shapes": layout.shapes} | ({"dtype": name} if name in get_args(DType) else {})
 
 
 def fit_compute(times: Mapping[int, Sequence[float]]) -> dict[str, Any]:
-    """Return `compute` and `slow` for each worker's seconds per gradient."""
+    """Fit the `Cluster` settings `compute` and `slow` to each worker's gradient times."""
     means = {rank: fmean(own) for rank, own in times.items()}
     middle = median_low(means.values())
     sigma = fmean(map(_sigma, times.values()))
@@ -51,7 +52,10 @@ def fit_compute(times: Mapping[int, Sequence[float]]) -> dict[str, Any]:
 
 
 def _sigma(times: Sequence[float]) -> float:
-    """Match the Gini coefficient, and with it the expected wait for the slower of two workers."""
+    """Return the sigma of the lognormal distribution with the same Gini coefficient as `times`.
+
+    This preserves the expected wait for the slower of two workers.
+    """
     count = len(times)
     if count < 2:
         return 0.0
@@ -60,7 +64,7 @@ def _sigma(times: Sequence[float]) -> float:
 
 
 def find_regions(machines: Groups, latencies: Mapping[Pair, float]) -> list[list[int]]:
-    """Group the first ranks of the machines, splitting at the widest gap between latencies."""
+    """Group the machines' first ranks into regions, split at the widest gap between latencies."""
     leaders = [ranks[0] for ranks in machines]
     between = _within([leaders], latencies)
     gaps = [
@@ -129,7 +133,7 @@ def fit_network(
 
 
 def _access(machines: Groups, bandwidths: Mapping[Pair, float]) -> dict[str, Any]:
-    """Return `bandwidth` and `access`. A link is as fast as its fastest transfer."""
+    """Return the settings `bandwidth` and `access`, from each link's fastest transfer."""
     rates: dict[tuple[int, str], float] = {}
     for ranks in machines:
         for end, direction in enumerate(("up", "down")):

@@ -23,10 +23,10 @@ from ..util.torch_private import gloo_options
 class Group:
     """Sends tensors over NCCL if each rank has its own GPU, and over Gloo otherwise.
 
-    The default process group is left alone.
+    The default process group is not used or changed.
 
     Args:
-        address: the IP address at which the others reach this rank.
+        address: the IP address at which the other ranks reach this rank.
         timeout: seconds to wait for another rank.
     """
 
@@ -62,7 +62,7 @@ class Group:
 
     @contextmanager
     def reducing(self, tensor: Tensor) -> Generator[None]:
-        """All-reduce `tensor` in the background, and wait for it after the block."""
+        """All-reduce `tensor` in the background, and wait for it after the `with` block."""
         with self._communicating():
             work = self._data.allreduce([tensor])
         yield
@@ -85,7 +85,7 @@ class Group:
             self._store.set(f"{key}/{self.rank}", json.dumps(value))
             self.barrier()  # Unlike the store, this notices a rank that has exited.
             values = self._store.multi_get([f"{key}/{rank}" for rank in range(self.size)])
-        self.barrier()  # The store may end with rank 0.
+        self.barrier()  # Rank 0 may host the store, so it must not exit before all have read.
         return [json.loads(text) for text in values]
 
     @contextmanager
@@ -101,7 +101,7 @@ class Group:
 
 
 def _gpu(device: torch.device) -> str | None:
-    """Return an identifier of the device on all machines, or None if NCCL cannot use it."""
+    """Return the GPU's UUID, or None if NCCL cannot use the device."""
     if device.type == "cuda" and distributed.is_nccl_available():
         return str(torch.cuda.get_device_properties(device).uuid)
     return None

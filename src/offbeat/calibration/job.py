@@ -37,7 +37,7 @@ from .result import Calibration
 from .steps import measure_compression, measure_steps
 
 LINK_SHARE = 0.25
-"""The fraction of the time that is spent on links."""
+"""The fraction of `Options.seconds` that is spent measuring links."""
 FEW_STEPS = 10
 MAX_SECONDS = 86_400
 LOOPBACK = "127.0.0.1"
@@ -71,7 +71,7 @@ def calibrate_launched(
     """Calibrate with one worker per rank of torchrun, srun or mpirun. All ranks must call this.
 
     Raises:
-        RunError: if a rank fails or does not arrive.
+        RunError: if a rank fails or does not join.
     """
     address = rank.interface().strip("[]") if rank.size > 1 else LOOPBACK
     experiment = replace(experiment, cluster=Cluster(workers=rank.size))

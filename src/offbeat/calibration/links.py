@@ -23,7 +23,7 @@ Rounds = list[list[Pair]]
 def measure_links(
     group: Group, machines: Groups, seconds: float
 ) -> tuple[dict[Pair, float], dict[Pair, float]]:
-    """Return one-way latencies and bandwidths, the same on all ranks, in about `seconds`."""
+    """Measure one-way latencies and bandwidths for about `seconds`. All ranks get the result."""
     local = [(ranks[0], ranks[1]) for ranks in machines if len(ranks) > 1]
     first = [local] if local else []
     rounds = first + all_pairs([ranks[0] for ranks in machines])
@@ -46,7 +46,7 @@ def all_pairs(ranks: Sequence[int]) -> Rounds:
 
 
 def neighbors(ring: Sequence[int]) -> list[Pair]:
-    """Pair each rank with the next two, so that one slow peer does not hide its bandwidth."""
+    """Pair each rank with the next two, so that one slow peer cannot limit its measurement."""
     pairs = {(a, ring[(i + hop) % len(ring)]) for i, a in enumerate(ring) for hop in (1, 2)}
     return sorted((a, b) for a, b in pairs if a != b)
 
@@ -75,6 +75,7 @@ def probe_bandwidth(fetch: Fetch, seconds: float) -> float:
 def _measure(
     group: Group, name: str, rounds: Rounds, probe: Callable[[Fetch, float], float], seconds: float
 ) -> dict[Pair, float]:
+    """Probe each pair. The receiver requests a number of bytes at a time, and 0 to finish."""
     request = torch.zeros(1, dtype=torch.int64, device=group.device)
     buffer = torch.zeros(1, dtype=torch.uint8, device=group.device)
 

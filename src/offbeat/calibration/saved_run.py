@@ -14,7 +14,7 @@ from .fitting import fit_compute, model_settings
 from .result import Calibration
 
 WARM_UP = 3
-"""Gradients to discard per worker, up to half of them."""
+"""The number of initial gradients to discard per worker. At most half are discarded."""
 SMALL = 256
 """Messages of up to this many bytes measure latency; larger ones measure bandwidth."""
 
@@ -64,7 +64,10 @@ def fit_run(run: Run) -> Calibration:
 
 
 def _fit_optimizer(run: Run) -> dict[str, float]:
-    """The trace has only the start of a step, so take the time until the node's next event."""
+    """Estimate `optimizer_seconds` as the time from the start of a step to the node's next event.
+
+    The trace does not record when an optimizer step ends.
+    """
     trace, about = run.trace, run.description
     seconds: dict[int, float] = {}
     for rank in np.unique(trace.steps["node"]).tolist():
@@ -83,7 +86,10 @@ def _fit_optimizer(run: Run) -> dict[str, float]:
 
 
 def _fit_link(run: Run) -> tuple[dict[str, Any], list[str]]:
-    """Clocks differ between machines. Averaging over both directions cancels the offsets."""
+    """Return the settings `latency` and `bandwidth`, and notes on their limitations.
+
+    Clocks differ between machines. Averaging over both directions cancels the offsets.
+    """
     about, messages = run.description, run.trace.messages.copy()
     nodes = np.arange(about.workers + about.servers)
     hosts = nodes % about.workers if about.colocated else nodes

@@ -54,14 +54,14 @@ class Trainer:
         loss.backward()
         for parameter in self._parameters:
             if parameter.grad is not None and parameter.grad.is_sparse:
-                parameter.grad = parameter.grad.to_dense()  # As optimizers get it in a run.
+                parameter.grad = parameter.grad.to_dense()  # Runs use dense gradients too.
         backward = clock(device)
         self._optimizer.step()
         self._optimizer.zero_grad()
         return Step(backward - start, backward - forward, clock(device) - backward)
 
     def average(self) -> float:
-        """Return the seconds to copy a model for sending and to mix one in."""
+        """Return the seconds to copy the model for sending and to average it with another."""
         vector = self._setup.initial
         start = clock(vector.device)
         mix(vector, 0.5, vector * 0.5)
@@ -77,7 +77,7 @@ def measure_steps(
     compute time that communication takes away.
 
     Args:
-        bandwidth: of the slowest link in bytes per second, or 0 for a single worker.
+        bandwidth: the slowest link's bytes per second, or 0 for a single worker.
     """
     trainer = Trainer(setup, group.rank)
     warm = [trainer.step() for _ in range(WARM_UP)][-1]
