@@ -1,4 +1,4 @@
-"""`offbeat plan`"""
+"""The options, output and errors of `offbeat plan`."""
 
 import html
 import json
@@ -34,7 +34,7 @@ def step_seconds():
     return {row["method"]: float(row["step_seconds"]) for row in read_rows(Path("out/plan.csv"))}
 
 
-def test_it_prints_and_saves_a_ranking(capsys):
+def test_plan_prints_and_saves_a_ranking(capsys):
     assert plan(f"Hogwild AllReduceSGD DiLoCo {SIZED}") == 0
     assert list(step_seconds().values()) == pytest.approx([1 + 1 / 16, 1 + 1 / 3], rel=0.01)
     printed = capsys.readouterr().out
@@ -76,7 +76,7 @@ def test_it_prints_and_saves_a_ranking(capsys):
         (f"{GOSGD} {SIZED}", 1),
     ],
 )
-def test_options(options, seconds):
+def test_options_determine_the_predicted_step_time(options, seconds):
     assert plan(f"{options} --map false --utilization null") == 0
     assert list(step_seconds().values()) == pytest.approx([seconds])
 
@@ -99,7 +99,7 @@ def test_options(options, seconds):
         (f"DiLoCo(local_steps=0) {SIZED}", "local_steps is 0"),
     ],
 )
-def test_invalid_input(options, message, capsys):
+def test_invalid_input_prints_an_error_and_writes_nothing(options, message, capsys):
     assert plan(options) == 2
     assert message in capsys.readouterr().err
     assert not Path("out").exists()
@@ -118,7 +118,7 @@ def test_too_many_steps_are_refused():
         offbeat.plan(parameters="1B", step_seconds=1, steps=10**9)
 
 
-def test_a_nested_dtype_and_an_untied_head_are_read():
+def test_model_settings_reads_a_nested_dtype_and_counts_an_untied_head():
     text = {"dtype": "bfloat16", "num_hidden_layers": 1}
     qwen = {"model_type": "qwen3_vl", "text_config": text, "vision_config": {"depth": 1}}
     Path("config.json").write_text(json.dumps(qwen))
@@ -130,7 +130,7 @@ def test_a_nested_dtype_and_an_untied_head_are_read():
         assert sum(map(math.prod, model_settings(".")["shapes"])) == count
 
 
-def test_a_second_plan_cannot_use_the_same_directory(monkeypatch, capsys):
+def test_concurrent_plans_cannot_share_an_output_directory(monkeypatch, capsys):
     real, options, codes = offbeat.planning.plan, f"{SIZED} --map false --utilization null", []
 
     def meanwhile(*args, **kwargs):

@@ -1,4 +1,4 @@
-"""The estimate of the loss gap, and the limits of its evidence."""
+"""The estimate of the loss gap to DDP, and the jobs for which there is none."""
 
 import importlib
 import math
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
 
 
-def test_the_stored_fit_and_the_documented_check_follow_from_the_data(monkeypatch):
+def test_stored_loss_fit_and_documented_table_match_the_source_data(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     benchmark = importlib.import_module("published_losses")
     known = benchmark.results()
@@ -30,7 +30,7 @@ def test_the_stored_fit_and_the_documented_check_follow_from_the_data(monkeypatc
     )
 
 
-def test_local_steps_and_compression_only_raise_the_pessimistic_end():
+def test_local_steps_and_compression_raise_only_the_pessimistic_loss_gap():
     settings = {"local_steps": 30}, {"local_steps": 100}, {"local_steps": 100, "compressor": E3M0()}
     first, second, third = (loss.estimate(m.DiLoCo(**each), CLUSTER) for each in settings)
     assert first.gap_range[0] < 2.493 / 2.46 - 1 < first.gap_range[1]  # As published for 1.3B.
@@ -46,7 +46,7 @@ def test_the_steps_factor_closes_the_gap_in_the_scaling_law():
     assert [loss.steps_factor(gap, 1e9) for gap in (-0.01, 1)] == [1, math.inf]
 
 
-def test_there_is_no_estimate_outside_the_evidence():
+def test_no_loss_estimate_for_jobs_unlike_the_published_runs():
     unlike = {"outer_lr": 0.01}, {"local_steps": 1000}, {"compressor": TopK(fraction=0.01)}
     for method in (m.LocalSGD(), m.StreamingDiLoCo(overlap=10), *(m.DiLoCo(**s) for s in unlike)):
         assert loss.estimate(method, CLUSTER) is None
@@ -61,7 +61,7 @@ def test_there_is_no_estimate_outside_the_evidence():
         offbeat.plan(parameters="1B", step_seconds=1, task="vision")
 
 
-def test_the_benchmark_covers_only_jobs_and_settings_like_its_own():
+def test_benchmark_estimate_applies_only_to_similar_jobs_and_settings():
     small = replace(CLUSTER, parameters="110K")
     assert loss.outside_evidence(small, None, "AdamW") is None
     assert "8 workers" in loss.outside_evidence(replace(small, workers=3), None, "AdamW")
@@ -75,7 +75,7 @@ def test_the_benchmark_covers_only_jobs_and_settings_like_its_own():
         assert loss.estimate(replace(tuned, **unlike), small) is None
 
 
-def test_the_plan_of_a_small_model_follows_the_benchmark_and_says_so():
+def test_plan_for_a_small_model_uses_and_cites_the_benchmark():
     cluster = offbeat.Cluster(workers=8, parameters="110K", bandwidth="100Mbit/s")
     result = offbeat.plan(cluster=cluster, step_seconds=0.02, steps=4, winner_map=False)
     assert (result.best.is_tuned, result.best.loss.source) == (True, "benchmark")

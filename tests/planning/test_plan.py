@@ -49,7 +49,7 @@ def test_no_setting_makes_up_for_a_straggler():
         assert [suggestion.reached for suggestion in row.suggestions] == [False]
 
 
-def test_the_breakdown_separates_the_causes():
+def test_breakdown_splits_the_step_time_by_cause():
     cluster = replace(CLUSTER, latency=1, average_seconds=0.4, optimizer_seconds=0.2)
     row = plan([m.LocalSGD(local_steps=2)], cluster=cluster).best
     expected = {"compute": 1.2, "processing": 0.2, "latency": 30 * 3, "bandwidth": 2.4}
@@ -103,7 +103,7 @@ def test_the_worker_that_hosts_the_server_does_not_inflate_throughput():
     assert row.bottleneck == "server bandwidth"
 
 
-def test_a_failure_in_the_map_keeps_the_ranking():
+def test_ranking_is_kept_if_the_winner_map_fails():
     result = plan([m.DiLoCo()], cluster=replace(CLUSTER, bandwidth=1000), winner_map=True)
     assert (result.best.name, result.cells) == ("DiLoCo", [])
     assert "left out of the map" in result.notes[-1]
@@ -118,7 +118,7 @@ def test_spot_instances_enable_min_workers_and_report_methods_that_cannot_run():
     assert list(result.failures) == ["DPSGD"]
 
 
-def test_a_problem_ranks_by_time_to_target():
+def test_proxy_problem_ranks_methods_by_time_to_target():
     methods = {"frozen": m.DiLoCo(local_steps=2, outer_lr=1e-6), "ddp": m.AllReduceSGD()}
     budget = offbeat.Budget(samples=4000)
     ddp, frozen = plan(methods, problem=Digits(), target=0.6, rates=(), budget=budget).rows

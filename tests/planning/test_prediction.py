@@ -49,7 +49,7 @@ class NeverWaits(Method):
         (NeverWaits(), TRANSFER, SIZE),
     ],
 )
-def test_step_time_and_traffic(method, seconds, sent):
+def test_step_time_and_traffic_match_closed_forms(method, seconds, sent):
     found = predict(method, CLUSTER, steps=16)
     assert found.step_seconds == pytest.approx(seconds, rel=1e-5)
     assert found.throughput == pytest.approx(N / seconds, rel=1e-5)

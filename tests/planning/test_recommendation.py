@@ -31,7 +31,7 @@ def few_defaults(monkeypatch, tmp_path):
 
 
 def launched(command, monkeypatch):
-    """Return what `offbeat launch` makes of a printed command."""
+    """Parse a printed `offbeat launch` command. Return its options and its node and rank counts."""
     seen = []
     monkeypatch.setattr(launch.Settings, "export", lambda settings, _: seen.append(settings))
     monkeypatch.setattr(launch, "_start_ranks", lambda parsed, _: seen.append(parsed))
@@ -43,7 +43,7 @@ def launched(command, monkeypatch):
 
 
 @pytest.mark.parametrize(("memory", "kept"), [("80GB", "DDP"), ("40GB", "FSDP")])
-def test_jitter_on_infiniband_is_no_reason_to_change(memory, kept):
+def test_ddp_or_fsdp_is_recommended_on_infiniband_despite_jitter(memory, kept):
     cluster = replace(INFINIBAND, compute=Lognormal(seconds=1, sigma=0.05))
     result = plan(
         [m.AllReduceSGD(), m.StreamingDiLoCo()],
@@ -58,7 +58,7 @@ def test_jitter_on_infiniband_is_no_reason_to_change(memory, kept):
     assert result.best.prediction.bytes_per_step == pytest.approx(passes * 14e9, rel=0.02)
 
 
-def test_a_small_gain_keeps_ddp():
+def test_ddp_is_recommended_if_the_speedup_is_small():
     cluster = replace(INFINIBAND, compute=Lognormal(seconds=1, sigma=0.05))
     result = plan([m.AllReduceSGD(), m.StreamingDiLoCo()], cluster=cluster, utilization=None)
     assert (result.rows[0].name, result.best.name) == ("StreamingDiLoCo", "AllReduceSGD")
@@ -69,7 +69,7 @@ def test_a_small_gain_keeps_ddp():
     ("bandwidth", "task", "keeps"),
     [("100Gbit/s", None, True), ("100Gbit/s", "other", False), ("1Gbit/s", None, False)],
 )
-def test_the_time_to_the_same_loss_decides_if_it_is_estimated(bandwidth, task, keeps):
+def test_recommendation_uses_time_to_equal_loss_if_it_is_estimated(bandwidth, task, keeps):
     cluster = Cluster(workers=8, bandwidth=bandwidth, parameters="1.3B")
     result = plan(cluster=cluster, step_seconds=1, task=task)
     tuned, ddp = result.alternative, result["AllReduceSGD"]
@@ -84,7 +84,7 @@ def test_the_time_to_the_same_loss_decides_if_it_is_estimated(bandwidth, task, k
         assert record["seconds_to_loss"] == record["steps_factor"] * record["step_seconds"]
 
 
-def test_an_expected_gain_keeps_ddp_if_the_pessimistic_end_loses():
+def test_ddp_is_recommended_if_it_beats_the_pessimistic_estimate():
     cluster = Cluster(workers=8, bandwidth="80Gbit/s", latency="5us", parameters="1.3B")
     methods = [m.AllReduceSGD(), m.StreamingDiLoCo(), m.LocalSGD(local_steps=100)]
     result = plan(methods, cluster=cluster, step_seconds=1, utilization=None)
@@ -92,7 +92,7 @@ def test_an_expected_gain_keeps_ddp_if_the_pessimistic_end_loses():
     assert result.alternative.seconds_to_loss < result.best.seconds_to_loss
 
 
-def test_a_problem_also_ranks_the_tuned_method(monkeypatch):
+def test_tuned_method_is_also_trained_on_the_proxy_problem(monkeypatch):
     monkeypatch.setattr(planner, "default_methods", lambda: [m.AllReduceSGD()])
     proxy = {
         "problem": Digits(),
@@ -116,7 +116,7 @@ def test_a_problem_also_ranks_the_tuned_method(monkeypatch):
         (REGIONS, 8, "80GB", (30, m.StreamingDiLoCo().compressor), ("machine", False)),
     ],
 )
-def test_slow_links_get_the_mildest_settings_that_reach_the_goal(
+def test_slow_links_get_the_mildest_settings_that_reach_the_target_utilization(
     cluster, gpus, memory, settings, layout, monkeypatch
 ):
     result = plan(cluster=cluster, step_seconds=4, gpus_per_machine=gpus, gpu_memory=memory)
@@ -138,7 +138,7 @@ def test_the_command_shares_batches_if_the_prediction_assumes_it(slow, shares):
     assert ("optimizer.share(loader)" in result.snippet) == shares
 
 
-def test_an_elastic_plan_includes_the_commits():
+def test_plan_with_min_workers_reaches_the_target_and_prints_elastic_commands():
     cluster = Cluster(workers=3, bandwidth="100Mbit/s", latency="50ms", parameters="1M")
     result = plan(cluster=cluster, step_seconds=0.05, min_workers=2)
     assert result.best.prediction.utilization >= 0.9
@@ -149,7 +149,7 @@ def test_an_elastic_plan_includes_the_commits():
     assert compared == replace(result.best.deployment.method, min_workers=None)
 
 
-def test_an_unreachable_goal_is_reported_without_harsher_settings():
+def test_unreachable_utilization_is_reported_and_adds_no_useless_local_steps():
     cluster = Cluster(workers=2, bandwidth="100Gbit/s", parameters="1B", slow={0: 2.0})
     result = plan(cluster=replace(cluster, timed_batch_size=1), step_seconds=1)
     assert [row.deployment.method.local_steps for row in result.rows if row.is_tuned] == [16]
@@ -164,7 +164,7 @@ def test_listed_methods_are_planned_as_given():
     assert any("reduce_scatter=True would send 4 times less" in note for note in result.notes)
 
 
-def test_long_links_pay_for_the_window_and_for_the_buckets_that_run():
+def test_high_latency_step_time_includes_the_tcp_window_and_bucket_latency():
     cluster = Cluster(workers=2, bandwidth="100Gbit/s", latency="100ms", parameters="40M")
     methods = {"ddp": m.AllReduceSGD(), "diloco": m.DiLoCo(local_steps=1)}
     methods["elastic"] = m.DiLoCo(local_steps=1, min_workers=1)
@@ -178,7 +178,7 @@ def test_long_links_pay_for_the_window_and_for_the_buckets_that_run():
     assert all(links.connections(t) == stream_count(t) for t in (0, 0.004, 0.011, 0.05, 1))
 
 
-def test_a_worker_that_is_always_slow_gets_balanced_batches_first(monkeypatch):
+def test_balanced_batches_are_recommended_first_for_a_permanent_straggler(monkeypatch):
     cluster = Cluster(workers=4, slow={0: 4}, parameters="1M", network="measured", latency=0)
     cluster = replace(cluster, bandwidth="1Tbit/s", timed_batch_size=13)
     result = plan([m.AsyncSGD(), m.AllReduceSGD()], cluster=cluster, step_seconds=1)
@@ -197,7 +197,7 @@ def test_a_worker_that_is_always_slow_gets_balanced_batches_first(monkeypatch):
     assert "--balance-batches" in first
     assert "--share-batches" in second
 
-    # Slow links need local steps as well, and leave balanced DDP too little to gain.
+    # Slow links also need local steps, and DDP gains too little from balancing to get a row.
     result = plan(cluster=replace(HOMES, slow={0: 4}), step_seconds=4)
     assert result.best.title == "Tuned StreamingDiLoCo (balanced)"
     assert "--balance-batches --method" in result.command

@@ -28,7 +28,7 @@ GAPS = {"AllReduceSGD": 0.0, "DiLoCo": 0.2, "StochasticGradientPush": 0.1, "ADPS
 
 @pytest.fixture
 def launches(tmp_path, monkeypatch):
-    """Loss falls from 4 to 1 plus the method's gap, and more slowly unless the rate is 0.01."""
+    """Fake launches: the loss falls from 4 to 1 plus the method's gap, or higher if lr != 0.01."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").touch()
     calls = []
@@ -74,7 +74,7 @@ def compare(options):
     return main(["compare", *shlex.split(options), "--out", "out"])
 
 
-def test_placeholders_tune_and_repeat_and_a_second_command_resumes(launches, capsys):
+def test_lr_and_seed_placeholders_are_swept_and_a_rerun_reuses_the_jobs(launches, capsys):
     options = "AllReduceSGD DiLoCo --workers 2 --script 'train.py {lr} {seed}' --num_seeds 2"
     assert compare(f"{options} --rates 0.001,0.01,1") == 0
     tuning = [(rate, seed) for rate in (0.001, 0.01, 1) for seed in (1001, 1002, 1003)]
@@ -91,7 +91,7 @@ def test_placeholders_tune_and_repeat_and_a_second_command_resumes(launches, cap
     assert "edge of the grid" in capsys.readouterr().out
 
 
-def test_only_methods_that_do_not_depend_on_timing_get_the_plans_times(launches, capsys):
+def test_only_timing_independent_methods_get_predicted_step_times(launches, capsys):
     named = {"AllReduceSGD": methods.AllReduceSGD(), "DiLoCo": methods.DiLoCo()}
     options = "AllReduceSGD DiLoCo 'SGP(overlap=1)' --workers 4 --script train.py"
     for bandwidth in ("10Mbit/s", "1Gbit/s"):
@@ -141,7 +141,7 @@ def test_the_table_the_target_and_the_report_agree_on_the_loss(launches, monkeyp
     assert offbeat.load_run("out/jobs/DiLoCo,seed=0/run").metrics[-1].loss == pytest.approx(1.1)
 
 
-def test_only_asynchronous_methods_share_batches_and_such_jobs_are_kept_apart(launches, capsys):
+def test_share_batches_runs_separate_jobs_for_asynchronous_methods_only(launches, capsys):
     options = "--workers 2 --script train.py"
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0
     assert compare(f"AllReduceSGD ADPSGD {options} --share-batches") == 0
@@ -170,7 +170,7 @@ def test_a_balanced_row_follows_each_synchronous_method(launches, capsys):
 
 
 @pytest.mark.parametrize("flag", ["--resume", "--warm", "--short"])
-def test_a_run_that_continues_another_is_no_result(flag, launches, capsys):
+def test_script_that_resumes_from_another_run_is_rejected(flag, launches, capsys):
     assert compare(f"AllReduceSGD DiLoCo --workers 2 --script 'train.py {flag}'") != 0
     assert "checkpoints" in "".join(capsys.readouterr())
 
@@ -188,7 +188,7 @@ def test_a_run_that_continues_another_is_no_result(flag, launches, capsys):
         ("DiLoCo --step_seconds 1", "only with --script"),
     ],
 )
-def test_bad_input_gets_one_line(options, message, launches, capsys):
+def test_invalid_input_prints_a_single_error(options, message, launches, capsys):
     assert compare(options) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert message in line

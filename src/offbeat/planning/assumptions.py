@@ -68,6 +68,7 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
 
 
 def _about(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]:
+    """Yield the notes that apply to one method."""
     method, own, prediction = row.deployment.method, row.deployment.cluster, row.prediction
     yield from prediction.notes
     if own.backward:

@@ -52,7 +52,7 @@ def with_step_seconds(cluster: Cluster, seconds: float) -> Cluster:
     factor = seconds / mean_seconds(cluster.compute)
     computes = {rank: _scaled(own, factor) for rank, own in cluster.computes.items()}
     faults = cluster.faults
-    if _has_preset_faults(cluster):  # Their times only make sense relative to the preset's steps.
+    if _has_preset_faults(cluster):  # A preset's fault times are relative to its step time.
         faults = tuple(replace(f, at=f.at * factor, until=f.until * factor) for f in faults)
     return replace(
         cluster, compute=_scaled(cluster.compute, factor), computes=computes, faults=faults

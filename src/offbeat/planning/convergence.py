@@ -29,8 +29,8 @@ def train_proxy(
 
     Args:
         experiment: Builds the experiment from `method` and `cluster`.
-        goal: Without a value, the best one that more than half of the methods reach is used.
-        rates: Learning rates to search. If empty, the optimizer's is used.
+        goal: The target. Its value defaults to the best that more than half of the methods reach.
+        rates: Learning rates to search. If empty, the optimizer's learning rate is used.
     """
     entries: list[Entry] = []
     with torch.random.fork_rng(devices=[]):

@@ -1,4 +1,4 @@
-"""The repeating pattern of a method's communication, which a measurement must cover whole."""
+"""Find the period of a method's communication, so that measurements cover whole periods."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
     Subclasses are left unchanged, because they may communicate at other steps.
 
     Returns:
-        The method to simulate, and how many steps each of its gradients stands for, cyclically.
+        The method to simulate, and the number of steps that each of its gradients represents,
+        as a pattern that repeats.
     """
     if type(method) is SparseLoCo:
         method = replace(method, outer_warmup=0)  # Predictions are for the steps after warm-up.
@@ -106,6 +107,7 @@ class _Probe(DryRun):
 
 @functools.lru_cache(maxsize=256)
 def _observe(method: Method, workers: int) -> Cycle:
+    """Simulate longer and longer runs until the second half of a run is periodic."""
     if workers == 1 and not method.server_count:
         return Cycle(0, 1)
     length = min(MAX_PROBE, max(64, 6 * largest_setting(method)))

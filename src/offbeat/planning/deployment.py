@@ -27,7 +27,7 @@ from .source import arguments_of, source_of
 SYNC_OVERHEAD = 0.06
 """The share of a step that all-reduce SGD loses to bucket copies and to waiting for other GPUs."""
 CODING_SECONDS = 1e-10
-"""To compress or decompress one element: 100 bytes of memory traffic on a GPU with 1 TB/s."""
+"""The time to compress or decompress one element: 100 bytes of GPU memory traffic at 1 TB/s."""
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Deployment:
 
     Args:
         cluster: The cluster with its nominal links; `timed()` returns what is simulated.
-        gpus: The GPUs of each machine, which form one worker.
+        gpus: The number of GPUs per machine. Together they form one worker.
         sharding: Whether FSDP shards the model within each "machine", or over "all" GPUs.
         offload_outer: Whether the outer state stays in host memory.
         shares_batches: Whether the prediction assumes that fast workers take more batches.
@@ -51,7 +51,7 @@ class Deployment:
 
     @property
     def keeps(self) -> str | None:
-        """The name of the PyTorch wrapper that does the same without offbeat, if there is one."""
+        """The PyTorch wrapper, "DDP" or "FSDP", that does the same without offbeat, or None."""
         if not _can_overlap(self.method):
             return None
         return "FSDP" if self.sharding else "DDP"
@@ -70,7 +70,10 @@ class Deployment:
 
     @property
     def _all_reduce(self) -> str | None:
-        """The argument of `distribute`. Only offbeat's own transport fills a long link."""
+        """The `all_reduce` argument of `distribute`, or None for its default.
+
+        High-latency links get "ring", because only offbeat's own transport can saturate them.
+        """
         if self.cluster.all_reduce != "ring":
             return self.cluster.all_reduce
         is_long = links.longest_latency(self.cluster) > links.WIDE_AREA
@@ -84,7 +87,7 @@ class Deployment:
             return False
         if self._all_reduce is not None:
             return self._all_reduce in BACKENDS
-        return self.cluster.network != "measured"  # That may be a cluster of CPUs.
+        return self.cluster.network != "measured"  # A measured cluster may have only CPUs.
 
     def timed(self, caution: float = 1) -> Cluster:
         """Return the cluster to simulate, with achieved bandwidths, overheads and buckets.
@@ -187,7 +190,7 @@ class Deployment:
 
     @property
     def command(self) -> str | None:
-        """The shell command for each machine. Unless it is `offbeat launch`, it needs `code`."""
+        """The shell command for each machine, or None. With torchrun, the script needs `code`."""
         balances = self.cluster.balance_batches
         if (self.keeps and not balances) or not runs_in_script(self.method):
             return None
@@ -212,7 +215,7 @@ class Deployment:
 
     @property
     def script_method(self) -> str | None:
-        """The method as an argument of `offbeat compare --script`, if that can run it."""
+        """The method as an argument of `offbeat compare --script`, or None if it is unsupported."""
         method = self.method
         if not (_has_command_line_name(method) and runs_in_script(method)):
             return None
@@ -221,14 +224,14 @@ class Deployment:
 
 
 def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:
-    """Return what to simulate in order to predict `method` in a training loop."""
+    """Adapt the method and the cluster to how `distribute` would run them."""
     if _has_failures(cluster) and supports_min_workers(method) and min_workers_of(method) is None:
         method = replace(method, min_workers=1)
     if isinstance(method, ServerMethod) and runs_in_script(method):
         if method.colocated or method.synchronous or method.keeps_pace or method.servers > 1:
             method = replace(method, colocated=True)
         else:
-            # Worker 0 would need no link, and its steps alone would pass for the cluster's.
+            # If colocated, worker 0 would need no link, and its steps would inflate the throughput.
             cluster = _with_server_beside_worker(cluster)
     if not _can_overlap(method):
         cluster = replace(cluster, backward=0.0)
@@ -237,7 +240,7 @@ def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:
 
 
 def _with_server_beside_worker(cluster: Cluster) -> Cluster:
-    """Give the only server the site of worker 0 and a link like its own."""
+    """Place the single server at worker 0's site, with the same link settings as worker 0."""
     server = cluster.workers
     sites = tuple(
         replace(site, nodes=(*nodes, server) if 0 in nodes else nodes)

@@ -41,7 +41,7 @@ def settings_of(value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def assumed_states(method: Method) -> list[str]:
-    """Return Adam's optimizer states, or those in `state_steps` if it names any other."""
+    """Return the names of Adam's optimizer states, unless `state_steps` names other states."""
     adam = ["exp_avg", "exp_avg_sq"]
     named = [
         name for key, steps in settings_of(method) if key == "state_steps" for name in steps or ()
@@ -50,7 +50,10 @@ def assumed_states(method: Method) -> list[str]:
 
 
 def largest_setting(method: Method, *names: str) -> int:
-    """Return the largest integer setting with one of these names (default: any period), or 0."""
+    """Return the largest integer setting with one of these names, or 0.
+
+    Without `names`, every integer setting that could be a period counts.
+    """
     settings = ((k, v) for k, v in settings_of(method) if k not in ("k", "block"))
     found = (v for k, v in settings if isinstance(v, int) and (k in names or not names))
     return max(found, default=0)
@@ -79,6 +82,8 @@ class Placeholder(Problem):
 
 
 class _ConstantGradients(Gradients):
+    """Returns one fixed gradient, after the compute time of all the steps that it represents."""
+
     def __init__(
         self, setup: ExperimentSetup, weights: Sequence[int], optimizer_seconds: float
     ) -> None:
@@ -103,7 +108,7 @@ class _PlainSGD(ParameterOptimizer):
     """Stateless SGD. Creating a torch optimizer per node would take a third of a short run."""
 
     states: Sequence[str] = ()
-    """The states that it pretends to have, for methods that send them."""
+    """The names of placeholder optimizer states, for methods that communicate them."""
 
     def states_by_name(self) -> dict[str, dict[str, Any]]:
         zeros = self._layout.views(torch.zeros_like(self._vector))
@@ -121,11 +126,11 @@ class _PlainSGD(ParameterOptimizer):
 
 
 class DryRun(Simulation):
-    """A simulation that only keeps time.
+    """A simulation that measures timing without training.
 
     Args:
         gradients: The budget, in gradients per worker.
-        weights: The number of local steps that each gradient stands for, repeated cyclically.
+        weights: The number of local steps that each gradient represents, as a repeating pattern.
         width: The width of the placeholder's layers.
     """
 
@@ -166,7 +171,7 @@ class DryRun(Simulation):
         return node
 
     def complete(self) -> None:
-        """Run to the end, and raise what `run` would only record."""
+        """Run to the end, and raise the error or interrupt that `run` would only record."""
         run = self.run()
         if run.stop == "interrupted":
             raise KeyboardInterrupt

@@ -11,11 +11,11 @@ from ..cluster.description import NetworkKind
 EFFICIENCY = 0.9
 """The share of a link that remains after headers, acknowledgments and gaps between chunks."""
 HOST_RATE = 25e9 / 8
-"""The bytes per second that a host copies through TCP. This time adds to that on the link."""
+"""The bytes per second that a host copies through TCP. Copy time is added to transfer time."""
 WINDOW = 3e6
 """The bytes that a TCP connection carries per round trip with Linux's default buffers."""
 BACKEND_CONNECTIONS = 2
-"""NCCL's connections to the next member of a ring."""
+"""The number of connections that NCCL opens to the next member of a ring."""
 WIDE_AREA = 2.5e-3
 """The latency above which offbeat's transport opens several connections to a peer."""
 
@@ -41,7 +41,7 @@ def connections(round_trip: float) -> int:
 
 
 def window_rate(latency: float, streams: int) -> float:
-    """Return the most bytes per second that TCP connections carry."""
+    """Return the bytes per second to which the TCP window limits `streams` connections."""
     return streams * WINDOW / (2 * latency) if latency else math.inf
 
 

@@ -1,6 +1,7 @@
-"""Estimate what the DiLoCo family costs in loss and in steps.
+"""Estimate the DiLoCo family's loss gap to DDP, and the additional steps that close it.
 
-The evidence is published pretraining, or the `communication` benchmark for models of its size.
+Estimates come from published pretraining runs, or from the `communication` benchmark for models
+of about its size. The code calls these results the evidence.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from .deployment import is_baseline
 DATA = Path(__file__).with_name("published_losses.toml")
 PARAMETERS = 17.5e6, 30e9
 WORKERS = 2, 32
-"""Estimates reach a factor of two beyond the published sizes and worker counts."""
+"""Estimates extend up to a factor of two beyond the published model sizes and worker counts."""
 
 
 @dataclass(frozen=True)
@@ -31,9 +32,9 @@ class LossEstimate:
 
     Args:
         gap: The expected difference, as a fraction of DDP's loss.
-        gap_range: Its optimistic and pessimistic ends.
-        steps_factor: The steps that reach DDP's loss, per step of DDP.
-        steps_range: The same at both ends of `gap_range`.
+        gap_range: The optimistic and pessimistic gap.
+        steps_factor: The steps needed to reach DDP's loss, as a multiple of DDP's steps.
+        steps_range: The optimistic and pessimistic `steps_factor`.
         source: Where the figures come from, or None for a method that takes DDP's steps.
     """
 
@@ -46,7 +47,7 @@ class LossEstimate:
 
 @dataclass(frozen=True)
 class Fit:
-    """The constants of the gap and its range; see docs/reference/plan.md."""
+    """The fitted constants of the formula for the loss gap; see docs/reference/plan.md."""
 
     scale: float
     size_exponent: float
@@ -76,7 +77,7 @@ def packaged_fit() -> Fit:
 
 
 def steps_factor(gap: float, parameters: float) -> float:
-    """Return how many times the tokens make up for `gap`, starting from 20 per parameter.
+    """Return the factor by which 20 tokens per parameter must grow to close the loss `gap`.
 
     This inverts equation 10 of Hoffmann et al., 2022 (arXiv 2203.15556).
     """
@@ -92,7 +93,7 @@ def _is_near(**settings: float) -> bool:
 
 
 def outside_scale(cluster: Cluster) -> str | None:
-    """Return why the evidence says nothing about this size, or None if it does."""
+    """Return why the evidence does not cover this model size and worker count, or None."""
     if _is_near(parameters=parameter_count(cluster)):
         return None if _is_near(workers=cluster.workers) else "offbeat's benchmark has 8 workers"
     if not PARAMETERS[0] <= parameter_count(cluster) <= PARAMETERS[1]:
@@ -103,7 +104,7 @@ def outside_scale(cluster: Cluster) -> str | None:
 
 
 def outside_evidence(cluster: Cluster, task: str | None, optimizer: str) -> str | None:
-    """Return why the evidence says nothing about this job, or None if it does."""
+    """Return why the evidence does not cover this job, or None if it does."""
     has_convolutions = any(len(shape) > 3 for shape in cluster.shapes or ())
     if task == "other" or (task is None and has_convolutions):
         return "the published runs are language model pretraining"
@@ -152,6 +153,7 @@ def _measured(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEstimate | No
 
 
 def _is_like_runs(method: DiLoCo | StreamingDiLoCo) -> bool:
+    """Return whether the method's settings are within the range that the evidence covers."""
     if isinstance(method, StreamingDiLoCo) and (method.overlap > 5 or method.mixing > 0.5):
         return False
     return 5 <= method.local_steps <= 500 and type(method.compressor) in (Identity, Half, E3M0)

@@ -67,9 +67,9 @@ def fit(
 def _peak(
     deployment: Deployment, dtype: torch.dtype, optimizer: OptimizerClass
 ) -> tuple[float, float]:
-    """Return the peak bytes without activations, and those of the outer optimizer among them.
+    """Return the peak bytes without activations, and the outer optimizer's part of them.
 
-    This is for the worker that needs the most, including a server in its process.
+    The peak is for the worker that needs the most memory, including any server in its process.
     """
     method, _ = merge_local_steps(deployment.method)
     workers = deployment.cluster.workers
@@ -77,9 +77,9 @@ def _peak(
         workers = fewest_workers(method, workers)  # Their state is independent of the peers.
     cluster = Cluster(workers=workers)
     cycle = cycle_of(method, cluster)
-    # Compressed fragments look alike, so their cycle is shorter than a pass over all of them.
+    # `cycle_of` cannot tell compressed fragments apart, so its period may not cover all of them.
     period = max(cycle.period, method.local_steps if isinstance(method, StreamingDiLoCo) else 0)
-    # Low-rank factors must be small next to their matrix, as in a large model.
+    # Low-rank factors must be small relative to their matrix, as in a large model.
     width = min(1024, max(20, 128 * largest_setting(method, "rank"))) if workers <= 2 else 20
     run = DryRun(method, cluster, cycle.warmup + period + 1, width=width)
     run.complete()
@@ -101,20 +101,20 @@ def _peak(
 
 
 def _temporaries(deployment: Deployment, node: Node) -> float:
-    """Return the copies of its vector that a node holds only while it communicates.
+    """Return how many temporary copies of its parameters a node holds while it communicates.
 
     The counts follow the methods' code, and `benchmarks/planned_memory.py` checks them.
     """
     method: Any = deployment.method
     workers = deployment.cluster.workers
     if method.server_count:
-        return 2 * workers - 1 if node.is_server else 0  # A gradient and a reply for each.
+        return 2 * workers - 1 if node.is_server else 0  # A gradient and a reply per worker.
     if not method.synchronous:
-        return 6  # The point of the gradient, and models offered and returned in both directions.
+        return 6  # The gradient's input, and the models offered and returned in both directions.
     if isinstance(method, StreamingDiLoCo):
         copies = 6  # The pseudo-gradient, its mean, the outer step and the terms of the merge.
     elif method.outer_steps or method.family == DPSGD.family:
-        copies = 2 + largest_setting(method, "overlap")  # What is sent and what is received.
+        copies = 2 + largest_setting(method, "overlap")  # The outgoing and incoming vectors.
     else:
         copies = 1  # The mean, or the gradient buckets.
     if compresses(method):
@@ -139,7 +139,7 @@ def _optimizer_state(run: DryRun, factory: OptimizerClass) -> float:
 
 
 def _method_state(node: Node) -> tuple[int, int]:
-    """Return the elements of the outer optimizers, and of all method state."""
+    """Return the number of tensor elements in the outer optimizers, and in all method state."""
     outer = [(o.parameters, o._optimizer.states()) for o in node._outer.values()]
     states = [
         s if dataclasses.is_dataclass(s) else getattr(s, "__dict__", s)

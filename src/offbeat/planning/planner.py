@@ -55,15 +55,15 @@ from .suggestions import suggest
 BACKWARD = 2 / 3
 """Backward takes about twice as long as forward."""
 GRID = tuple(product((1.0, 2.0, 4.0), (0.01, 0.1, 1.0, 10.0, 100.0)))
-"""The winner map: slowdown of the slowest worker, and multiplier of the bandwidth."""
+"""The cells of the winner map, as (slowdown of the slowest worker, bandwidth multiplier)."""
 MAX_MESSAGES_PER_ROUND = 3000
 """Methods that pass more messages are too slow to simulate for suggestions and the map."""
 SEARCHED = "Tuned StreamingDiLoCo"
-"""The name of the search, until it has a result."""
+"""The display name of the tuned method until the search has chosen its settings."""
 UNEVEN = 1.1
 """A prediction needs shared batches if the slowest worker's steps take this many times the mean."""
 BATCH_SIZE = 32
-"""The samples per GPU that balanced batches are assumed to divide."""
+"""The default batch size per GPU for predictions with balanced batches."""
 MAX_WORKERS = 1 << 14
 MAX_STEPS = 10_000_000
 """The limit on the measured steps of all workers together."""
@@ -126,7 +126,7 @@ def plan(
         model: Instead of `parameters`, a Hugging Face config.json, model directory or Hub name.
         step_seconds: The mean time of forward and backward on one worker. The cluster's compute
             times are rescaled to it; if the cluster has none, every step takes exactly this long.
-        gpus_per_machine: The GPUs that form each worker. They share its link.
+        gpus_per_machine: The number of GPUs that form each worker. They share its link.
         gpu_memory: The memory of one GPU, such as "80GB". Methods are offloaded or sharded to fit
             in nine tenths of it, or else excluded.
         min_workers: Plan a job that continues while this many machines remain.
@@ -214,7 +214,7 @@ def plan(
             for name, outcome, grid in share(job, tasks):
                 if isinstance(outcome, str):
                     failures[name] = outcome
-                else:  # The search may find a default.
+                else:  # The search may choose a method that is already among the defaults.
                     rows += [new for new in outcome if all(new.name != row.name for row in rows)]
                 if grid:
                     grids[name] = grid
@@ -334,7 +334,7 @@ class _Job:
     def __call__(
         self, task: tuple[str, Method | None]
     ) -> tuple[str, list[Row] | str, list[Prediction]]:
-        """Return a method's name, its rows or why it cannot run, and its predictions on the map."""
+        """Return a method's name, its rows or an error message, and its winner map predictions."""
         name, method = task
         try:
             row, grid = self._plan(name, method)

@@ -20,9 +20,9 @@ from .cycles import cycle_of, merge_local_steps
 from .dry_run import DryRun
 
 MAX_MESSAGES = 30_000
-"""A steady-state measurement ends early, after a whole period, once it has passed this many."""
+"""After this many messages, a steady-state measurement stops at the end of the current period."""
 MAX_EVENTS = 300_000
-"""The gradients and messages after which the rest of a fault schedule is skipped."""
+"""The number of gradients and messages after which the rest of a fault schedule is skipped."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -35,8 +35,8 @@ class Prediction:
         throughput: Gradients per second, over all workers.
         utilization: The fraction of worker time spent in forward, backward and optimizer steps.
         bytes_per_step: Bytes sent per worker and step, including the replies of servers.
-        staleness_mean: Optimizer steps applied between the start of a gradient and its use.
-        staleness_max: The largest such number.
+        staleness_mean: The mean number of optimizer steps between a gradient's start and its use.
+        staleness_max: The largest staleness.
         busiest_link: "worker", "server" or "backbone".
         messages_per_round: Messages simulated for one gradient of every worker.
         notes: Caveats about this prediction.
@@ -95,7 +95,7 @@ def predict(
 
 @dataclass(frozen=True)
 class _Windows:
-    """Per worker: the measured interval in nanoseconds, its steps, and the steps per second."""
+    """Each worker's measured interval in nanoseconds, its step count, and its steps per second."""
 
     start: NDArray[np.float64]
     end: NDArray[np.float64]
@@ -111,12 +111,14 @@ class _Windows:
 
 
 class _SteadyRun(DryRun):
+    """A dry run without faults, measured over whole communication periods after a warm-up."""
+
     def __init__(self, method: Method, cluster: Cluster, steps: int, seed: int) -> None:
         method, weights = merge_local_steps(method)
         cycle = cycle_of(method, cluster)
         self._weight = sum(weights) / len(weights)
         self._period = period = math.lcm(cycle.period, len(weights))
-        # Asynchronous workers start in step, and take a few exchanges to spread out.
+        # Asynchronous workers start in lockstep, and take a few exchanges to spread out.
         self._first = max(cycle.warmup, 1 if method.synchronous else 2 * period)
         periods = max(min(2, steps // 8), math.ceil(steps / self._weight / period))
         self._last = self._first + periods * period
@@ -159,6 +161,8 @@ class _SteadyRun(DryRun):
 
 
 class _FaultRun(DryRun):
+    """A dry run that is measured from the start until shortly after the last fault or outage."""
+
     def __init__(self, method: Method, cluster: Cluster, steps: int, seed: int) -> None:
         self._period = cycle_of(method, cluster).period
         self._min_rounds = min(steps, 16)
@@ -207,6 +211,7 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
 
     notes, slowdown = windows.notes, 1.0
     backlog = np.count_nonzero(messages["start_ns"] > run.last_gradient)
+    # A method that never waits for its messages can queue them faster than the links drain.
     if load > 1.1 and backlog > 2 * len(messages) * workers / run.computed:
         slowdown = load
         notes += (

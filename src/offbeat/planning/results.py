@@ -23,7 +23,7 @@ TIE = 0.05
 MARGIN = 0.2
 """The gain in throughput below which a method without a loss estimate is not worth its risk."""
 BALANCED = " (balanced)"
-"""Ends the name of a row with balanced batches."""
+"""The suffix of the name of a row with balanced batches."""
 _PREDICTED = (
     "step_seconds",
     "throughput",
@@ -60,7 +60,7 @@ class Row:
         name: The method's display name.
         deployment: What was simulated, with the `command` and `code` that run it.
         prediction: Step time, utilization, traffic and staleness.
-        memory_bytes: The peak of one GPU, with temporaries but without activations.
+        memory_bytes: The peak memory of one GPU, with temporaries but without activations.
         bucketed_step_seconds: The same as the predicted step time, which includes buckets.
         step_range: The step time with nominal links and no overheads, and with half the predicted
             bandwidth and twice the overheads. None for a measured network.
@@ -70,7 +70,7 @@ class Row:
         suggestions: Settings that reach the target utilization.
         seconds_to_target: The time to the target on the proxy problem, if it was reached.
         learning_rate: The learning rate used on the proxy problem.
-        loss: The estimated cost in loss and steps, or None outside the evidence.
+        loss: The estimated loss gap to DDP, or None if no published or benchmark runs apply.
     """
 
     name: str
@@ -126,9 +126,10 @@ class MapCell:
 def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: float | None) -> Row:
     """Return the method to recommend. All-reduce SGD is kept if it reaches `goal`.
 
-    A method suffices if it reaches `goal`, or if no other beats it by `MARGIN` per step. If one
-    with a loss estimate does, the time to DDP's loss decides. Otherwise all-reduce SGD or the tuned
-    method wins if it suffices, and else the fastest per step.
+    `goal` is the target utilization. A method suffices if it reaches `goal`, or if its step time
+    is within `MARGIN` of the shortest. If a method with a loss estimate suffices, the time to
+    DDP's loss decides. Otherwise the winner is the first that suffices of all-reduce SGD, the
+    tuned method and the method with the shortest step time.
     """
     seconds = {name: prediction.step_seconds for name, prediction in predictions.items()}
     known = (row for row in rows if row.name in predictions)
@@ -152,7 +153,7 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
 
 
 def _first_to_loss(rows: Sequence[Row], seconds: Mapping[str, float]) -> Row | None:
-    """Return the expected first to reach DDP's loss. The tuned method wins a tie."""
+    """Return the row that is expected to reach DDP's loss first. The tuned method wins a tie."""
     times = {r.name: float(f"{r.loss.steps_factor * seconds[r.name]:.3g}") for r in rows if r.loss}
     estimated = (row for row in rows if row.loss)
     return min(estimated, key=lambda row: (times[row.name], not row.is_tuned), default=None)
@@ -171,8 +172,8 @@ class Plan:
         optimizer: The name of the optimizer whose state is counted as memory.
         target: A description of the target and the proxy problem, if one was trained.
         notes: Assumptions and caveats.
-        gpu_memory: The bytes of each GPU, if they were given.
-        outside_evidence: Why no method has a loss estimate, if the job is the reason.
+        gpu_memory: The memory of each GPU in bytes, if it was given.
+        outside_evidence: Why loss estimates do not apply to this job, or None if they do.
     """
 
     cluster: Cluster = field(repr=False)
@@ -194,7 +195,7 @@ class Plan:
 
     @property
     def best(self) -> Row:
-        """The recommended method: the first to reach the target, or else that of `winner`."""
+        """The recommended method: the first to reach the target, or else the choice of `winner`."""
         if self.rows[0].seconds_to_target is not None:
             return self.rows[0]
         return winner(self.rows, {row.name: row.prediction for row in self.rows}, self.utilization)

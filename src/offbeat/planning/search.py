@@ -1,4 +1,7 @@
-"""Find the mildest settings of Streaming DiLoCo that reach a target utilization."""
+"""Find the mildest settings of Streaming DiLoCo that reach a target utilization.
+
+Milder settings have fewer local steps and less compression. Each pair of the two is a stage.
+"""
 
 from __future__ import annotations
 
@@ -36,11 +39,11 @@ STAGES: tuple[tuple[int, Compressor], ...] = (
 with 4 bits."""
 MAX_OVERLAP = 5
 MAX_FRAGMENTS = 36
-"""Both as in Streaming DiLoCo (Douillard et al., 2025)."""
+"""Both limits follow Streaming DiLoCo (Douillard et al., 2025)."""
 MAX_COMPRESSING = 64
-"""More workers exchange too many compressed chunks to simulate."""
+"""The most workers for which quantization is tried. More exchange too many chunks to simulate."""
 HEADROOM = 1.5
-"""The overlap is chosen to hide transfers that take this much longer than predicted."""
+"""The overlap is chosen to hide transfers that take this many times as long as predicted."""
 
 
 def search(
@@ -76,7 +79,7 @@ def search(
 def _stages(
     cluster: Cluster, compute: float, min_workers: int | None
 ) -> Iterator[tuple[StreamingDiLoCo, float, bool]]:
-    """Yield each stage's best method, its wait per step, and whether it has `HEADROOM`."""
+    """Yield each stage's best method, its wait per step, and whether its overlap has `HEADROOM`."""
     size = parameter_count(cluster)
     largest = max(map(math.prod, cluster.shapes or transformer_shapes(size)))
     most = min(MAX_FRAGMENTS, size // largest)  # Fragments hold whole tensors.

@@ -1,4 +1,4 @@
-"""Python source for methods and their settings."""
+"""Generate the Python source that constructs a method with its settings."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def arguments_of(settings: dict[str, Any], imports: set[str]) -> str:
 
 
 def source_of(value: Any, imports: set[str]) -> str:
-    """Return an expression for `value`, and add the statements that it needs to `imports`."""
+    """Return an expression for `value`, and add its import statements to `imports`."""
     if isinstance(value, enum.Enum):
         return f"{_name(type(value), imports)}.{value.name}"
     if callable(value) and hasattr(value, "__name__"):

@@ -1,1 +1,1 @@
-"""Compare methods on the user's own DDP script: run it here, and predict its time elsewhere."""
+"""Compare methods on the user's DDP script: run it locally, and predict its time on a cluster."""

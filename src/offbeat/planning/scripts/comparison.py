@@ -1,4 +1,4 @@
-"""Tune and run each method on a script, and give the runs the times of the user's cluster."""
+"""Tune and run each method on a script, and predict the runs' times on the user's cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Result:
     """One method's final runs, one per seed.
 
     Args:
-        rate: The tuned learning rate, or None if the script has its own.
+        rate: The tuned learning rate, or None if the script sets its own.
         is_predicted: Whether the runs have the cluster's times instead of this machine's.
     """
 
@@ -52,7 +52,7 @@ class Result:
 
 
 def with_balanced(methods: Mapping[str, Method]) -> dict[str, Method]:
-    """Follow each method that can balance batches with an entry that does."""
+    """Add an entry with balanced batches after each method that supports them."""
     return {
         label + suffix: method
         for label, method in methods.items()
@@ -122,7 +122,7 @@ def _described(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
 
 
 def _copy(run: Run, **changes: object) -> Run:
-    """Like `replace`, which would try to import the experiment."""
+    """Return a changed copy of a run. `replace` would try to import the experiment."""
     made = copy.copy(run)
     vars(made).update(changes)
     return made
@@ -161,7 +161,7 @@ def resolved(goal: Target, results: Sequence[Result]) -> Target:
 
 
 def depends_on_timing(method: Method) -> bool:
-    """Return whether a method would take other steps on a cluster with other speeds."""
+    """Return whether a method's updates depend on the speeds of the workers and links."""
     if isinstance(inner := getattr(method, "inner", None), Method):
         return depends_on_timing(inner)
     if isinstance(method, StochasticGradientPush):
@@ -172,10 +172,10 @@ def depends_on_timing(method: Method) -> bool:
 def retimed(
     results: Sequence[Result], cluster: Cluster, step_seconds: float | str | None
 ) -> list[Result]:
-    """Give runs the step times that `plan` predicts, if their steps do not depend on timing.
+    """Apply the step times that `plan` predicts to runs whose updates do not depend on timing.
 
     Args:
-        step_seconds: Defaults to the cluster's compute times, or else to those measured here.
+        step_seconds: Defaults to the cluster's compute times, or else to the locally measured ones.
     """
     runs = [run for result in results for run in result.runs]
     methods = {r.label: r.method for r in results if r.runs and not depends_on_timing(r.method)}

@@ -1,4 +1,4 @@
-"""Run a script once under `offbeat launch`, in a place of its own."""
+"""Run a script under `offbeat launch`, with a separate directory for each job."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _ROUTINE = re.compile(
     r"|step [\d,]+\b|\w+: (rank|worker|no|batch sizes) "
     r"|rank \d+ (has (waited|joined|finished)|took) "
 )
-"""The beginnings of a job's messages that are not warnings."""
+"""Matches the start of a job's routine log messages, which are not warnings."""
 
 
 class ScriptFailed(ValueError):
@@ -43,7 +43,7 @@ class ScriptFailed(ValueError):
 def smoothed(rows: Sequence[Metrics]) -> list[Metrics]:
     """Replace each noisy loss with the mean over the last tenth of the steps up to its row.
 
-    A window of fixed length would lag most behind the method that reaches a target first.
+    A window of fixed length would have the largest relative lag for the fastest method.
     """
     losses, weights = [row.loss for row in rows], np.diff([0, *(row.steps for row in rows)])
     windows = (slice(k - k // 10, k + 1) for k in range(len(rows)))
@@ -84,7 +84,7 @@ class Jobs:
     sharing: Sequence[str] = ()
     finished: list[Run] = field(default_factory=list[Run])
     warnings: dict[str, dict[str, str]] = field(default_factory=dict[str, dict[str, str]])
-    """What each method's jobs have warned of, by its wording without numbers."""
+    """The warnings of each method's jobs, keyed by their text with the numbers removed."""
 
     def __post_init__(self) -> None:
         self.directory = self.directory.absolute()
@@ -125,10 +125,10 @@ class Jobs:
             )
 
     def run(self, method: str, rate: float | None, seed: int) -> Run:
-        """Return the record of one job with a smoothed loss, after running it if necessary.
+        """Run a job unless it has already finished, and return its `Run` with a smoothed loss.
 
         Raises:
-            ScriptFailed: If it has no usable result.
+            ScriptFailed: If the job has no usable result.
         """
         name = f"{file_name(method)}{f',lr={rate:g}' if rate else ''},seed={seed}"
         name += ",shared" if method in self.sharing else ""
@@ -150,7 +150,10 @@ class Jobs:
         return run
 
     def _has_resumed(self, run: Run) -> bool:
-        """A script that loads only weights starts near the loss at which another run ended."""
+        """Return whether the script resumed from a checkpoint.
+
+        A script that loads only weights is detected by starting near another run's final loss.
+        """
         first = _first_loss(run)
         spans = ((_first_loss(other), final_value(other)) for other in self.finished)
         is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)

@@ -13,7 +13,7 @@ MAX_BYTES, MAX_FILES = 10**9, 20_000
 
 
 def _entries(folder: Path, skipped: str) -> Iterator[Path]:
-    """Yield parents before their content, and leave out directories with a file `skipped`."""
+    """Yield the paths to copy, parents first. Omit directories that contain the file `skipped`."""
     for path in sorted(folder.iterdir()):
         if _is_linked(path) or path.is_file():
             yield path
@@ -23,17 +23,17 @@ def _entries(folder: Path, skipped: str) -> Iterator[Path]:
 
 
 def _is_linked(path: Path) -> bool:
-    """Return whether an entry is a link already, or a directory such as .git or .venv."""
+    """Return whether to link instead of copy: for symlinks, and directories like .git or .venv."""
     is_tool = path.is_dir() and (path.name.startswith(".") or (path / "pyvenv.cfg").exists())
     return path.is_symlink() or is_tool
 
 
 @contextmanager
 def working_copy(place: Path, skipped: str) -> Generator[Path]:
-    """Copy the working directory into `place`, and afterwards keep only what has been written.
+    """Copy the working directory into `place`, and afterwards keep only new or changed files.
 
     Raises:
-        ValueError: If it is too large.
+        ValueError: If the working directory is too large.
     """
     here, entries, size = Path.cwd(), list[Path](), 0
     for path in _entries(here, skipped):
@@ -67,5 +67,5 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
 
 
 def anchored(word: str) -> str:
-    """Make a path that leaves the working directory absolute, also after `--option=`."""
+    """Make a path that starts with `..` absolute, including the value in `--option=../path`."""
     return re.sub(r"(^|=)(?=\.\.(/|$))", lambda found: f"{found[1]}{os.getcwd()}/", word, count=1)
