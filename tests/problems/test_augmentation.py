@@ -7,7 +7,7 @@ from offbeat.problems import CIFAR10, Data, Split, crop_and_flip, images
 from tests.problems.tasks.training import simulate
 
 
-def test_each_image_gets_one_of_all_crops_and_flips():
+def test_crop_and_flip_produces_every_valid_crop_and_flip():
     torch.manual_seed(0)
     originals = torch.randint(1, 256, (2, 3, 32, 32), dtype=torch.uint8)
     labels = torch.arange(2000) % 2
@@ -19,7 +19,7 @@ def test_each_image_gets_one_of_all_crops_and_flips():
     assert len({choices[int(y), x.numpy().tobytes()] for x, y in augmented}) == 9 * 9 * 2
 
 
-def test_cifar_augments_only_training_batches_and_repeats(monkeypatch):
+def test_cifar_augmentation_is_reproducible_and_affects_only_training(monkeypatch):
     torch.manual_seed(0)
     split = Split(torch.randint(256, (8, 3, 32, 32), dtype=torch.uint8), torch.arange(8))
     monkeypatch.setattr(images, "_load", lambda files: Data(split, split, split))

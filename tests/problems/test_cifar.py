@@ -13,11 +13,11 @@ from offbeat.problems.fetch import PublishedFile
 from tests.support.published import REAL_DATA, one_line, sha256
 
 COUNT = 8
-"""Records of each file of the small sets below."""
+"""The number of records in each file of the small datasets below."""
 
 
 def records(labels, seed=0):
-    """The bytes of a file with rows of `labels` and random pixels."""
+    """Return the bytes of a CIFAR file with these labels and random pixels."""
     labels = np.asarray(labels, dtype=np.uint8).reshape(len(labels), -1)
     pixels = np.random.default_rng(seed).integers(0, 256, (len(labels), 3072), dtype=np.uint8)
     return np.hstack([labels, pixels]).tobytes()
@@ -35,7 +35,7 @@ TEN, HUNDRED = small(cifar.CIFAR10_SET), small(cifar.CIFAR100_SET)
 
 
 def contents(published):
-    """The bytes of each file by name."""
+    """Return the bytes of each file, by name."""
     names = [name for name, _ in (*published.train, published.test)]
     columns = [(np.arange(COUNT) + 11 * k) % n for k, n in enumerate(published.labels)]
     return {name: records(np.stack(columns, 1), seed) for seed, name in enumerate(names)}
@@ -59,7 +59,7 @@ def write(folder, files):
 
 
 def packed(published, files, base="http://127.0.0.1:9/"):
-    """The set with an archive of `files`, and the archive's bytes."""
+    """Return the dataset with an archive of `files` as its download, and the archive's bytes."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as tar:
         for name, content in files.items():
@@ -75,7 +75,7 @@ def packed(published, files, base="http://127.0.0.1:9/"):
     return replace(published, archive=archive), content
 
 
-def test_pixels_are_planes_of_red_green_and_blue_and_the_fine_label_counts(tmp_path):
+def test_cifar100_is_read_as_rgb_planes_with_fine_labels(tmp_path):
     files = contents(HUNDRED)
     write(tmp_path / "cifar-100-binary", files)
     data = read(HUNDRED, tmp_path)
@@ -87,7 +87,7 @@ def test_pixels_are_planes_of_red_green_and_blue_and_the_fine_label_counts(tmp_p
     assert (len(data.train), len(data.validation)) == (6, 2)
 
 
-def test_training_files_follow_each_other_and_are_limited_to_the_first_images(tmp_path):
+def test_training_files_are_concatenated_and_limits_reduce_them(tmp_path):
     files = contents(TEN)
     write(tmp_path, files)
     whole = cifar.CIFARFiles(
@@ -102,7 +102,7 @@ def test_training_files_follow_each_other_and_are_limited_to_the_first_images(tm
     assert len(read(TEN, tmp_path, batches=2).train) == 12
 
 
-def test_too_few_batches_are_used_only_if_that_was_asked_for(tmp_path):
+def test_missing_training_files_are_an_error_unless_batches_excludes_them(tmp_path):
     files = contents(TEN)
     write(tmp_path, {name: files[name] for name in ("data_batch_1.bin", "test_batch.bin")})
     with pytest.raises(DataError) as caught:
@@ -119,7 +119,7 @@ def test_too_few_batches_are_used_only_if_that_was_asked_for(tmp_path):
         read(TEN, tmp_path, batches=1)
 
 
-def test_an_empty_folder_lacks_the_archive(tmp_path):
+def test_empty_folder_reports_the_missing_archive(tmp_path):
     with pytest.raises(DataError, match=r"cifar-10 is incomplete in .*: get cifar-10-binary"):
         read(TEN, tmp_path)
 
@@ -132,7 +132,7 @@ def damaged(tmp_path, published, name, content):
     return one_line(caught)
 
 
-def test_truncated_and_overlong_files_are_named_with_both_sizes(tmp_path):
+def test_wrong_file_size_is_reported_with_the_expected_size(tmp_path):
     content = contents(TEN)["data_batch_3.bin"]
     expected = "24584 expected for 8 records of 3073 bytes"
     assert damaged(tmp_path, TEN, "data_batch_3.bin", content[:-1]) == (
@@ -143,7 +143,7 @@ def test_truncated_and_overlong_files_are_named_with_both_sizes(tmp_path):
     )
 
 
-def test_a_label_outside_the_classes_is_named(tmp_path):
+def test_out_of_range_label_is_reported(tmp_path):
     text = damaged(tmp_path, TEN, "test_batch.bin", records([0, 1, 2, 10, 4, 11, 6, 7]))
     assert text == (
         f"{tmp_path}/test_batch.bin: record 3 (zero-based) has label 10; there are 10 "
@@ -170,7 +170,7 @@ def test_an_archive_is_read_without_unpacking_it(tmp_path, home):
     assert list((tmp_path / "data").iterdir()) == [path]
 
 
-def test_a_damaged_archive_is_named_and_never_used(tmp_path):
+def test_damaged_archive_fails_checksum_verification(tmp_path):
     published, content = packed(TEN, contents(TEN))
     path = tmp_path / published.archive.name
     for damaged in (content[:-10], content[:-1] + b"?"):
@@ -184,7 +184,7 @@ def test_a_damaged_archive_is_named_and_never_used(tmp_path):
         )
 
 
-def test_an_archive_without_a_file_is_named(tmp_path):
+def test_file_missing_from_the_archive_is_reported(tmp_path):
     files = contents(TEN)
     del files["data_batch_4.bin"]
     published, content = packed(TEN, files)
@@ -193,7 +193,7 @@ def test_an_archive_without_a_file_is_named(tmp_path):
         read(published, tmp_path)
 
 
-def test_members_of_an_archive_that_are_links_are_not_followed(tmp_path):
+def test_symlinks_in_an_archive_are_not_followed(tmp_path):
     path = tmp_path / "a.tar"
     with tarfile.open(path, "w") as tar:
         link = tarfile.TarInfo("f")
@@ -217,7 +217,7 @@ def test_an_archive_is_downloaded_once_to_the_cache(site, home):
     assert len(read(published, limit=8).train) == 6
 
 
-def test_a_folder_named_by_the_environment_may_hold_unpacked_files(tmp_path, home, monkeypatch):
+def test_extracted_files_are_found_through_offbeat_data(tmp_path, home, monkeypatch):
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
     assert not CIFAR100().available()
     write(tmp_path / "cifar-100-binary", contents(HUNDRED))
@@ -225,7 +225,7 @@ def test_a_folder_named_by_the_environment_may_hold_unpacked_files(tmp_path, hom
     assert CIFAR100().available()
 
 
-def test_a_problem_is_available_with_its_batches_or_its_archive(tmp_path):
+def test_available_requires_the_batch_files_or_the_archive(tmp_path):
     write(tmp_path, dict.fromkeys(("data_batch_1.bin", "test_batch.bin"), b""))
     assert not CIFAR10(data_dir=str(tmp_path)).available()
     assert CIFAR10(data_dir=str(tmp_path), batches=1).available()
@@ -233,7 +233,7 @@ def test_a_problem_is_available_with_its_batches_or_its_archive(tmp_path):
     assert CIFAR10(data_dir=str(tmp_path)).available()
 
 
-def test_the_model_takes_bytes():
+def test_model_accepts_uint8_images():
     torch.manual_seed(0)
     model = CIFAR10().model()
     images = torch.randint(256, (2, 3, 32, 32), dtype=torch.uint8)
@@ -241,7 +241,7 @@ def test_the_model_takes_bytes():
     assert CIFAR100().model()(images).shape == (2, 100)
 
 
-def test_classes_size_and_test_limit_reduce_the_data(tmp_path, monkeypatch):
+def test_num_classes_size_and_test_limit_reduce_the_data(tmp_path, monkeypatch):
     monkeypatch.setattr(CIFAR100, "published", HUNDRED)
     content = records([(0, label) for label in (9, 1, 3, 0, 2, 50, 1, 0)])
     write(tmp_path, {"train.bin": content, "test.bin": content})
@@ -255,7 +255,7 @@ def test_classes_size_and_test_limit_reduce_the_data(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("network", ["lenet5", "course-lenet", "resnet8-gn", "mlp"])
-def test_networks_match_the_reduced_data(network):
+def test_networks_adapt_to_num_classes_and_size(network):
     model = CIFAR100(network=network, num_classes=7, size=16).model()
     assert model(torch.zeros(2, 3, 16, 16, dtype=torch.uint8)).shape == (2, 7)
 
@@ -268,12 +268,12 @@ def test_width_scales_every_hidden_layer_of_course_lenet():
 @pytest.mark.parametrize(
     ("name", "value"), [("num_classes", 1), ("num_classes", 11), ("size", 20), ("test_limit", 0)]
 )
-def test_invalid_reductions_are_rejected(name, value):
+def test_invalid_num_classes_size_and_test_limit_are_rejected(name, value):
     with pytest.raises(ValueError, match=f"{name} must be .*, not {value}"):
         CIFAR10(**{name: value})
 
 
-# Not in ../shared/data, which has it in a packed form of its own.
+# The shared test data stores CIFAR-100 in another format, so OFFBEAT_DATA must name a copy.
 UNPACKED = Path(os.environ.get("OFFBEAT_DATA", REAL_DATA))
 
 needs_cifar = pytest.mark.skipif(
@@ -283,7 +283,7 @@ needs_cifar = pytest.mark.skipif(
 
 
 @needs_cifar
-def test_cifar100_is_all_there():
+def test_cifar100_has_the_expected_counts_and_normalization():
     problem = CIFAR100(data_dir=str(UNPACKED))
     data = problem.data()
     counts = data.train.targets.bincount() + data.validation.targets.bincount()

@@ -124,7 +124,7 @@ def test_one_worker_matches_a_plain_loop(name):
 
 
 @pytest.mark.parametrize("data", [Noisy(), Stream(Noisy()), TENSORS], ids=type)
-def test_augmented_runs_repeat_regardless_of_prefetching_and_evaluation(data):
+def test_augmented_runs_are_reproducible_regardless_of_prefetching_and_evaluation(data):
     make = partial(problem, data, model_factory=network, augment=jitter)
     children, state = set(multiprocessing.active_children()), random.getstate()
     first = train(make(), LocalSGD(), 2, 1280)
@@ -137,7 +137,7 @@ def test_augmented_runs_repeat_regardless_of_prefetching_and_evaluation(data):
     assert set(multiprocessing.active_children()) <= children
 
 
-def test_each_gradient_gets_new_noise_from_a_prefetching_process():
+def test_prefetched_batches_get_new_random_numbers_for_each_gradient():
     seen = []
 
     def collate(rows):
@@ -155,7 +155,7 @@ def test_each_gradient_gets_new_noise_from_a_prefetching_process():
 
 
 @pytest.mark.parametrize(("data", "readers"), [(Noisy(), 1), (Stream(Noisy()), 0)])
-def test_a_real_run_replays(data, readers, tmp_path):
+def test_replay_reproduces_a_real_run_on_a_random_dataset(data, readers, tmp_path):
     of = problem(data, model_factory=network, num_workers=readers)
     run = train(of, AsyncSGD(), 2, runner=offbeat.run, directory=tmp_path)
     assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)
@@ -222,6 +222,6 @@ class Unreadable(Noisy):
         (PAIRS, {"metrics": {"each": lambda out, y: y}}, "'each' must be a single number"),
     ],
 )
-def test_invalid_input_is_explained(data, settings, message):
+def test_invalid_input_raises_a_clear_error(data, settings, message):
     with pytest.raises(ValueError, match=message):
         train(problem(data, **settings), evaluate_train=0)

@@ -34,7 +34,7 @@ class LanguageModeling(Supervised):
         return {"sentences": len(samples)}
 
 
-def test_outputs_are_reduced_in_bounded_parts(monkeypatch):
+def test_evaluation_in_bounded_chunks_matches_the_whole_split(monkeypatch):
     sizes = []
 
     def loss(outputs, targets):

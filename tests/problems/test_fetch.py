@@ -12,7 +12,7 @@ from tests.support.published import idx, one_line, published, sha256
 
 @pytest.mark.parametrize("packed", [True, False])
 @pytest.mark.parametrize("damage", [lambda c: c[:-3], lambda c: c[:-1] + b"?"])
-def test_a_damaged_file_is_named_and_never_used(tmp_path, packed, damage):
+def test_damaged_file_fails_checksum_verification(tmp_path, packed, damage):
     file, content = published("labels.gz", idx([1, 2, 3]))
     if not packed:
         content = gzip.decompress(content)
@@ -28,7 +28,7 @@ def test_a_damaged_file_is_named_and_never_used(tmp_path, packed, damage):
     )
 
 
-def test_a_given_folder_is_never_downloaded_to(tmp_path, site):
+def test_nothing_is_downloaded_if_data_dir_is_given(tmp_path, site):
     folder, base = site
     file, packed = published("labels.gz", idx([1]), base)
     (folder / file.name).write_bytes(packed)
@@ -42,7 +42,7 @@ def test_a_given_folder_is_never_downloaded_to(tmp_path, site):
         obtain("tiny", [file], data_dir=str(tmp_path / "none"))
 
 
-def test_several_missing_files_are_all_named(tmp_path):
+def test_error_lists_every_missing_file(tmp_path):
     files = [published(name, idx([1]))[0] for name in ("a.gz", "b.gz")]
     with pytest.raises(DataError) as caught:
         obtain("tiny", files, data_dir=str(tmp_path))
@@ -50,7 +50,7 @@ def test_several_missing_files_are_all_named(tmp_path):
         assert f"{file.name} (sha256 {file.sha256}) from {file.urls[0]}" in one_line(caught)
 
 
-def test_a_file_without_an_unpacked_sum_is_not_looked_for_unpacked(tmp_path):
+def test_decompressed_copy_is_accepted_only_if_it_has_a_checksum(tmp_path):
     file, packed = published("labels.gz", idx([1]))
     (tmp_path / "labels").write_bytes(gzip.decompress(packed))
     assert obtain("tiny", [file], data_dir=str(tmp_path)) == [tmp_path / "labels"]
@@ -58,10 +58,10 @@ def test_a_file_without_an_unpacked_sum_is_not_looked_for_unpacked(tmp_path):
         obtain("tiny", [replace(file, unpacked_sha256=None)], data_dir=str(tmp_path))
 
 
-def test_the_environment_comes_before_the_cache_and_both_before_a_download(
+def test_offbeat_data_is_searched_before_the_cache_and_both_before_downloading(
     tmp_path, home, monkeypatch
 ):
-    file, packed = published("labels.gz", idx([1]))  # an address at which nobody listens
+    file, packed = published("labels.gz", idx([1]))  # No server listens at its URL.
     cache = home / ".cache" / "offbeat" / "tiny"
     named = tmp_path / "named" / "sub"
     for folder in (cache, named):
@@ -74,7 +74,7 @@ def test_the_environment_comes_before_the_cache_and_both_before_a_download(
     assert obtain("tiny", [file], subfolders=("sub",)) == [cache / file.name]
 
 
-def test_the_next_address_is_tried_and_a_bad_answer_leaves_nothing_behind(tmp_path, site):
+def test_download_tries_the_next_url_and_leaves_no_partial_file(tmp_path, site):
     folder, base = site
     file, packed = published("labels.gz", idx([1, 2]), base)
     (folder / "bad").write_bytes(packed[:-1])
@@ -96,7 +96,7 @@ def test_the_next_address_is_tried_and_a_bad_answer_leaves_nothing_behind(tmp_pa
     assert list(target.iterdir()) == []
 
 
-def test_a_failed_download_names_the_folders_that_were_looked_in(tmp_path, home, monkeypatch):
+def test_failed_download_lists_the_searched_folders(tmp_path, home, monkeypatch):
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
     file, _ = published("labels.gz", idx([1]), "nonsense://")
     with pytest.raises(DataError) as caught:
@@ -117,7 +117,7 @@ def unchecked(base):
     return PublishedFile(name="plain", urls=(base + "plain",), sha256=None)
 
 
-def test_what_has_no_published_sum_is_checked_against_its_first_download(site, home):
+def test_file_without_a_published_checksum_is_verified_against_its_first_download(site, home):
     folder, base = site
     (folder / "plain").write_bytes(b"1 2:3")
     file, cache = unchecked(base), home / ".cache" / "offbeat" / "tiny"
@@ -135,7 +135,7 @@ def test_what_has_no_published_sum_is_checked_against_its_first_download(site, h
         obtain("tiny", [file])
 
 
-def test_a_folders_own_file_without_a_published_sum_is_taken_as_it_is(tmp_path):
+def test_local_file_without_a_published_checksum_is_accepted(tmp_path):
     file = unchecked("http://127.0.0.1:9/")
     with pytest.raises(DataError) as caught:
         obtain("tiny", [file], data_dir=str(tmp_path))

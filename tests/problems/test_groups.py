@@ -49,11 +49,11 @@ class Given(Partition):
 
 
 @pytest.mark.parametrize("validation", [0.1, DATA])
-def test_a_users_partition_can_identify_its_samples(validation):
+def test_custom_partition_receives_the_original_sample_indices(validation):
     assert seen(experiment(ByCamera(), validation=validation)) == [{0}, {1}, {2}, {3}]
 
 
-def test_a_partition_that_ignores_the_hold_out_is_refused_or_noted():
+def test_partition_that_ignores_the_validation_split_gets_an_error_or_note():
     whole = [(k == CAMERAS).nonzero().flatten() for k in range(4)]
     with pytest.raises(ValueError, match=r"90 training samples after .* positions in `targets`"):
         ExperimentSetup(experiment(Given(parts=whole)))
@@ -77,7 +77,7 @@ def test_invalid_shards_are_refused(parts, text):
 
 
 @pytest.mark.parametrize("method", [FedAvg(), LocalSGD()])
-def test_groups_beside_a_dataset_stay_whole(method):
+def test_by_group_keeps_each_group_of_a_dataset_on_one_worker(method):
     names = [f"camera {k}" for k in CAMERAS.tolist()]
     settings = {
         "method": method,
@@ -120,7 +120,7 @@ def from_table(path, last=None, ids=("h0", "h1", "h2")):
 
 
 @pytest.mark.parametrize("ids", [("h0", "h1", "h2"), ("1", "2", "10"), ("1.0", "2.0", "10.0")])
-def test_a_column_of_a_table_gives_the_groups_and_is_no_input(tmp_path, ids):
+def test_group_column_defines_the_groups_and_is_not_an_input(tmp_path, ids):
     table = from_table(tmp_path / "patients.csv", ids=ids)
     [first], [second], [third] = seen(table)
     assert first < second < third

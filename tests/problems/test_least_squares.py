@@ -34,7 +34,7 @@ def loss_and_gradient(problem, x):
 
 @settings(deadline=None)
 @given(shape=SHAPES, condition=st.floats(1, 1e4), noise=st.sampled_from([0.0, 0.5]))
-def test_the_hessian_has_the_spectrum_that_was_asked_for(shape, condition, noise):
+def test_hessian_has_the_requested_spectrum(shape, condition, noise):
     A = exact(shape, condition, noise).data().train.inputs
     rank = min(shape)
     hessian = A.T @ A / len(A)
@@ -64,19 +64,19 @@ def test_the_optimum_is_where_the_gradient_vanishes(shape, condition, noise, see
     assert nearby >= loss
     if noise == 0 or shape[0] >= shape[1]:
         assert problem.minimum() < 1e-20
-    # Of all minimizers the one of least norm, which has no part in the null space of A.
+    # The minimum-norm minimizer has no component in the null space of A.
     A = problem.data().train.inputs
     torch.testing.assert_close(torch.linalg.pinv(A) @ (A @ optimum), optimum, rtol=0, atol=1e-9)
 
 
-def test_noise_lifts_the_minimum_to_its_expectation():
+def test_minimum_loss_with_noise_matches_its_expected_value():
     # The residual is the noise's part outside the column space of A: noise^2 (N - d) / (2 N).
     problem = LeastSquares(dimension=50, samples=4000, noise=0.3, double=True)
     assert problem.minimum() == pytest.approx(0.5 * 0.3**2 * (1 - 50 / 4000), rel=0.1)
 
 
 @pytest.mark.parametrize("shape", [(5, 30), (30, 5)])
-def test_gradient_descent_from_the_start_reaches_the_optimum(shape):
+def test_gradient_descent_from_zero_reaches_the_optimum(shape):
     problem = exact(shape, condition=5.0, noise=0.1)
     train = problem.data().train
     model = problem.model()
@@ -92,7 +92,7 @@ def test_gradient_descent_from_the_start_reaches_the_optimum(shape):
     assert metrics == {"loss": pytest.approx(problem.minimum(), abs=1e-15)}
 
 
-def test_least_squares_is_float32_unless_asked_and_its_optimum_cannot_be_spoilt():
+def test_least_squares_defaults_to_float32_and_optimum_returns_a_copy():
     problem = LeastSquares()
     data = problem.data()
     assert data.train is data.validation is data.test

@@ -63,14 +63,14 @@ def test_samples_without_any_feature_can_be_packed(tmp_path):
         ("1\n-1\n3.5\n", "line 3: label 3.5 is not an integer; regression is not supported"),
     ],
 )
-def test_faults_are_named_with_their_line(tmp_path, content, text):
+def test_invalid_samples_are_reported_with_their_line_number(tmp_path, content, text):
     path = written(tmp_path, content)
     with pytest.raises(DataError) as caught:
         read_svmlight(path, features=5)
     assert one_line(caught) == f"{path}, {text}"
 
 
-def test_an_index_that_a_float_cannot_hold_is_refused(tmp_path):
+def test_index_too_large_for_float32_is_rejected(tmp_path):
     path = written(tmp_path, "1 1:1\n-1 16777217:1\n")
     with pytest.raises(DataError, match=r"line 2: index 16777217 exceeds the 16777216 features"):
         read_svmlight(path)
@@ -83,12 +83,12 @@ def test_an_index_that_a_float_cannot_hold_is_refused(tmp_path):
         ("1 1:1\n1 2:1\n", "f has only one label, 1; expected at least two classes"),
     ],
 )
-def test_files_of_fewer_than_two_classes_are_named(tmp_path, content, text):
+def test_files_with_fewer_than_two_classes_are_rejected(tmp_path, content, text):
     with pytest.raises(DataError, match=text):
         read_svmlight(written(tmp_path, content))
 
 
-def test_a_truncated_packed_file_and_a_missing_one_are_named(tmp_path):
+def test_truncated_gzip_and_missing_files_are_reported(tmp_path):
     path = written(tmp_path, gzip.compress(LINES.encode())[:-9], "f.gz")
     with pytest.raises(DataError, match=r"f.gz cannot be read: Compressed file ended"):
         read_svmlight(path)
@@ -131,7 +131,7 @@ def test_losses_are_those_of_logistic_regression_and_of_a_linear_svm():
     assert hinge["loss"] == pytest.approx((0 + 1.5 + 1.25) / 3)
 
 
-def test_the_gradient_names_the_features_of_the_minibatch_only(tmp_path):
+def test_sparse_gradient_contains_only_the_features_of_the_minibatch(tmp_path):
     problem = LIBSVM(train=str(written(tmp_path, LINES * 4)), validation=0.25)
     model = problem.model()
     train = problem.data().train
@@ -146,7 +146,7 @@ def test_the_gradient_names_the_features_of_the_minibatch_only(tmp_path):
     torch.testing.assert_close(gradient.values(), torch.tensor([[-1.5]]))
 
 
-def test_a_file_of_a_known_data_set_is_named_where_it_is_missing(tmp_path, home):
+def test_missing_file_of_a_named_dataset_is_reported_with_its_url(tmp_path, home):
     (tmp_path / "a9a").write_text(LINES)
     assert not LIBSVM(data_dir=str(tmp_path)).available()
     with pytest.raises(DataError) as caught:
@@ -160,7 +160,7 @@ def test_a_file_of_a_known_data_set_is_named_where_it_is_missing(tmp_path, home)
     assert LIBSVM(data_dir=str(tmp_path)).model().weights.weight.shape == (123, 1)
 
 
-def test_byte_order_marks_and_zero_based_indices(tmp_path):
+def test_byte_order_marks_and_zero_based_indices_are_accepted(tmp_path):
     expected = [[0.5, 0, 1.25, 0], [0, 0.75, 0, 1]]
     for text in ("\ufeff+1 1:0.5 3:1.25\r\n-1 2:0.75 4:1", "1 0:0.5 2:1.25\n-1 1:0.75 3:1\n"):
         assert read_svmlight(written(tmp_path, text)).matrix.toarray().tolist() == expected
@@ -192,7 +192,7 @@ def test_unpadded_batches_match_a_dense_product(tmp_path, outputs):
     torch.testing.assert_close(model(pack(rows).batch(order)[0]), expected)
 
 
-def test_one_long_row_does_not_multiply_memory(tmp_path):
+def test_one_long_row_does_not_cause_excessive_padding(tmp_path):
     long = "1 " + " ".join(f"{k}:0.01" for k in range(1, 3001))
     path = written(tmp_path, "1 1:1\n-1 2:1\n" * 1500 + long)
     nonzeros, problem = read_svmlight(path).matrix.nnz, LIBSVM(train=str(path))
@@ -242,4 +242,4 @@ def test_logistic_regression_learns_a9a(tmp_path):
         problem.loss(model(batch.inputs), batch.targets).backward()
         optimizer.step()
     accuracy = problem.evaluate(model(data.test.inputs), data.test.targets)["accuracy"]
-    assert accuracy > 0.83  # 0.764 of them are of one class
+    assert accuracy > 0.83  # Predicting the majority class gives 0.764.

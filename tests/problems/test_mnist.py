@@ -20,7 +20,7 @@ needs_fashion_mnist = pytest.mark.skipif(
 
 
 @needs_mnist
-def test_mnist_is_all_there():
+def test_mnist_has_the_expected_counts_and_normalization():
     data = MNIST(data_dir=str(REAL_DATA)).data()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [54000, 6000, 10000]
     assert data.train.inputs.shape[1:] == (1, 28, 28)
@@ -34,7 +34,7 @@ def test_mnist_is_all_there():
 
 
 @needs_mnist
-def test_mnist_may_be_unpacked_and_is_limited_to_its_first_images(tmp_path, monkeypatch):
+def test_decompressed_mnist_is_read_and_limit_keeps_the_first_images(tmp_path, monkeypatch):
     folder = tmp_path / "MNIST" / "raw"
     folder.mkdir(parents=True)
     for source in (REAL_DATA / "mnist").glob("*.gz"):
@@ -45,7 +45,7 @@ def test_mnist_may_be_unpacked_and_is_limited_to_its_first_images(tmp_path, monk
     monkeypatch.setenv("OFFBEAT_DATA", str(tmp_path))
     data = MNIST(limit=100, validation=0.2).files().load()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [80, 20, 100]
-    # The test labels' well-known beginning.
+    # The first test labels are well known.
     assert data.test.targets[:5].tolist() == [7, 2, 1, 0, 4]
     pixels = data.test.inputs * 0.3081 + 0.1307
     assert pixels.min() == pytest.approx(0, abs=1e-6)
@@ -53,7 +53,7 @@ def test_mnist_may_be_unpacked_and_is_limited_to_its_first_images(tmp_path, monk
 
 
 @needs_mnist
-def test_a_missing_file_of_mnist_is_named_with_its_address_and_sum(tmp_path):
+def test_missing_mnist_file_is_reported_with_its_url_and_checksum(tmp_path):
     for source in (REAL_DATA / "mnist").glob("t*.gz"):
         if source.name != "t10k-labels-idx1-ubyte.gz":
             (tmp_path / source.name).symlink_to(source)
@@ -92,7 +92,7 @@ def test_idx_round_trip(tmp_path):
         (idx([[1, 2]]) + b"x", "f is too long: 15 bytes, 14 expected for (1, 2)"),
     ],
 )
-def test_what_is_not_idx_is_named(content, text):
+def test_invalid_idx_content_is_reported(content, text):
     with pytest.raises(DataError) as caught:
         parse_idx(content, "f")
     assert one_line(caught) == text
@@ -106,7 +106,7 @@ def test_what_is_not_idx_is_named(content, text):
         gzip.compress(b"x" * 99, mtime=0)[:10] + b"\xff" * 20,
     ],
 )
-def test_damaged_gzip_is_named(tmp_path, content):
+def test_damaged_gzip_is_reported(tmp_path, content):
     path = tmp_path / "f.gz"
     path.write_bytes(content)
     with pytest.raises(DataError) as caught:
@@ -118,7 +118,7 @@ LABELS, WHITE = np.arange(10) % 5, np.full((10, 28, 28), 255)
 
 
 def tiny_set(folder, base, *, labels=LABELS, images=WHITE):
-    """A data set of that training part and four test images, served from `folder`."""
+    """Return a dataset with this training data and four test images, served from `folder`."""
     arrays = (images, labels, np.zeros((4, 28, 28)), np.arange(4) % 3)
     files = []
     for name, array in zip(mnist.NAMES, arrays, strict=True):
@@ -147,7 +147,7 @@ def test_files_are_downloaded_once_to_the_cache(site, home):
     assert len(read(files, limit=3).test) == 3
 
 
-def test_a_label_outside_the_classes_is_named(site, tmp_path):
+def test_out_of_range_label_is_reported(site, tmp_path):
     labels = np.arange(10)
     labels[6] = 10
     files = tiny_set(*site, labels=labels)
@@ -160,7 +160,7 @@ def test_a_label_outside_the_classes_is_named(site, tmp_path):
 
 
 @pytest.mark.parametrize("images", [np.zeros((9, 28, 28)), np.zeros((10, 28))])
-def test_images_without_their_labels_are_named(site, tmp_path, images):
+def test_mismatched_image_and_label_files_are_rejected(site, tmp_path, images):
     files = tiny_set(*site, images=images)
     with pytest.raises(
         DataError, match=r"images-idx3-ubyte.gz of shape .* are not matching image and"
@@ -168,7 +168,7 @@ def test_images_without_their_labels_are_named(site, tmp_path, images):
         read(files, data_dir=str(tmp_path / "site"))
 
 
-def test_a_problem_is_available_once_its_files_are_there(tmp_path, home):
+def test_available_requires_all_four_files(tmp_path, home):
     problem = FashionMNIST(data_dir=str(tmp_path))
     assert not problem.available()
     for name in mnist.NAMES[:3]:
@@ -181,7 +181,7 @@ def test_a_problem_is_available_once_its_files_are_there(tmp_path, home):
 
 
 @needs_fashion_mnist
-def test_fashion_mnist_is_all_there():
+def test_fashion_mnist_has_the_expected_counts_and_normalization():
     data = FashionMNIST(data_dir=str(REAL_DATA)).data()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [54000, 6000, 10000]
     counts = data.train.targets.bincount() + data.validation.targets.bincount()
@@ -189,12 +189,12 @@ def test_fashion_mnist_is_all_there():
     assert data.test.targets.bincount().tolist() == [1000] * 10
     assert abs(data.train.inputs.mean()) < 1e-3
     assert abs(data.train.inputs.std() - 1) < 1e-3
-    # The well-known beginning: an ankle boot in training, and one in the test part.
+    # The first test labels are well known; 9 is an ankle boot.
     assert data.test.targets[:5].tolist() == [9, 2, 1, 1, 6]
 
 
 @pytest.mark.parametrize("problem", [MNIST, FashionMNIST])
-def test_files_of_one_data_set_are_not_taken_for_the_other(problem, tmp_path, home):
+def test_other_files_with_the_same_names_fail_checksum_verification(problem, tmp_path, home):
     labels = gzip.compress(idx(np.zeros(4)))
     for name in mnist.NAMES:
         (tmp_path / name).write_bytes(labels)
@@ -203,7 +203,7 @@ def test_files_of_one_data_set_are_not_taken_for_the_other(problem, tmp_path, ho
 
 
 @needs_mnist
-def test_images_can_be_resized_as_by_pillow_and_all_used_for_training():
+def test_resizing_matches_pillow_and_zero_validation_trains_on_all_images():
     problem = MNIST(data_dir=str(REAL_DATA), limit=64, size=32, standardize=False, validation=0)
     data, raw = problem.data(), problem.files().read()[0].inputs.numpy()
     assert (len(data.train), len(data.validation)) == (64, 0)
@@ -214,6 +214,6 @@ def test_images_can_be_resized_as_by_pillow_and_all_used_for_training():
         offbeat.simulate(offbeat.methods.AsyncSGD(), problem, evaluate_on="validation")
 
 
-def test_the_squared_loss_is_half_the_distance_to_the_one_hot_label():
+def test_squared_loss_is_half_the_squared_distance_to_the_one_hot_label():
     outputs, labels = torch.tensor([[1.0, 0.0, 0.0], [1.0, 2.0, 0.0]]), torch.tensor([0, 2])
     assert MNIST(squared_loss=True).evaluate(outputs, labels) == {"loss": 1.5, "accuracy": 0.5}

@@ -35,7 +35,7 @@ def test_iid_shards_are_random_but_repeat_with_the_seed():
     assert first.tolist() != list(range(100))
 
 
-def test_streams_are_the_same_in_every_process():
+def test_shards_and_batch_order_match_recorded_values():
     assert [part.tolist() for part in shard(IID(), torch.zeros(8), 3)] == [
         [2, 4, 3],
         [6, 5, 0],
@@ -56,7 +56,7 @@ def classes_held(part, targets):
 
 @st.composite
 def dealt_by_class(draw):
-    """A partition by class that fits the targets, the targets, and how many workers."""
+    """Draw a partition by class, targets that it supports, and a number of workers."""
     workers = draw(st.integers(1, 12))
     classes = draw(st.integers(1, 8))
     counts = draw(st.lists(st.integers(24, 40), min_size=classes, max_size=classes))
@@ -82,7 +82,7 @@ def test_shards_by_class_are_disjoint_cover_all_and_repeat_with_the_seed(case, s
 
 @settings(deadline=None)
 @given(case=dealt_by_class(), seed=SEEDS)
-def test_by_label_gives_each_worker_exactly_that_many_classes(case, seed):
+def test_by_label_gives_each_worker_the_requested_number_of_classes(case, seed):
     partition, targets, workers = case
     if isinstance(partition, Dirichlet):
         return
@@ -97,7 +97,7 @@ def test_a_large_alpha_is_nearly_iid_and_a_small_one_gives_a_class_to_one_worker
     targets = torch.arange(4000) % 4
 
     def largest_share(alpha):
-        """Of the classes, the largest share that a worker holds: the greatest and the least."""
+        """Return the maximum and minimum, over classes, of the largest share on one worker."""
         shards = shard(Dirichlet(alpha=alpha), targets, 5, seed)
         counts = torch.stack([targets[part].bincount(minlength=4) for part in shards])
         largest = counts.max(dim=0).values / 1000
@@ -135,7 +135,7 @@ def test_topped_up_shards_are_long_enough_and_lose_no_sample(sizes, least):
                 assert before[: len(after)].equal(after)
 
 
-def test_what_is_missing_comes_from_the_end_of_the_largest_shard_of_the_moment():
+def test_top_up_takes_samples_from_the_end_of_the_currently_largest_shard():
     shards = list(torch.arange(11).split([6, 0, 5]))
     filled, short = top_up(shards, 3)
     assert [part.tolist() for part in filled] == [[0, 1, 2, 3], [5, 4, 10], [6, 7, 8, 9]]
@@ -174,13 +174,13 @@ def test_what_is_missing_comes_from_the_end_of_the_largest_shard_of_the_moment()
         ),
     ],
 )
-def test_targets_that_a_partition_cannot_deal_out(partition, targets, text):
+def test_partitions_reject_unsupported_targets(partition, targets, text):
     with pytest.raises(ValueError, match=text):
         shard(partition, targets, 2)
 
 
 @pytest.mark.parametrize("count", [1, 4, 5, 10])
-def test_lazy_parts_are_those_of_tensor_split(count):
+def test_even_parts_matches_tensor_split(count):
     parts, sizes = even_parts(torch.arange(10), count)
     expected = [part.tolist() for part in torch.arange(10).tensor_split(count)]
     assert ([part.tolist() for part in parts], sizes) == (expected, [*map(len, expected)])
@@ -192,7 +192,7 @@ def few_samples(partition, workers=6, **settings):
     )
 
 
-def test_workers_that_got_nothing_are_topped_up_and_the_run_says_so():
+def test_shards_smaller_than_a_batch_are_topped_up_with_a_note():
     experiment = few_samples(Dirichlet(alpha=0.01), workers=16, steps=3)
     setup = ExperimentSetup(experiment)
     short = [batches.per_epoch for batches in setup.batches].count(1)
@@ -209,7 +209,7 @@ def test_workers_that_got_nothing_are_topped_up_and_the_run_says_so():
     assert f" workers {', '.join(empty[:-1])} and {empty[-1]} held" in note
 
 
-def test_an_experiment_deals_out_by_its_partition_and_seed():
+def test_experiment_applies_its_partition_and_saves_it_in_the_config():
     experiment = few_samples(ByLabel(classes_per_worker=2), workers=5, seed=7)
     setup = ExperimentSetup(experiment)
     targets = setup.data.train.targets
@@ -223,7 +223,7 @@ def test_an_experiment_deals_out_by_its_partition_and_seed():
     }
 
 
-def test_the_command_line_and_the_saved_file_name_the_partition(tmp_path):
+def test_partition_is_read_from_the_command_line_and_the_saved_config(tmp_path):
     parser = experiment_parser("offbeat")
     options = ["--method", "LocalSGD", "--partition", "Dirichlet", "--partition.alpha", "0.1"]
     experiment = build(parser, parse(parser, options))
@@ -236,7 +236,7 @@ def test_the_command_line_and_the_saved_file_name_the_partition(tmp_path):
     assert build(parser, other).partition == ByLabel()
 
 
-def test_too_few_samples_altogether_are_an_error_of_one_line():
+def test_too_few_samples_in_total_raise_an_error():
     problem = Digits(batch_size=100)
     experiment = small_experiment(
         LocalSGD(), cluster=Cluster(workers=16), problem=problem, partition=Dirichlet(alpha=0.1)
@@ -275,7 +275,7 @@ def test_an_epoch_gives_each_sample_at_most_once(samples, batch_size, seed, rank
 
 @settings(deadline=None)
 @given(steps=st.lists(st.integers(0, 40), max_size=20))
-def test_a_minibatch_depends_on_the_step_alone_not_on_what_was_asked_before(steps):
+def test_minibatch_depends_only_on_the_step_and_not_on_access_order(steps):
     indices = torch.arange(11)
     batches = Batches(indices, batch_size=3, seed=5, rank=1)
     for step in steps:
@@ -283,7 +283,7 @@ def test_a_minibatch_depends_on_the_step_alone_not_on_what_was_asked_before(step
         assert torch.equal(batches.indices(step), fresh.indices(step))
 
 
-def test_epochs_ranks_and_seeds_have_orders_of_their_own():
+def test_sample_order_differs_for_each_epoch_rank_and_seed():
     def first_epoch(seed, rank, epoch=0):
         return tuple(Batches(torch.arange(50), 50, seed, rank).indices(epoch).tolist())
 
@@ -296,7 +296,7 @@ def test_epochs_ranks_and_seeds_have_orders_of_their_own():
     assert len(orders) == 27
 
 
-def test_what_is_left_over_changes_with_the_epoch():
+def test_dropped_samples_change_with_the_epoch():
     batches = Batches(torch.arange(5), batch_size=4, seed=0, rank=0)
     seen = {i for epoch in range(20) for i in batches.indices(epoch).tolist()}
     assert seen == set(range(5))
@@ -328,6 +328,6 @@ def test_a_minibatch_larger_than_the_shard_is_an_error_that_names_the_worker():
         (lambda: Batches(torch.arange(7), 1, 0, 0).indices(-1), "steps are numbered from 0"),
     ],
 )
-def test_arguments_out_of_range(build, text):
+def test_out_of_range_arguments_are_rejected(build, text):
     with pytest.raises(ValueError, match=text):
         build()

@@ -42,7 +42,7 @@ def small_supervised(**changes):
 
 
 def two_samples(problem):
-    """Two inputs and targets of the shapes of `problem`, without reading files."""
+    """Return two inputs and targets with the shapes of `problem`, without reading files."""
     if isinstance(problem, MNIST | FashionMNIST):
         return torch.randn(2, 1, 28, 28), torch.tensor([3, 7])
     if isinstance(problem, CIFAR10 | CIFAR100):
@@ -68,7 +68,7 @@ def two_samples(problem):
     ],
     ids=lambda problem: type(problem).__name__,
 )
-def test_many_gradients_at_once_equal_one_at_a_time(problem):
+def test_vmapped_gradients_match_individual_gradients(problem):
     torch.manual_seed(0)
     models = [problem.model() for _ in range(3)]
     inputs, targets = two_samples(problem)
@@ -93,7 +93,7 @@ def test_many_gradients_at_once_equal_one_at_a_time(problem):
 
 
 @pytest.mark.parametrize("problem", [Digits(), LeastSquares(), MNIST(), small_supervised()])
-def test_the_seed_of_torch_decides_the_start(problem):
+def test_torch_seed_determines_the_initial_parameters(problem):
     def start():
         torch.manual_seed(7)
         return nn.utils.parameters_to_vector(problem.model().parameters())
@@ -168,7 +168,7 @@ def test_problems_can_be_built_by_name_and_fields():
         ),
     ],
 )
-def test_fields_out_of_range(build, text):
+def test_out_of_range_fields_are_rejected(build, text):
     with pytest.raises(ValueError, match=text):
         build()
 
@@ -202,12 +202,12 @@ def test_held_out_parts_are_disjoint_stable_and_stratified(targets, fraction):
         assert abs((held.targets == label).sum().item() - expected) <= 1
 
 
-def test_what_has_no_classes_is_held_out_at_even_distances():
+def test_regression_hold_out_takes_evenly_spaced_samples():
     split = Split(torch.arange(10), torch.linspace(5, 3, 10))
     assert hold_out(split, 0.2)[1].inputs.tolist() == [2, 7]
 
 
-def test_digits_are_those_that_scikit_learn_loads():
+def test_read_digits_matches_scikit_learn():
     from sklearn.datasets import load_digits
 
     theirs: Any = load_digits()
@@ -216,7 +216,7 @@ def test_digits_are_those_that_scikit_learn_loads():
     assert np.array_equal(classes, theirs.target)
 
 
-def test_digits_parts_hold_every_image_once_and_every_class_alike():
+def test_digits_splits_contain_every_image_once_and_are_stratified():
     data = Digits().data()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [1150, 288, 359]
     inputs = torch.cat([data.train.inputs, data.validation.inputs, data.test.inputs])
@@ -229,7 +229,7 @@ def test_digits_parts_hold_every_image_once_and_every_class_alike():
     assert set(data.test.targets.bincount().tolist()) <= {35, 36, 37}
 
 
-def test_the_test_part_does_not_depend_on_the_validation_part():
+def test_digits_test_split_does_not_depend_on_the_validation_fraction():
     assert torch.equal(Digits().data().test.inputs, Digits(validation=0.5).data().test.inputs)
     assert len(Digits(validation=0.5).data().validation) == 719
 
@@ -260,7 +260,7 @@ def test_classifiers_report_mean_loss_and_accuracy():
     assert Digits().evaluate(outputs, targets) == {"loss": loss, "accuracy": 0.75}
 
 
-def test_supervised_uses_what_it_was_given():
+def test_supervised_uses_the_given_model_data_and_loss():
     problem = small_supervised(validation=0.25)
     data = problem.data()
     assert data.test is problem.test
@@ -285,13 +285,13 @@ def test_supervised_regression_has_no_accuracy():
         (torch.zeros(2, 10), torch.tensor([3, 12, 9]), 12),
         (torch.zeros(2, 10), torch.tensor([0, 9]), None),
         (torch.zeros(2, 10), torch.tensor([0, -1]), -1),
-        (torch.zeros(2, 10), torch.tensor([0, -100]), None),  # left out of the loss
+        (torch.zeros(2, 10), torch.tensor([0, -100]), None),  # The loss ignores -100.
         (torch.zeros(2, 5, 7), torch.full((3, 7), 5), 5),
-        (torch.zeros(2, 1), torch.tensor([3, 4]), None),  # no classes: a regression
+        (torch.zeros(2, 1), torch.tensor([3, 4]), None),  # One output means regression.
         (torch.zeros(2), torch.tensor([0, 1]), None),
         (torch.zeros(2, 10), torch.tensor([3.0, 12.0]), None),
     ],
 )
-def test_a_class_beyond_the_outputs_is_found(outputs, targets, beyond):
+def test_class_beyond_finds_targets_without_a_logit(outputs, targets, beyond):
     found = class_beyond(outputs, targets)
     assert (found and found[1]) == beyond

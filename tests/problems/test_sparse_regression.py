@@ -15,7 +15,7 @@ def fit(problem):
     return evaluate_model(problem, model, data.test)
 
 
-def test_the_network_decides_which_fit_gradient_descent_finds():
+def test_linear_network_finds_the_minimum_norm_fit_and_diagonal_a_sparser_one():
     linear, diagonal = (fit(SparseRegression(network=name)) for name in ("linear", "diagonal"))
     assert linear["distance_to_minimum_norm"] < 1e-4
     # The minimum-norm fit is an orthogonal projection of the truth, and of every other fit.

@@ -1,13 +1,13 @@
 """CIFAR-10 and CIFAR-100: 60,000 colour images of 32x32 pixels each, in the binary version.
 
-A file is records of one label (CIFAR-10) or a coarse and a fine one (CIFAR-100), a byte each, and
-3,072 bytes of pixels: a red, a green and a blue plane. Source: Krizhevsky, "Learning Multiple
-Layers of Features from Tiny Images" (2009), and https://www.cs.toronto.edu/~kriz/cifar.html.
+Each record in a file has one label byte (CIFAR-10), or a coarse and a fine label byte (CIFAR-100),
+followed by 3,072 bytes of pixels in a red, a green and a blue plane. Source: Krizhevsky, "Learning
+Multiple Layers of Features from Tiny Images" (2009), and
+https://www.cs.toronto.edu/~kriz/cifar.html.
 
-The archives have a published SHA-256 (TensorFlow Datasets; the data sets' own page has the MD5),
-which is checked. Members are read out of an archive and never unpacked to disk. A folder of
-unpacked files counts as well; of those no checksum is published, so their size and labels are
-checked instead.
+Archives are verified against the SHA-256 that TensorFlow Datasets publishes (the datasets' own page
+has only the MD5), and are read without being extracted to disk. A folder of extracted files also
+works. These have no published checksums, so their sizes and labels are checked instead.
 """
 
 import tarfile
@@ -32,15 +32,15 @@ _PIXELS = 3 * 32 * 32
 
 @dataclass(frozen=True, kw_only=True)
 class CIFARSet:
-    """How a data set of this kind is published.
+    """The published files of a CIFAR dataset.
 
     Args:
-        name: its folder in the cache, and in errors.
+        name: the dataset's name, used for its cache folder and in error messages.
         archive: the published archive.
-        folder: of the files, in the archive and when unpacked.
-        train: names of the training files and the records of each.
-        test: name of the test file and its records.
-        labels: how many values each byte of label has; the last one is the class.
+        folder: the folder that contains the files, in the archive or after extraction.
+        train: the name and record count of each training file.
+        test: the name and record count of the test file.
+        labels: the number of classes for each label byte. The last byte is the target.
     """
 
     name: str
@@ -52,7 +52,7 @@ class CIFARSet:
 
     @property
     def subfolders(self) -> tuple[str, ...]:
-        """Where the files or the archive may lie in a given folder."""
+        """The subfolders of a data directory to search for the files or the archive."""
         return (".", self.folder, self.name)
 
 
@@ -85,7 +85,7 @@ CIFAR100_SET = CIFARSet(
 
 @dataclass(frozen=True, kw_only=True)
 class CIFARImages(Images):
-    """Images of a CIFAR data set; inputs are bytes (N, 3, 32, 32), which the model scales."""
+    """Base class for CIFAR datasets. Inputs are uint8 (N, 3, 32, 32); the model normalizes them."""
 
     published: ClassVar[CIFARSet]
     means: ClassVar[tuple[float, ...]]
@@ -128,7 +128,7 @@ class CIFARImages(Images):
 
     @property
     def training_files(self) -> int:
-        """How many of the training files are read, from the first on."""
+        """The number of training files to read, starting with the first."""
         return len(self.published.train)
 
     def available(self) -> bool:
@@ -219,10 +219,10 @@ class CIFAR100(CIFARImages):
 
 @dataclass(frozen=True, kw_only=True)
 class CIFARFiles(ImageFiles):
-    """The files of a data set, and how much of them is read.
+    """Reads the files of a CIFAR dataset.
 
     Args:
-        batches: how many of the training files, from the first on.
+        batches: the number of training files to read, starting with the first.
     """
 
     published: CIFARSet
@@ -266,7 +266,7 @@ class CIFARFiles(ImageFiles):
         return Split(split.inputs, split.targets.to(torch.int64))
 
     def available(self) -> bool:
-        """Whether all files, or the archive, are there."""
+        """Return whether the archive or all required files exist."""
         unpacked = self._unpacked()
         if unpacked is not None:
             return not self._lacking(unpacked)
@@ -290,7 +290,7 @@ class CIFARFiles(ImageFiles):
         )[0]
 
     def _unpacked(self) -> Path | None:
-        """The first folder that holds a file of the data set and no archive."""
+        """Return the first folder with an extracted file, or None if the archive is found first."""
         names = [name for name, _ in (*self.published.train, self.published.test)]
         for folder in self._folders():
             if (folder / self.published.archive.name).is_file():
@@ -320,16 +320,16 @@ class CIFARFiles(ImageFiles):
 
 
 def parse(content: bytes, records: int, labels: tuple[int, ...], path: Path) -> Split:
-    """Bytes of the images (N, 3, 32, 32) and classes (N,) in the bytes of a file.
+    """Parse a CIFAR file into uint8 images (N, 3, 32, 32) and labels (N,).
 
     Args:
-        content: of the file.
-        records: how many there must be.
-        labels: how many values each byte of label has; the last one is the class.
-        path: of the file, for errors.
+        content: the bytes of the file.
+        records: the expected number of records.
+        labels: the number of classes for each label byte. The last byte is the target.
+        path: the file's path, for error messages.
 
     Raises:
-        DataError: if the size is another or a label is out of range.
+        DataError: if the file has the wrong size or a label is out of range.
     """
     size = len(labels) + _PIXELS
     if len(content) != records * size:
@@ -338,7 +338,7 @@ def parse(content: bytes, records: int, labels: tuple[int, ...], path: Path) -> 
             f"{path} is {what}: {len(content)} bytes, {records * size} expected for {records:,} "
             f"records of {size} bytes"
         )
-    # A bytearray, because torch wants memory that may be written.
+    # torch.frombuffer needs a writable buffer.
     rows: Tensor = torch.frombuffer(bytearray(content), dtype=torch.uint8).view(records, size)
     for column, classes in enumerate(labels):
         check_labels(rows[:, column], classes, path)
@@ -346,7 +346,7 @@ def parse(content: bytes, records: int, labels: tuple[int, ...], path: Path) -> 
 
 
 def read_member(archive: Path, name: str) -> bytes:
-    """The bytes of one regular file in a tar archive.
+    """Return the contents of one regular file in a tar archive.
 
     Raises:
         DataError: if the archive is damaged or has no such file.

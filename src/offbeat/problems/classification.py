@@ -28,10 +28,10 @@ def accuracy(outputs: Tensor, targets: Tensor) -> float:
 
 
 def class_beyond(outputs: Tensor, targets: Tensor) -> tuple[int, int] | None:
-    """A sample of `targets` (N, ...), and its class that is no output of a model of classes.
+    """Return the sample index and class of the first target that has no logit, or None.
 
-    Outputs (b, classes, ...) are those of classes where targets are integers of one dimension
-    less and there are two outputs or more.
+    `outputs` (b, classes, ...) count as logits if there are at least two classes and `targets`
+    (N, ...) are integers with one dimension fewer. Otherwise the result is None.
     """
     integers = not (targets.is_floating_point() or targets.is_complex())
     fits = outputs.ndim == targets.ndim + 1 and outputs.shape[2:] == targets.shape[1:]

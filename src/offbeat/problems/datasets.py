@@ -153,7 +153,7 @@ class StreamSplit(_LazySplit):
     def batch(self, indices: Tensor) -> Batch:
         epoch, first = divmod(_first(indices), len(self))
         first += self._start
-        # Reusing the nearest pass behind the batch leaves at most one open pass per worker.
+        # Reuse the open pass that is closest before this batch, so each worker keeps at most one.
         behind = [p for p in self._passes if (p.epoch, p.position) <= (epoch, first)]
         current = max(behind, key=lambda p: (p.epoch, p.position), default=None)
         if current is not None:
@@ -176,7 +176,7 @@ class StreamSplit(_LazySplit):
         return self._collate(samples)
 
     def batches(self, size: int) -> Iterator[Batch]:
-        # A copy, whose open pass is released with the iterator.
+        # Iterate over a copy, so that its open pass is released with the iterator.
         return Samples.batches(self._with(_length=len(self)), size)
 
     def take(self, indices: Tensor) -> Self:

@@ -58,9 +58,9 @@ class Digits(Classification):
 
 
 def read_digits() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
-    """Pixels (1797, 64), from 0 to 16, and classes (1797,), as scikit-learn's `load_digits`.
+    """Return the pixels (1797, 64), from 0 to 16, and classes (1797,), as `load_digits` does.
 
-    Its file is read without it, for to import that takes a second at the start of every process.
+    scikit-learn's file is read directly, because importing it takes a second in every process.
     """
     scikit = find_spec("sklearn")
     assert scikit is not None
@@ -68,7 +68,7 @@ def read_digits() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
     (package,) = scikit.submodule_search_locations
     with gzip.open(Path(package) / "datasets" / "data" / "digits.csv.gz") as file:
         text = file.read().replace(b"\n", b",")
-    # A seventh of `loadtxt`'s time, which would be half of what a process takes to begin.
+    # Seven times faster than `loadtxt`, which would take half of a process's startup time.
     rows = np.fromstring(text, dtype=np.int64, sep=",").reshape(-1, 65)
     return rows[:, :-1].astype(np.float64), rows[:, -1]
 

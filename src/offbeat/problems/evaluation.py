@@ -21,7 +21,7 @@ from offbeat.problems.samples import Samples, Split
 from ..util.torch_private import tree_leaves, tree_map
 
 MAX_BATCH = 512
-"""Samples per forward pass. Activations of this many stay in the cache for small networks."""
+"""The most samples per forward pass. A small network's activations then fit in the CPU cache."""
 MAX_OUTPUT_BYTES = 32 << 20
 """Outputs are reduced to metrics whenever they reach this size."""
 
@@ -37,7 +37,7 @@ def evaluate_model(
 ) -> dict[str, float]:
     """Return all metrics of `problem` for `model` on `samples`. Call `model.eval()` first.
 
-    If `notes` is given, a line is appended if the result depends on the batch size.
+    If `notes` is given, a note is appended when the result depends on the batch size.
     """
     size = batch_size or evaluation_batch_size(problem, model, samples)
     accumulators = problem.accumulators()

@@ -20,21 +20,21 @@ from offbeat.problems.problem import DataError
 
 DATA_VARIABLE = "OFFBEAT_DATA"
 RECORDED = ".sha256"
-"""Ending of the file that holds the SHA-256 of a download that has no published one."""
+"""The suffix of the file that records a download's SHA-256 if none is published."""
 _TIMEOUT_SECONDS = 30.0
 _CHUNK_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, kw_only=True)
 class PublishedFile:
-    """A file as it is published.
+    """A downloadable file and its checksums.
 
     Args:
         name: the file's name.
-        urls: addresses, tried in this order.
-        sha256: of its bytes, in hexadecimal; None if none is published.
-        unpacked_sha256: of its bytes without gzip, for a copy named without ".gz"; None if such
-            a copy does not count.
+        urls: the URLs to download it from, tried in order.
+        sha256: the file's checksum in hexadecimal, or None if none is published.
+        unpacked_sha256: the checksum of a decompressed copy, named without ".gz". If None, such
+            a copy is not accepted.
     """
 
     name: str
@@ -43,7 +43,7 @@ class PublishedFile:
     unpacked_sha256: str | None = None
 
     def copies(self) -> list[tuple[str, str | None]]:
-        """Names and SHA-256 under which the file may lie in a folder."""
+        """Return the name and SHA-256 of each accepted form of the file."""
         packed = [(self.name, self.sha256)]
         if self.unpacked_sha256 is None:
             return packed
@@ -51,7 +51,7 @@ class PublishedFile:
 
     @property
     def wanted(self) -> str:
-        """The file and its sum, for errors."""
+        """The file's name and checksum, for error messages."""
         return self.name if self.sha256 is None else f"{self.name} (sha256 {self.sha256})"
 
 
@@ -62,13 +62,13 @@ def obtain(
     data_dir: str | None = None,
     subfolders: Sequence[str] = (".",),
 ) -> list[Path]:
-    """Paths of checked copies of `files`, in their order, some perhaps unpacked.
+    """Find or download `files`, and return their verified paths. Some may be decompressed copies.
 
     Args:
-        data_set: the name of the folder in the cache, and in errors.
-        files: what to obtain.
-        data_dir: the folder to read; None for OFFBEAT_DATA, the cache and the addresses.
-        subfolders: where in `data_dir` or OFFBEAT_DATA to look.
+        data_set: the dataset's name, used for its cache folder and in error messages.
+        files: the files to obtain, in the order of the result.
+        data_dir: the only directory to search. If None, try OFFBEAT_DATA, the cache and the URLs.
+        subfolders: the subfolders of `data_dir` or OFFBEAT_DATA to search.
 
     Raises:
         DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
@@ -84,7 +84,7 @@ def obtain(
 
 
 def folders_of(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -> list[Path]:
-    """Where the files may lie; the last one is the cache unless `data_dir` is given."""
+    """Return the folders to search. The last one is the cache, unless `data_dir` is given."""
     if data_dir is not None:
         return _below(data_dir, subfolders)
     named = os.environ.get(DATA_VARIABLE)
@@ -93,15 +93,15 @@ def folders_of(data_set: str, data_dir: str | None, subfolders: Sequence[str]) -
 
 
 def present(files: Sequence[PublishedFile], folders: Sequence[Path]) -> bool:
-    """Whether each of `files` lies in one of `folders`, in whatever state."""
+    """Return whether each of `files` exists in one of `folders`, without verifying it."""
     return all(_locate(file, folders) is not None for file in files)
 
 
 def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
-    """The first copy of `file` in `folders`, checked, or None.
+    """Verify and return the first copy of `file` in `folders`, or return None.
 
     Raises:
-        DataError: if that copy is not the published file.
+        DataError: if that copy has the wrong checksum.
     """
     located = _locate(file, folders)
     if located is None:
@@ -112,10 +112,10 @@ def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
 
 
 def download(file: PublishedFile, folder: Path) -> Path:
-    """Fetch `file` into `folder` from the first address that has it; whole or not at all.
+    """Download `file` into `folder` from the first URL that works. No partial file is left.
 
     Raises:
-        DataError: if no address gives the published file, or it cannot be written.
+        DataError: if no URL provides the published file, or it cannot be written.
     """
     failures: list[str] = []
     for url in file.urls:

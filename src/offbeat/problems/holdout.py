@@ -15,8 +15,8 @@ def hold_out(split: S, fraction: float, *, shuffle: bool = False) -> tuple[S, S]
     """Divide `split` into (kept, held out), the same way every time.
 
     Samples are ordered by class, and by position within a class, and round(fraction * N) evenly
-    spaced ones are held out: each class gives its share, to within one sample, and no random
-    number is involved. Targets that are not classes, one integer a sample, keep their order.
+    spaced ones are held out. Each class thus contributes its share, to within one sample, without
+    any randomness. If the targets are not class indices, samples are ordered by position only.
     Both parts keep the order of `split`, and both have at least one sample. A stream holds out
     its first samples instead.
 
@@ -47,7 +47,7 @@ def hold_out_indices(
         order = torch.from_numpy(np.random.RandomState(0).permutation(samples))
     if (labels := split.known_labels()) is not None and is_classes(labels):
         order = order[labels.cpu()[order].argsort(stable=True)]
-    # The middle of each of `count` equal stretches.
+    # Take the midpoints of `count` equal intervals.
     places = ((2 * torch.arange(count) + 1) * samples) // (2 * count)
     held = torch.zeros(samples, dtype=torch.bool)
     held[order[places]] = True
@@ -55,11 +55,11 @@ def hold_out_indices(
 
 
 def check_fraction(fraction: float) -> None:
-    """Raise ValueError unless 0 < fraction < 1: no part may be empty, for each is evaluated."""
+    """Raise ValueError unless 0 < fraction < 1. Both parts are evaluated, so both need samples."""
     if not 0 < fraction < 1:
         raise ValueError(f"validation must be a fraction between 0 and 1, not {fraction}")
 
 
 def is_classes(targets: Tensor) -> bool:
-    """Whether `targets` are class numbers, one integer a sample."""
+    """Return whether `targets` are class indices, with one integer per sample."""
     return targets.ndim == 1 and not (targets.is_floating_point() or targets.is_complex())

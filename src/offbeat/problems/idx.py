@@ -1,8 +1,8 @@
 """The IDX format of MNIST and its relatives.
 
-A file is two zero bytes, a byte for the type, a byte for the number of dimensions, each dimension
-as a big-endian 32-bit number, and then the values (LeCun, Cortes, Burges: "The MNIST database of
-handwritten digits", file formats).
+A file starts with two zero bytes, a byte for the type and a byte for the number of dimensions. The
+size of each dimension follows as a big-endian 32-bit integer, and then the values (LeCun, Cortes,
+Burges: "The MNIST database of handwritten digits", file formats).
 """
 
 import gzip
@@ -20,10 +20,10 @@ _UNSIGNED_BYTE = 0x08
 
 
 def read_idx(path: Path) -> Tensor:
-    """The uint8 tensor in an IDX file, which is unpacked first if its name ends in .gz.
+    """Read a uint8 tensor from an IDX file, decompressing it if its name ends in .gz.
 
     Raises:
-        DataError: if the file is damaged, not IDX, or holds other values than unsigned bytes.
+        DataError: if the file is damaged, or is not an IDX file of unsigned bytes.
     """
     content = path.read_bytes()
     if path.suffix == ".gz":
@@ -35,10 +35,10 @@ def read_idx(path: Path) -> Tensor:
 
 
 def parse_idx(content: bytes, name: str) -> Tensor:
-    """The uint8 tensor in the bytes of an IDX file; errors call it `name`.
+    """Parse the contents of an IDX file into a uint8 tensor. `name` is used in error messages.
 
     Raises:
-        DataError: as `read_idx`.
+        DataError: for the same reasons as `read_idx`.
     """
     if len(content) < 4 or content[:2] != b"\0\0":
         raise DataError(f"{name} is not an IDX file: it starts with {content[:4].hex(' ')!r}")
@@ -56,5 +56,5 @@ def parse_idx(content: bytes, name: str) -> Tensor:
     if len(content) != size:
         what = "truncated" if len(content) < size else "too long"
         raise DataError(f"{name} is {what}: {len(content)} bytes, {size} expected for {shape}")
-    # A bytearray, because torch wants memory that may be written.
+    # torch.frombuffer needs a writable buffer.
     return torch.frombuffer(bytearray(content), dtype=torch.uint8)[start:].reshape(shape)

@@ -76,12 +76,12 @@ class Images(Classification):
 
     @abstractmethod
     def files(self) -> "ImageFiles":
-        """What `data` depends on; equal ones share their data."""
+        """Return the reader of the files. Problems with equal readers share their data."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ImageFiles(ABC):
-    """Which files of a data set are read, and how much of them; subclasses read them."""
+    """Base class for reading an image dataset. Its fields are the key of the data cache."""
 
     data_dir: str | None
     limit: int | None
@@ -89,7 +89,7 @@ class ImageFiles(ABC):
 
     @abstractmethod
     def read(self) -> tuple[Split, Split]:
-        """Bytes of the images (N, ...) and labels (N,), to train on and to test with.
+        """Return the training and test splits as uint8 images (N, ...) and labels (N,).
 
         Raises:
             DataError: if a file is missing, corrupt or cannot be downloaded.
@@ -97,10 +97,10 @@ class ImageFiles(ABC):
 
     @abstractmethod
     def prepared(self, split: Split) -> Split:
-        """The bytes as the model wants them."""
+        """Convert a split from `read` to the dtypes and shapes that the model expects."""
 
     def load(self) -> Data:
-        """Read and divide the files."""
+        """Read the files and hold out the validation split."""
         whole, test = self.read()
         train, held = whole, whole.take(torch.arange(0))
         if self.validation:
@@ -126,7 +126,7 @@ def crop_and_flip(images: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def check_labels(labels: Tensor, classes: int, path: Path) -> None:
-    """Raise DataError if any of `labels` (N,) is not one of that many classes."""
+    """Raise DataError unless all `labels` (N,) are below `classes`."""
     wrong = (labels >= classes).nonzero()
     if len(wrong):
         k = int(wrong[0])
@@ -136,7 +136,7 @@ def check_labels(labels: Tensor, classes: int, path: Path) -> None:
         )
 
 
-# A whole data set takes some 200 MB, so few are kept.
+# A dataset takes about 200 MB, so the cache is small.
 @lru_cache(maxsize=2)
 def _load(files: ImageFiles) -> Data:
     return files.load()

@@ -16,11 +16,10 @@ from offbeat.problems.problem import Data, Problem, Split, Summary
 class LeastSquares(Problem):
     """f(x) = |A x - b|^2 / (2 N), with b = A x* + noise * e, and x*, e standard normal.
 
-    The eigenvalues of the Hessian A^T A / N that are nonzero are spaced evenly on a log scale
-    from 1 down to 1 / condition, so gradient descent is stable up to learning rate 2. There are
-    min(dimension, samples) of them. With more dimensions than samples many points are optimal;
-    from the zero initialization, methods that stay in the span of the gradients reach the one
-    of minimum norm, and that one is `optimum()`.
+    The Hessian A^T A / N has min(dimension, samples) nonzero eigenvalues, spaced evenly on a log
+    scale from 1 down to 1 / condition, so gradient descent is stable up to learning rate 2. With
+    more dimensions than samples, many points are optimal. From the zero initialization, methods
+    that stay in the span of the gradients reach the one of minimum norm, which `optimum()` returns.
 
     The training, validation and test splits are identical.
 
@@ -34,8 +33,8 @@ class LeastSquares(Problem):
         double: use float64 data and parameters instead of float32.
 
     Raises:
-        ValueError: if a field is out of range, or `condition` is not 1 where the Hessian has one
-            non-zero eigenvalue only.
+        ValueError: if a field is out of range, or if `condition` is not 1 although the Hessian
+            has only one nonzero eigenvalue.
     """
 
     summary: ClassVar[Summary | None] = Summary(
@@ -92,7 +91,7 @@ class LeastSquares(Problem):
 
 
 class LinearModel(nn.Module):
-    """Inputs (N, d) times `weight` (d,), which starts at zero: outputs (N,)."""
+    """A linear map from inputs (N, d) to outputs (N,), whose `weight` (d,) starts at zero."""
 
     def __init__(self, dimension: int, dtype: torch.dtype) -> None:
         super().__init__()
@@ -104,7 +103,7 @@ class LinearModel(nn.Module):
 
 @lru_cache(maxsize=16)
 def _generate(problem: LeastSquares) -> Split:
-    """A (N, d) and b (N,): A = sqrt(N) U diag(sqrt(eigenvalues)) V^T, U and V random."""
+    """Return A (N, d) and b (N,), with A = sqrt(N) U diag(sqrt(eigenvalues)) V^T, U, V random."""
     rng = np.random.Generator(np.random.PCG64(problem.seed))
     rank = min(problem.samples, problem.dimension)
     U = np.linalg.qr(rng.standard_normal((problem.samples, rank)))[0]
@@ -119,7 +118,7 @@ def _generate(problem: LeastSquares) -> Split:
 
 @lru_cache(maxsize=16)
 def _solve(problem: LeastSquares) -> tuple[Tensor, float]:
-    """Optimum (d,) and minimum of the samples as they are, that is after rounding to float32."""
+    """Return the minimizer (d,) and minimum loss for the data after any rounding to float32."""
     split = _generate(problem)
     A, b = split.inputs.double().numpy(), split.targets.double().numpy()
     x = np.linalg.lstsq(A, b, rcond=None)[0]

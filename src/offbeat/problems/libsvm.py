@@ -1,8 +1,8 @@
 """Classification of sparse samples in files of LIBSVM's text format.
 
-A line is a label and `index:value` pairs, with increasing indices. Source: Chang, Lin,
+Each line has a label and `index:value` pairs, with increasing indices. Source: Chang, Lin,
 "LIBSVM Data: Classification" (https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary.html).
-No checksums are published there: see `offbeat.problems.fetch` for what is done instead.
+That page publishes no checksums; see `offbeat.problems.fetch` for how such files are verified.
 """
 
 from dataclasses import dataclass
@@ -25,12 +25,12 @@ Name = Literal["a9a", "w8a", "rcv1"]
 BASE = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/binary/"
 MAX_WEIGHTS = 1 << 30
 TEST_FRACTION = 0.2
-"""Of a training file that comes without a test file."""
+"""The fraction of the training file that is held out if there is no test file."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class LIBSVMSet:
-    """A data set of LIBSVM's page: its training file, its test file if any, and its features."""
+    """A dataset of the LIBSVM collection: its training file, any test file, and feature count."""
 
     files: tuple[PublishedFile, ...]
     features: int
@@ -44,7 +44,7 @@ def _published(features: int, *names: str) -> LIBSVMSet:
 SETS: dict[Name, LIBSVMSet] = {
     "a9a": _published(123, "a9a", "a9a.t"),
     "w8a": _published(300, "w8a", "w8a.t"),
-    # Its test file has 677,399 documents: 6.6 GB when packed.
+    # rcv1's test file is not used, because its 677,399 documents take 6.6 GB once `pack` pads them.
     "rcv1": _published(47_236, "rcv1_train.binary.bz2"),
 }
 
@@ -67,7 +67,7 @@ class LIBSVM(Problem):
         test: path of a test file; requires `train`. Without it, and for rcv1, a fixed
             20% of each class in the training file is the test set.
         features: number of features in `train`. Default: the largest index.
-        objective: the loss of a sample, y being -1 or 1 and s its score: "logistic",
+        objective: the loss of a sample with label y = -1 or 1 and score s: "logistic",
             log(1 + exp(-y s)), or "hinge", max(0, 1 - y s). With more than two classes:
             cross-entropy, or the multiclass hinge loss of `torch.nn.MultiMarginLoss`.
         batch_size: batch size per worker.
@@ -158,7 +158,7 @@ _SUBFOLDERS = (".", "libsvm")
 
 
 def files_of(name: Name, data_dir: str | None) -> list[Path]:
-    """The training file of a data set of LIBSVM's page, and its test file if it has one.
+    """Return the paths of a named dataset's training file, and of its test file if it has one.
 
     Raises:
         DataError: if a file is missing from `data_dir`, corrupt or cannot be downloaded.
@@ -168,7 +168,7 @@ def files_of(name: Name, data_dir: str | None) -> list[Path]:
 
 @dataclass(frozen=True, kw_only=True)
 class _Source:
-    """What the data depends on."""
+    """The settings that determine the data, used as its cache key."""
 
     name: Name | None
     data_dir: str | None

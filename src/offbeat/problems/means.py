@@ -1,4 +1,4 @@
-"""Combine the means of batches into the mean that the loss gives all of their samples."""
+"""Combine per-batch means into the mean that the loss would compute over all samples at once."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class LossObserver(TorchFunctionMode):
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        if func is F.cross_entropy or func is F.nll_loss:  # Both pass on their options by name.
+        if func is F.cross_entropy or func is F.nll_loss:  # Both pass their options as keywords.
             self._calls.append((args[0].shape, args[1], kwargs or {}))
         return func(*args, **(kwargs or {}))
 

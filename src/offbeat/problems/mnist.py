@@ -26,14 +26,14 @@ NAMES = (
 
 @dataclass(frozen=True, kw_only=True)
 class IDXSet:
-    """A data set in the four files of MNIST.
+    """The published files of a dataset in MNIST's four-file format.
 
     Args:
-        name: its folder in the cache, and in errors.
+        name: the dataset's name, used for its cache folder and in error messages.
         files: training images and labels, test images and labels.
-        subfolders: where they may lie in a given folder.
-        mean: of the training pixels, as a fraction of 255.
-        deviation: their standard deviation, as such a fraction.
+        subfolders: the subfolders of a data directory to search for the files.
+        mean: the mean of the training pixels, after scaling to [0, 1].
+        deviation: their standard deviation, on the same scale.
     """
 
     name: str
@@ -46,7 +46,7 @@ class IDXSet:
 def _published(
     mirrors: Sequence[str], sums: Sequence[tuple[str, str]]
 ) -> tuple[PublishedFile, ...]:
-    """The four files, from their SHA-256 packed and unpacked."""
+    """Describe the four files. `sums` has each one's SHA-256, compressed and decompressed."""
     return tuple(
         PublishedFile(
             name=name,
@@ -123,7 +123,7 @@ FASHION_MNIST_SET = IDXSet(
 
 @dataclass(frozen=True, kw_only=True)
 class IDXImages(Images):
-    """Images of a data set in IDX files; inputs are (N, 1, size, size) float32."""
+    """Base class for image datasets in IDX files. Inputs are (N, 1, size, size) float32."""
 
     published: ClassVar[IDXSet]
     shape: ClassVar[tuple[int, int, int]] = (1, 28, 28)
@@ -221,7 +221,7 @@ class FashionMNIST(IDXImages):
 
 @dataclass(frozen=True, kw_only=True)
 class IDXFiles(ImageFiles):
-    """The four files of a data set, and how much of them is read."""
+    """Reads the four IDX files of a dataset."""
 
     published: IDXSet
     size: int = 28
@@ -251,7 +251,7 @@ class IDXFiles(ImageFiles):
         """Convert uint8 images (N, 28, 28) to float32 (N, 1, size, size), and labels to int64."""
         images: Tensor = split.inputs.unsqueeze(1)
         if self.size != 28:
-            # On uint8, this rounds as Pillow, and therefore torchvision's `Resize`, does.
+            # Interpolating uint8 rounds in the same way as Pillow and torchvision's `Resize`.
             images = F.interpolate(images, self.size, mode="bilinear", antialias=True)
         pixels = images.to(torch.float32, memory_format=torch.contiguous_format).div_(255)
         if self.standardize:

@@ -177,7 +177,7 @@ def group_numbers(ids: Any, samples: int) -> Tensor:
 
 
 def identifiers_of(partition: Partition) -> set[str]:
-    """Return which of `indices` and `groups` a partition's `shards` takes."""
+    """Return which of the parameters `indices` and `groups` a partition's `shards` accepts."""
     return {"indices", "groups"} & inspect.signature(partition.shards).parameters.keys()
 
 
@@ -323,7 +323,7 @@ class Batches:
 
 
 class _Shuffler(threading.local):
-    """One Philox generator for all workers: setting its key and counter is cheap."""
+    """Reuses one Philox generator for all workers, because setting its key and counter is cheap."""
 
     def __init__(self) -> None:
         self._bits = np.random.Philox(key=0)
@@ -376,7 +376,7 @@ def _generator(seed: int) -> np.random.Generator:
 def _by_class(
     partition: Partition, targets: Tensor, generator: np.random.Generator
 ) -> list[Tensor]:
-    """The sample numbers of each class, in random order."""
+    """Return the sample indices of each class, shuffled."""
     if not is_classes(targets):
         raise ValueError(
             f"partition {type(partition).__name__} splits by class, but the targets "
@@ -389,7 +389,7 @@ def _by_class(
 
 
 def _shuffled(parts: list[list[Tensor]], generator: np.random.Generator) -> list[Tensor]:
-    """Each worker's pieces as one shard, in random order, so that its end is no class's own."""
+    """Join and shuffle each worker's pieces, so that `top_up` does not take from only one class."""
     whole = [torch.cat(pieces) for pieces in parts]
     return [part[torch.from_numpy(generator.permutation(len(part)))] for part in whole]
 

@@ -68,7 +68,7 @@ class Problem(ABC):
     """A model, its data and a loss. Subclasses are frozen keyword-only dataclasses.
 
     Equal problems should share one copy of their data. A subclass that defines `__post_init__`
-    must call this one.
+    must call `super().__post_init__()`.
 
     Raises:
         ValueError: if `batch_size` is below 1.
@@ -105,8 +105,8 @@ class Problem(ABC):
     def input_paths(self) -> Sequence[str | Path]:
         """Return files and directories whose contents determine the results.
 
-        Saved results are reused only while these are unchanged. Fields that name a file count
-        without being listed.
+        Saved results are reused only while these are unchanged. Files that a field of the problem
+        names are included automatically.
         """
         return ()
 
@@ -135,5 +135,5 @@ class Problem(ABC):
         return {}
 
     def model_metrics(self, model: nn.Module, samples: Samples) -> dict[str, float]:
-        """Return metrics that run the model themselves, such as BLEU. It is in eval mode."""
+        """Return metrics that need to run the model, such as BLEU. The model is in eval mode."""
         return {}

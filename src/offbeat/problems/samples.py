@@ -124,6 +124,6 @@ def _rows(tensor: Tensor, indices: Tensor | slice) -> Tensor:
     """Return `tensor[indices]`. `index_select` copies images up to ten times faster."""
     is_list = isinstance(indices, Tensor) and indices.ndim == 1 and indices.dtype == torch.int64
     if is_list and tensor.ndim == 4 and tensor.is_cpu and tensor.is_contiguous():
-        with suppress(IndexError, RuntimeError):  # It rejects negative indices.
+        with suppress(IndexError, RuntimeError):  # index_select rejects negative indices.
             return torch.index_select(tensor, 0, torch.as_tensor(indices))
     return tensor[indices]

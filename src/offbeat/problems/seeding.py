@@ -18,7 +18,7 @@ class GlobalRandomState:
 
     @contextmanager
     def active(self) -> Generator[None]:
-        """Continue from this state within the block, then restore the caller's."""
+        """Use and advance this state inside the `with` block, then restore the caller's state."""
         outer = _get_state()
         if self._state is None:
             torch.default_generator.manual_seed(self._seeds[0])

@@ -151,6 +151,7 @@ def _on_device_of(outputs: Any, function: Callable[..., Tensor]) -> Callable[...
 
 @lru_cache(maxsize=4)
 def _moved(module: nn.Module, device: torch.device, *versions: object) -> nn.Module:
+    """Copy `module` to `device`. `versions` invalidates the cache when its tensors change."""
     return copy.deepcopy(module).to(device)
 
 
@@ -165,7 +166,7 @@ def _has_classes(logits: object, targets: object) -> bool:
     return logits.ndim == 2 and logits.shape[1] > 1 and class_beyond(logits, targets) is None
 
 
-# Small, because the cache keeps the user's tensors alive.
+# The cache is small because it keeps the user's tensors alive.
 @lru_cache(maxsize=2)
 def _divide(train: Samples, test: Samples, validation: float | Samples) -> Data:
     if isinstance(validation, Samples):

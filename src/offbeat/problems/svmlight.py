@@ -17,7 +17,7 @@ from offbeat.problems.samples import Samples, Split
 from offbeat.textio.text import DataError, read_lines, read_text
 
 _MOST_FEATURES = 1 << 24
-"""Indices are held as float32, which is exact up to here."""
+"""Indices are stored as float32, which represents integers exactly up to this value."""
 _MOST_PADDING = 32
 """The largest factor by which padding may increase the size of a dataset."""
 
@@ -28,7 +28,7 @@ class SparseRows:
 
     Args:
         matrix: scipy's CSR matrix (N, features).
-        classes: of each sample, the position of its label in `labels` (N,).
+        classes: the index of each sample's label in `labels` (N,).
         labels: the distinct labels in the file, in increasing order.
     """
 
@@ -70,7 +70,7 @@ def read_svmlight_files(
         binary: whether to reject more than two classes.
 
     Raises:
-        DataError: naming the line, if a file is invalid.
+        DataError: if a file is invalid. The message gives the line number.
     """
     from scipy.sparse import csr_matrix
 
@@ -140,10 +140,10 @@ def as_split(rows: SparseRows) -> Samples:
 
 
 def pack(rows: SparseRows) -> Split:
-    """Inputs (N, m, 2) float32 of index and value, m being that of the fullest sample.
+    """Pad the rows into float32 inputs (N, m, 2) of (index, value); m is the longest row's length.
 
-    A shorter sample is filled up with its own last index and the value 0, so that its gradient
-    names no other feature than its own; a sample without any with index 0.
+    A shorter row is padded with its own last index and the value 0, so that its sparse gradient
+    has no entries for other features. An empty row is padded with index 0.
     """
     matrix = rows.matrix
     lengths = np.diff(matrix.indptr)
@@ -162,12 +162,12 @@ def pack(rows: SparseRows) -> Split:
 
 def _parse(path: Path) -> tuple[Any, Any]:
     """Return a file's CSR matrix, with indices as written, and the label of each row."""
-    # Here, because it takes a second to import and most problems do without.
+    # Imported lazily, because it takes a second and most problems do not need it.
     from sklearn.datasets import load_svmlight_file
 
     content = io.BytesIO(read_text(path).replace("\u00a0", " ").encode())
     try:
-        loader: Any = load_svmlight_file  # whose own annotations refuse a boolean `zero_based`
+        loader: Any = load_svmlight_file  # Its annotations reject a boolean `zero_based`.
         matrix, targets = loader(content, dtype=np.float64, zero_based=True)
         if not (np.isfinite(targets).all() and np.isfinite(matrix.data).all()):
             raise ValueError("not all values are finite")

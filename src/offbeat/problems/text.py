@@ -159,7 +159,7 @@ def shuffled(text: str) -> str:
 def _read(
     text: str | None, data_dir: str | None, corpus: Corpus, shuffle: bool
 ) -> tuple[str, Tensor]:
-    """The characters in order, and the text as their numbers (n,)."""
+    """Return the sorted alphabet, and the text as indices (n,) into it."""
     # The characters determine the model's shape, so dropping any would invalidate saved runs.
     content = read_addresses() if corpus == "sotu" else read_corpus(text, data_dir, verbatim=True)
     content = shuffled(content) if shuffle else content
@@ -206,7 +206,7 @@ def split_corpus(
 
 
 def windows(numbers: Tensor, length: int) -> Split:
-    """Consecutive sequences (N, length) of numbers (n,), each with its next ones as targets."""
+    """Cut tokens (n,) into consecutive sequences (N, length), with the next tokens as targets."""
     count = (len(numbers) - 1) // length
     inputs, targets = numbers[: count * length], numbers[1 : count * length + 1]
     return Split(inputs.view(count, length), targets.view(count, length))

@@ -73,12 +73,12 @@ def test_models_start_in_training_mode_with_saved_or_random_weights(problem):
     assert not torch.equal(saved.lm_head.weight, fresh.lm_head.weight)
 
 
-def test_chunking_keeps_the_tokens(problem, monkeypatch):
+def test_tokenizing_in_chunks_gives_the_same_tokens(problem, monkeypatch):
     monkeypatch.setattr(causal_lm, "_CHUNK_CHARACTERS", 50)
     assert torch.equal(replace(problem, length=1).data().train.targets.flatten(), TOKENS[1:810])
 
 
-def test_unusable_models_are_explained(problem, tmp_path):
+def test_unusable_models_raise_clear_errors(problem, tmp_path):
     transformers.BertConfig().save_pretrained(tmp_path / "bert")
     for missing in ("tokenizer*", "model*"):
         shutil.copytree(problem.name, tmp_path / missing[0], ignore=shutil.ignore_patterns(missing))

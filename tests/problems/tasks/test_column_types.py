@@ -17,7 +17,7 @@ from tests.support.columns import column, read
         (["12,34,567", "900"], [1234567, 900]),
     ],
 )
-def test_numbers_and_amounts(cells, numbers):
+def test_formatted_numbers_and_amounts_are_parsed(cells, numbers):
     np.testing.assert_array_equal(read(cells), numbers)
 
 
@@ -38,7 +38,7 @@ def test_dates_are_days_since_1970(cells):
     np.testing.assert_array_equal(read([*cells, ""]), [18263, 18274.5, np.nan])
 
 
-def test_dayfirst_settles_the_order():
+def test_dayfirst_resolves_ambiguous_dates():
     assert [read(["01/02/1970"], dayfirst=first)[0] for first in (True, False)] == [31, 1]
 
 
@@ -54,7 +54,7 @@ def test_dayfirst_settles_the_order():
         ["1.2.3", "1.10.0"],
     ],
 )
-def test_codes_are_categories(cells):
+def test_alphanumeric_codes_are_read_as_categories(cells):
     assert infer(column(cells), "x") == Categories("x")
 
 

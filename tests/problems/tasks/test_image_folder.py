@@ -115,7 +115,7 @@ def test_images_are_turned_upright_and_center_cropped(tmp_path):
     assert np.array_equal(read_image(tmp_path / "a.png", 8).permute(1, 2, 0), PIXELS[1])
 
 
-def test_unusable_directories_are_explained(tmp_path):
+def test_unusable_directories_raise_clear_errors(tmp_path):
     write(tmp_path / "train")
     write(tmp_path / "test", ["fox"])
     (tmp_path / "train/cat/0.PNG").write_text("<html>")

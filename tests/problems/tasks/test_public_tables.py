@@ -1,4 +1,4 @@
-"""Tables with the shapes of public data sets."""
+"""Tables with the irregularities of public datasets."""
 
 import random
 
@@ -34,7 +34,7 @@ def categories(count=120):
 
 
 @pytest.mark.parametrize("first", ["small,y,y,benign", "rare,y,?,benign", "small,y,n,benign"])
-def test_a_first_row_whose_cells_recur_is_data(table, first):
+def test_first_row_is_read_as_data_if_its_values_recur(table, first):
     problem = CSV(path=table([first, *categories()]))
     assert size(problem) == 121
     assert len(problem.predict(problem.model(), table([first], "one.csv"))) == 1
@@ -68,7 +68,7 @@ def test_times_are_fractions_of_the_day(cells):
     np.testing.assert_allclose(read([*cells, ""]), [0.75, 1 / 48, np.nan])
 
 
-def test_dots_are_told_apart_in_times_and_dates():
+def test_dotted_times_are_distinguished_from_dotted_dates():
     for cells, kind in [
         (["10.11.12", "13.11.12"], Dates),
         (["10.11.12", "13.45.12"], Times),
@@ -119,7 +119,7 @@ def test_free_text_gets_a_notice(table, capsys):
         (lambda k: f"2020-03-{1 + k % 3:02}", "2024-09-17"),
     ],
 )
-def test_values_that_training_does_not_cover_do_not_dominate_the_loss(table, capsys, seen, unseen):
+def test_values_outside_the_training_range_do_not_dominate_the_loss(table, capsys, seen, unseen):
     def rows(value):
         return ["odd,x,y", *(f"{value(k)},{k % 10},{k % 10}.5" for k in range(100))]
 

@@ -103,14 +103,14 @@ def test_integer_targets_are_classes_if_there_are_few(path):
     assert CSV(path=path, target="HouseId").classes == []
 
 
-def test_doubtful_categories_are_pointed_out(path, capsys):
+def test_categories_that_differ_only_in_case_get_a_notice(path, capsys):
     path.write_text("cost,y\n" + "5,yes\n7,no\n9,Yes\n" * 3)
     assert CSV(path=path, target="y").classes == ["Yes", "no", "yes"]
     notes = capsys.readouterr().err
     assert "'Yes' and 'yes' are read as different categories" in notes
 
 
-def test_a_command_repeats_from_its_saved_config(path, tmp_path, capsys):
+def test_csv_run_is_reproduced_from_its_saved_config(path, tmp_path, capsys):
     command = f"""simulate --method AsyncSGD --cluster.workers 2 --budget.samples 96 --problem CSV
         --problem.path {path} --problem.target price --problem.ignore garden,city
         --problem.categorical 3 --out {tmp_path}/a"""
@@ -135,7 +135,7 @@ def test_a_command_repeats_from_its_saved_config(path, tmp_path, capsys):
         ("y\n1\n2\n3\n", "no input columns"),
     ],
 )
-def test_unusable_tables_are_explained(path, content, message):
+def test_unusable_tables_raise_clear_errors(path, content, message):
     path.write_text(content)
     with pytest.raises(ValueError, match=message):
         CSV(path=path, target="y").data()
@@ -161,7 +161,7 @@ def test_parquet_and_dataframes_give_the_same_data(frame, path, tmp_path):
         CSV(path=parquet).data()
 
 
-def test_durations_codes_and_serial_numbers_in_a_dataframe(frame):
+def test_dataframe_durations_and_categories_are_encoded_and_serial_numbers_ignored(frame):
     seconds = frame[["area", "rooms", "price"]].assign(area=frame.area.round())
     typed = seconds.assign(area=pd.to_timedelta(seconds.area, unit="s"))
     typed = typed.astype({"rooms": "category"}).assign(**{"Serial No.": range(60)})
@@ -210,7 +210,7 @@ def test_a_numbered_header_is_not_a_class_and_test_labels_may_end_with_a_period(
     assert CSV(path=train, test=test).data().test.targets.tolist() == [0, 1, 0, 1]
 
 
-def test_further_missing_values_can_be_named(tmp_path):
+def test_missing_option_adds_markers_for_missing_values(tmp_path):
     def row(text, number):
         return lambda k: f"{k if k % 9 else text},{k if k % 7 else number},{k % 2}"
 
@@ -220,13 +220,13 @@ def test_further_missing_values_can_be_named(tmp_path):
 
 
 @pytest.mark.parametrize("module", [table_sources, columns])
-def test_a_table_beyond_memory_is_refused(path, monkeypatch, module):
+def test_table_too_large_for_memory_is_rejected(path, monkeypatch, module):
     monkeypatch.setattr(module, "memory_capacity", lambda: 1000)
     with pytest.raises(ValueError, match=r"houses\.csv .* memory"):
         CSV(path=path).data()
 
 
-def test_defaults_change_only_if_they_cannot_train(tmp_path, capsys):
+def test_default_lr_and_batch_size_are_lowered_only_when_necessary(tmp_path, capsys):
     path = write(tmp_path / "t.csv", "a,b,c,y", lambda k: f"{k},{k + k * k % 99},{k % 7},{2 * k}")
 
     def simulate(workers, **settings):

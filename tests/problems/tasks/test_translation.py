@@ -78,7 +78,7 @@ def test_the_vocabulary_is_deterministic_and_covers_unseen_text():
     assert first.decode(first.encode(text)) == text
 
 
-def test_lines_stay_aligned(tmp_path):
+def test_read_pairs_keeps_source_and_target_lines_aligned(tmp_path):
     (tmp_path / "a").write_text("a\u2028b\n\nc\n", encoding="utf-8")
     (tmp_path / "b").write_text("1\n2\na\u0308", encoding="utf-8")
     assert read_pairs(tmp_path / "a", tmp_path / "b") == [("a\u2028b", "1"), ("c", "ä")]
@@ -105,6 +105,6 @@ def test_sacrebleu_is_needed_only_for_bleu(problem, monkeypatch):
         ({"data_dir": "."}, "conflicts with train"),
     ],
 )
-def test_invalid_settings_are_explained(problem, settings, message):
+def test_invalid_settings_raise_clear_errors(problem, settings, message):
     with pytest.raises(ValueError, match=message):
         replace(problem, **settings).data()

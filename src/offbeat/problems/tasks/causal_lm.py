@@ -120,7 +120,7 @@ def _loading(what: str, name: str) -> Generator[tuple[Any, str]]:
     transformers.logging.disable_progress_bar()
     try:
         yield transformers, name
-    except Exception as error:  # The Hub client, safetensors and tokenizers have their own types.
+    except Exception as error:  # The Hub client, safetensors and tokenizers each raise other types.
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
         raise DataError(f"cannot load {what} {name}: {reason}") from error
     finally:

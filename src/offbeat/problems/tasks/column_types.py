@@ -16,7 +16,7 @@ from offbeat.textio.tables import Cells, Table, is_missing
 FEW = 20
 """Up to this many distinct, repeated values are taken to be labels rather than measurements."""
 IDENTIFIER = re.compile(r"(?i:index|(.*[ _.-])?id)|.*[a-z]I[dD]")
-"""The name of a column of identifiers."""
+"""Matches column names that suggest identifiers, such as id, user_id and HouseId."""
 _PREFIXED = re.compile(r"[A-Z][A-Za-z]{0,3}[-_/]?\d{3,}")
 _MISSING_TEXT = MISSING - {"-", "none"}
 _CURRENCY = r"(?:[A-Z]{0,2}[$€£¥₹₩₽₺]|USD|EUR|GBP|CHF|JPY|CNY|INR|Rs\.?)"
@@ -78,7 +78,10 @@ class Amounts(Numbers):
 
 @dataclass(frozen=True)
 class Dates(Numbers):
-    """Dates, read as the time in days and the phase of the year, the week and perhaps the day."""
+    """Dates, encoded as days since 1970 and the sine and cosine of the yearly and weekly phases.
+
+    With `has_time`, the daily phase is encoded as well.
+    """
 
     dayfirst: bool | None
     has_time: bool
@@ -103,7 +106,7 @@ class Dates(Numbers):
 
 @dataclass(frozen=True)
 class Times(Numbers):
-    """Times of day, read as the fraction of the day and its phase."""
+    """Times of day, encoded as the fraction of the day and the sine and cosine of its phase."""
 
     kind: ClassVar[str] = "times"
 
@@ -142,15 +145,18 @@ _FIX = "correct it, add it to problem.missing, or add the column to problem.cate
 
 
 def by_majority(table: Table, name: str) -> Column:
-    """Return the type of a column in data version 1."""
+    """Return numbers if most cells are numeric, else categories. Data version 1 uses only this."""
     return Numbers(name) if table.is_numeric(name) else Categories(name)
 
 
 def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = True) -> Column:
-    """Return the type of a column. Data version 2 has no `times`, whether alone or dotted.
+    """Return the type of a column.
+
+    `times` enables times of day, and dates with a dotted time such as 18.00.00. Data version 2
+    has neither.
 
     Raises:
-        DataError: if it is ambiguous, with an example and the option that settles it.
+        DataError: if the type is ambiguous. The message gives an example and the option to set.
     """
     if table.is_plain(name):
         return Numbers(name)
@@ -234,7 +240,7 @@ def _amount(text: str) -> tuple[str, str] | None:
 
 
 def _amounts(table: Table, name: str) -> Amounts | None:
-    """Return None unless the column has amounts other than plain numbers."""
+    """Return the column as `Amounts`, or None unless it has amounts other than plain numbers."""
     cells = table.cells(name)
     first: dict[str | None, int] = {}
     marked = invalid = 0

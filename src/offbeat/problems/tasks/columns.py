@@ -47,7 +47,7 @@ def is_unique(table: Table, name: str) -> bool:
 
 
 def _note_spellings(table: Table, name: str, values: Sequence[str]) -> None:
-    """Point out categories that look like spellings of one value."""
+    """Print a notice if two categories look like different spellings of one value."""
     seen: dict[str, str] = {}
     for value in filter(None, values[:1000]):
         other = seen.setdefault(normalize("NFKC", value).casefold().rstrip("."), value)
@@ -58,7 +58,7 @@ def _note_spellings(table: Table, name: str, values: Sequence[str]) -> None:
 
 
 def note_free_text(table: Table, name: str, rows: NDArray[Any]) -> None:
-    """Point out categories of which most rows have their own."""
+    """Print a notice if most values of a categorical column are unique."""
     cells = Categories(name).read(table)
     counts = np.bincount(cells.codes[rows], minlength=len(cells.values))[cells.where(bool)]
     if (single := (counts == 1).sum()) > max(FEW, counts.sum() / 2):
@@ -75,12 +75,12 @@ def _indices(cells: Cells, known: dict[Any, int]) -> NDArray[np.int64]:
 
 
 def _median(values: NDArray[np.float64]) -> float:
-    """Several times faster than the imputer's own median, which sorts a masked array."""
+    """Return the median several times faster than the imputer, which sorts a masked array."""
     return float(np.median(values)) if len(values) else 0.0
 
 
 class Features:
-    """Imputation, scaling and one-hot encoding.
+    """Encodes the input columns by imputation, scaling and one-hot encoding.
 
     With `clip`, numbers stay within a standard deviation of the range of the training rows.
     """
@@ -100,10 +100,10 @@ class Features:
         self._max_categories, self._clip = max_categories, clip
         self._bounds: tuple[Any, Any] | None = None
         self._owners: list[str] = []
-        """The column that each number comes from."""
+        """The name of the column that each numeric input comes from."""
 
     def fit_encode(self, table: Table, splits: Sequence[Tensor]) -> list[Tensor]:
-        """Fit to the first of several sets of rows, and return the inputs of each."""
+        """Fit to the rows in `splits[0]`, and return the encoded inputs of every split."""
         from sklearn.preprocessing import OneHotEncoder
 
         numbers, cells = self._read(table)
@@ -146,7 +146,7 @@ class Features:
         return numbers, [column.read(table) for column in self._categorical]
 
     def _keep_in_range(self, table: Table, numbers: NDArray[np.float64], rows: Any) -> None:
-        """Clip `rows` in place, with a note."""
+        """Clip the numbers of `rows` in place, and print a notice if any change."""
         if self._bounds is None:
             return
         part, (low, high) = numbers[rows], self._bounds
@@ -163,7 +163,7 @@ class Features:
         return self._imputer.transform(numbers) if self._numeric else numbers
 
     def _places(self, table: Table, cells: list[Cells], start: int) -> _Places:
-        """Return the number of inputs, and for each column the input that each row sets, or -1."""
+        """Return the input width, and each row's one-hot position (or -1) in each column."""
         places: list[NDArray[np.int32]] = []
         for own, (known, encoder) in zip(cells, self._one_hot, strict=True):
             # One sparse row per distinct value, which is empty if the value is unknown.

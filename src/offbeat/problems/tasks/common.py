@@ -12,7 +12,7 @@ import torch
 from offbeat.util.notices import say
 
 VARIES = "any"
-"""The classes in the summary of a problem whose model depends on the user's files."""
+"""The value of `Summary.classes` for a problem whose classes depend on the user's files."""
 
 _say_once = functools.cache(say)
 

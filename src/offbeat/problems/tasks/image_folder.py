@@ -187,10 +187,10 @@ class _Inspection:
 
     @cached_property
     def bits(self) -> int:
-        """The bits in use in 16-bit files. Scanners and microscopes often use 10 or 12.
+        """The effective bit depth of the 16-bit files. Scanners and microscopes often use 10 or 12.
 
         Raises:
-            DataError: naming every file that cannot be decoded.
+            DataError: if files cannot be decoded. The message lists all of them.
         """
         chunks = [self.files[k : k + 256] for k in range(0, len(self.files), 256)]
         with (
@@ -213,7 +213,7 @@ class _Inspection:
 
 
 def _peak(path: str) -> int | str:
-    """Return the largest value of a 16-bit image, 0 for others, or why it cannot be read."""
+    """Return the largest value of a 16-bit image, 0 for other images, or an error message."""
     try:
         image = _decode(path, 1)
     except _unreadable() as error:
@@ -243,7 +243,7 @@ def _scan(
         else:
             note(f"ignoring {folder}, which has no class directories")
     inspection.files = [file for dataset in datasets for file in dataset.files]
-    if multiprocessing.parent_process() is None:  # Workers inspect only if they need the depth.
+    if multiprocessing.parent_process() is None:  # Workers compute the bit depth only on demand.
         _ = inspection.bits
     return datasets
 

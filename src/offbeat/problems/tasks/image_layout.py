@@ -37,10 +37,10 @@ def named_splits(root: Path) -> list[Path]:
 
 
 def find_splits(root: Path) -> list[Path]:
-    """Like `named_splits`, for directories of any name that contain the same classes.
+    """Return the split directories, found by their names or by containing the same classes.
 
     Raises:
-        DataError: if they look like splits, but their names do not say which is which.
+        DataError: if directories look like splits, but their names do not identify them.
     """
     root = unwrapped(root)
     children = folders(root)
@@ -78,7 +78,7 @@ def _by_words(children: Sequence[Path], trainable: Sequence[Path]) -> list[Path]
 
 
 def unwrapped(root: Path) -> Path:
-    """Skip directories with a single subdirectory of directories, as unpacking archives leaves."""
+    """Descend through wrapper directories with one subdirectory, as left by extracted archives."""
     while len(inner := folders(root)) == 1 and not inner[0].is_symlink():
         if _has_images(inner[0]) or not folders(inner[0]):
             break

@@ -17,7 +17,7 @@ from offbeat.problems.tasks.common import import_extra
 from offbeat.textio.text import read_lines
 
 MIN_VOCABULARY = 256 + 3
-"""Every byte, PAD, BOS and EOS."""
+"""The smallest vocabulary has one token for every byte, plus PAD, BOS and EOS."""
 _SUFFIXES = ("", ".gz", ".bz2", ".xz", ".txt")
 
 

@@ -46,13 +46,16 @@ def named(source: Any) -> Any:
 
 
 def is_header_data(table: Table) -> bool:
-    """Return whether most column names recur in their columns. If only some do, say so."""
+    """Return whether the header row is really data, because most names also occur as values.
+
+    If only some names do, a notice is printed.
+    """
     names = {k: re.sub(r"\.\d+$", "", n) for k, n in enumerate(table.names) if not is_missing(n)}
     if isinstance(table, FrameTable) or not names or any(map(table.is_numeric, names)):
         return False
     columns = [(table.cells(k), name) for k, name in names.items()]
     same = np.array([cells.where(name.__eq__)[cells.codes] for cells, name in columns])
-    # A copy of the whole row is no evidence, since joined files repeat their header.
+    # Ignore copies of the whole header row, because concatenated files repeat their header.
     if (same & ~same.all(0)).any(1).mean() > 0.5:
         return True
     if same.any():

@@ -204,7 +204,7 @@ def _is_position(column: str | int) -> bool:
 
 
 def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
-    """Read a table. `has_header` describes the training table, which the others follow."""
+    """Read a table. For test and prediction tables, `has_header` is that of the training table."""
     header = True if problem.header is None and not _is_position(problem.target) else problem.header
     options = problem.delimiter, problem.decimal, problem._version > 1
     table = open_table(source, header, *options)
@@ -221,7 +221,7 @@ def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
 
 
 def _name(table: Table, column: str | int) -> str:
-    """Return a column's name as the table spells it. A name such as 2020 precedes a position."""
+    """Return a column's name as the table spells it. 2020 is tried as a name, then a position."""
     by_position = _is_position(column) and str(column) not in table.names
     return table.names[table.position(int(column) if by_position else str(column))]
 
@@ -325,7 +325,7 @@ def _load(problem: CSV) -> _Fitted:
 
 @file_cache(_files)
 def _load_shared(problem: CSV) -> _Fitted:
-    """Problems that differ only in their model or batch size share their data."""
+    """Load the data once for all problems that differ only in their model or batch size."""
     import sklearn
 
     try:

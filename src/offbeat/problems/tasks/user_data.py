@@ -1,4 +1,4 @@
-"""What the problems on a user's table or image folder have in common."""
+"""Versioned splitting and encoding, shared by the problems for tables and image folders."""
 
 import copy
 from dataclasses import dataclass, field
@@ -8,7 +8,7 @@ from offbeat.problems.holdout import S, hold_out
 from offbeat.util.fields import Default
 
 DataVersion = Literal[1, 2, 3]
-"""How files are split and encoded. Versions 1 (offbeat 0.2.0) and 2 (0.3.0) serve saved runs."""
+"""The rules for splitting and encoding. Saved runs may need 1 (offbeat 0.2.0) or 2 (0.3.0)."""
 LATEST_VERSION: DataVersion = 3
 TEST_FRACTION = 0.2
 
