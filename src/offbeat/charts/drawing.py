@@ -22,7 +22,7 @@ from .palette import GREY, Style, style_of
 MISSING = "a seed diverged or missed the target"
 PARTIAL = "hollow: mean of the other seeds"
 _CHARACTERS_PER_INCH = 16
-_NARROWEST_ENTRY = 0.6  # Of a legend, in inches.
+_NARROWEST_ENTRY = 0.6  # The minimum width of a legend entry, in inches.
 
 Handles = dict[str, Any]
 """Legend handles by label."""
@@ -35,6 +35,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
     is_crowded = not chart.is_map and (len(chart.names) > 6 or _has_many_categories(chart))
     default = PAGE_WIDTH if columns > 1 or is_crowded else COLUMN_WIDTH
     width, height = chart.size or (default, 3 if is_crowded and len(panels) == 1 else 2.3 * rows)
+    # The number of characters that fit across a panel, and along its vertical axis.
     room = max(12, int(_CHARACTERS_PER_INCH * (width / columns - 0.6)))
     tall = max(12, int(_CHARACTERS_PER_INCH * (height / rows - 0.4)))
     figure = figure or Figure()
@@ -71,7 +72,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
 
 
 def draw_on(axes: Axes, chart: Chart) -> None:
-    """Add a chart of one panel to the caller's axes, in their fonts and after their series."""
+    """Add a one-panel chart to existing axes, keeping their fonts and using unused styles."""
     (panel,) = chart.panels
     if chart.is_map:
         axes.figure.colorbar(_map(axes, chart, panel, 44), ax=axes, label=literal(chart.value))
@@ -141,6 +142,7 @@ def _range(panels: Iterable[Panel]) -> tuple[float, float]:
 
 
 def _categories(axes: Axes, values: list[Any], room: int) -> None:
+    """Label the x-axis with categories, slanted if they do not fit in `room` characters."""
     labels = list(map(position_text, values))
     wrapped = [_wrapped(text, room // max(1, len(labels)) + 1) for text in labels]
     longest = max((len(line) for text in wrapped for line in text.split("\n")), default=0)
@@ -151,7 +153,10 @@ def _categories(axes: Axes, values: list[Any], room: int) -> None:
 
 
 def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0) -> Handles:
-    """Draw a panel's series and return their handles. Other symbols are added to `keys`."""
+    """Draw a panel's series and return their legend handles.
+
+    Handles of other symbols are added to `keys`. `offset` is the index of the first style to use.
+    """
     positions, categorical = panel.positions, chart.is_categorical(panel)
     low, high = _range(each for each in chart.panels if each.y == panel.y)
     # Bars must start at zero, which would hide the differences between close values.
@@ -200,7 +205,7 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         if name:
             handles[name] = handle
         places = dict(zip((mark.x for mark in marks), x, strict=True))
-        # A marker would hide a cross.
+        # Points and bars get rings around their events, since a marker would hide a cross.
         _mark_events(axes, series, style, keys, places, rings=chart.kind != "curve")
         if len(missing := x[np.isnan(y) | partial]) and chart.kind != "curve":
             top = np.full(len(missing), 1.03 + 0.04 * failed)
@@ -231,6 +236,7 @@ def _mark_events(
 
 
 def _scale(axes: Axes, chart: Chart, panel: Panel, room: int) -> None:
+    """Set the scale, ticks and grid of both axes."""
     positions = panel.positions
     if panel.has_log_y:
         axes.set_yscale("log")
@@ -277,7 +283,7 @@ def _log_ticks(axis: Any, low: float, high: float) -> None:
 
 
 def _map(axes: Axes, chart: Chart, panel: Panel, room: int) -> Any:
-    """Draw a heat map or contour plot, and return the owner of its color scale."""
+    """Draw a heat map or contour plot, and return the artist to pass to `colorbar`."""
     low, high = chart.limits or _range(chart.panels)
     rows, columns, cells = panel.grid()
     values = np.full((len(rows), len(columns)), math.nan)

@@ -1,4 +1,4 @@
-"""What all Matplotlib figures need: literal labels, and files that suit a paper."""
+"""Sizes, style, label escaping and file output that all Matplotlib figures share."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..util.files import whole
 SCREEN_DPI = 200
 PRINT_DPI = 300
 COLUMN_WIDTH, PAGE_WIDTH = 3.3, 6.8
-"""The widths in inches of one column of a paper, and of both."""
+"""The widths in inches of one column of a paper, and of two columns."""
 FONT_SIZE = 8
 STYLE: Any = {
     "font.size": FONT_SIZE,
@@ -31,7 +31,7 @@ STYLE: Any = {
 }
 
 _OUTPUT: Any = {"pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "offbeat"}
-"""Text stays text, and equal figures give equal files."""
+"""Settings that keep text editable in PDF and SVG files, and make the files reproducible."""
 
 
 def literal(text: object) -> str:

@@ -13,7 +13,7 @@ from .model import Chart, Panel, Position, Series, axis_label
 from .palette import style_of
 
 INK, GRID = "#808891", "rgba(128, 136, 145, 0.25)"
-"""Readable on a light page and on a dark one."""
+"""Colors of text and grid lines that are readable on both light and dark pages."""
 
 Spec = dict[str, Any]
 
@@ -57,7 +57,7 @@ def plotly_figure(chart: Chart) -> Spec:
 
 
 def _plain(values: Iterable[Position]) -> list[str | float | None]:
-    """Escape text, in which Plotly reads tags, and replace the numbers that JSON lacks."""
+    """Escape HTML in text, and replace NaN and infinity, which JSON lacks, with None."""
     return [
         escape(v, quote=False) if isinstance(v, str) else float(v) if math.isfinite(v) else None
         for v in values
@@ -83,7 +83,7 @@ def _reference(name: str, y: float) -> Spec:
 
 
 def _traces(chart: Chart, panel: Panel, series: Series) -> list[Spec]:
-    """Return a series' band, line and events."""
+    """Return the Plotly traces of a series: its error band, line and event markers."""
     if not (marks := chart.marks_of(panel, series)):
         return []
     index = chart.names.index(series.name)

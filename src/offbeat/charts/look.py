@@ -11,7 +11,7 @@ from .model import Chart, Exhibits, Mark, Series, Table, position_text
 
 Scale = Literal["linear", "log"]
 Labels = Mapping[str, str] | Sequence[str]
-"""New names for series or categories: by their current names, or one for each, in order."""
+"""New names for series or categories: a mapping from the current names, or a list in order."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,7 +53,7 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     labels = [labels] if isinstance(labels, str) else labels or {}
     if not isinstance(labels, Mapping):
         heads = list(dict.fromkeys(name.partition(", ")[0] for name in names))
-        if len(labels) == len(heads) < len(names):  # Such as LARS and LAMB over batch sizes.
+        if len(labels) == len(heads) < len(names):  # One label per prefix, such as LARS and LAMB.
             new = dict(zip(heads, labels, strict=True))
             labels = [_renamed(name, new) for name in names]
         if len(labels) != len(names):
@@ -82,7 +82,7 @@ def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
     if old == [""] and not is_single:  # A single label names the series.
         old = [x for x in first.panels[0].positions if isinstance(x, str)] or old
     names = renaming(old, labels)
-    # Charts against a numeric setting have only the first part of such names.
+    # Charts against a numeric setting shorten a name such as "LARS, batch size 32" to "LARS".
     names = {o.partition(", ")[0]: n.partition(", ")[0] for o, n in names.items()} | names
 
     def text(value: str) -> str:
@@ -112,6 +112,6 @@ def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
 
 
 def _renamed(text: str, names: Mapping[str, str]) -> str:
-    """Replace a name that is the whole text, or precedes its settings."""
+    """Rename the whole text, or else the part before its first comma."""
     head, comma, rest = text.partition(", ")
     return names.get(text, names.get(head, head) + comma + rest)

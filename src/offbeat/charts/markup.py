@@ -46,7 +46,7 @@ _PAGE_ROWS = 36
 _WRAPPED = 30
 """Columns with more characters than this are set as paragraphs."""
 _NUMBER = re.compile(r"(-?[\d,]+)(\.\d+)?([%*\u00d7\u2020]*(?: ± [\d.,]+\u2020?)?)")
-"""A cell that can be aligned: its integer part, its decimals and the rest."""
+"""Matches a numeric cell: its integer part, its decimals and the rest."""
 
 
 def latex_text(text: str) -> str:
@@ -68,7 +68,10 @@ def latex_table(table: Table, label: str = "results") -> str:
 def latex_document(
     exhibits: Exhibits, figures: Sequence[tuple[str, str, float]], tables: Sequence[str]
 ) -> str:
-    """Return an article that includes these files. A figure is a stem, a caption and a width."""
+    """Return a LaTeX article that includes the given figure and table files.
+
+    Each figure is a tuple of its file name without suffix, its caption and its width in inches.
+    """
     packages = ("[margin=2cm]{geometry}", "{booktabs}", "{graphicx}")
     lines = [r"\documentclass{article}", *(rf"\usepackage{text}" for text in packages)]
     lines += [r"\makeatletter\setlength{\@fptop}{0pt}\setlength{\@fpsep}{\floatsep}\makeatother"]

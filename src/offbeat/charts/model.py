@@ -31,7 +31,7 @@ def position_text(value: Position) -> str:
 
 
 def axis_label(text: str, *, log: bool) -> str:
-    """Return a label that says so if its axis is logarithmic."""
+    """Return an axis label, with "log scale" added if `log` is true."""
     if not log or "log scale" in text:
         return text
     return f"{text[:-1]}, log scale)" if text.endswith(")") else f"{text} (log scale)".strip()
@@ -61,7 +61,7 @@ class Mark:
 
     @property
     def deviation(self) -> float:
-        """Their sample standard deviation, or 0 if there is none."""
+        """The sample standard deviation of the finite values, or 0 if there are fewer than two."""
         return self._finite.deviation if math.isfinite(self._finite.deviation) else 0
 
     @property
@@ -80,7 +80,7 @@ class Series:
     """A line, a set of bars, or a row of a heat map.
 
     Args:
-        note: follows the name in the legend.
+        note: text that follows the name in the legend.
         events: crosses on a curve, or rings around marks, each explained by its note.
     """
 
@@ -130,12 +130,12 @@ class Panel:
         return low, math.inf if any(value > high for value in values) else high
 
     def band(self, mark: Mark) -> tuple[float, float]:
-        """Return the edges of a mark's band, cut at 0 and at the ceiling if no value is beyond."""
+        """Return a mark's band, clipped at 0 and at the ceiling unless the data cross them."""
         low, high = self._bounds
         return max(mark.band[0], low), min(mark.band[1], high)
 
     def grid(self) -> tuple[list[Any], list[Any], dict[tuple[int, int], Mark]]:
-        """Return the rows and columns of a map, and its marks by their indices."""
+        """Return a heat map's rows and columns, and its marks keyed by (row, column) index."""
         rows = _ordered(series.name for series in self.series)
         cells = {
             (rows.index(series.name), self.positions.index(mark.x)): mark
@@ -213,7 +213,7 @@ class Table:
 
     @property
     def keys(self) -> list[str]:
-        """The names by which the other columns are chosen."""
+        """The names of the columns after the stub, as `select` accepts them."""
         return [re.sub(r"\W+", "_", text.lower()).strip("_") for text in self.head[self.stub :]]
 
     def select(self, keys: Sequence[str] | None = None) -> Table:
@@ -246,7 +246,7 @@ class Table:
 
 @dataclass(frozen=True)
 class Exhibits:
-    """Charts and tables by the stem of their file name, with the title and answer of a report."""
+    """A report's title and conclusion, and its charts and tables keyed by file name stem."""
 
     charts: dict[str, Chart]
     tables: dict[str, Table]
@@ -254,7 +254,7 @@ class Exhibits:
     answer: str = ""
 
     def save(self, directory: Path) -> None:
-        """Write `EXHIBITS`, from which they can be exported without the code that made them."""
+        """Write exhibits.json, so that an export does not need the code that made the results."""
         with whole(directory / EXHIBITS) as path:
             path.write_text(
                 json.dumps(stamp("exhibits") | asdict(self), default=float), encoding="utf-8"

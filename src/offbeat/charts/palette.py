@@ -15,7 +15,7 @@ _MARKERS = "os^Dv<>PX*h"
 
 
 class Style(NamedTuple):
-    """A color, the lengths of dashes and gaps in line widths, and a Matplotlib marker."""
+    """A color, a dash pattern in units of the line width, and a Matplotlib marker."""
 
     color: str
     dashes: tuple[float, ...]
