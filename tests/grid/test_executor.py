@@ -70,7 +70,7 @@ def interrupt_after(count):
     return progress
 
 
-def test_a_partly_saved_group_is_simulated_whole_and_saved_cells_are_kept(groups):
+def test_a_partly_saved_replica_group_is_simulated_in_full_and_saved_cells_are_kept(groups):
     sweep(BASE, OVER, "out")
     before, kept = tables("out"), Path("out/cells/optimizer.lr=0.05,seed=0").stat().st_ino
     shutil.rmtree("out/cells/optimizer.lr=0.04,seed=0")
@@ -87,7 +87,7 @@ def test_each_replica_saves_its_own_trace(groups):
     assert len(set(saved)) == 8
 
 
-def test_commands_group_problems_that_a_function_builds(groups):
+def test_runs_of_a_problem_built_by_a_function_share_one_simulation(groups):
     Path("grid_problem.py").write_text("""
 import torch
 from offbeat.problems import Split, Supervised
@@ -156,7 +156,7 @@ def test_a_different_comparison_is_rejected():
     assert tables("out") == before
 
 
-def test_released_comparison_resumes(first_release, groups):
+def test_a_comparison_saved_by_the_first_release_resumes(first_release, groups):
     shutil.copytree(first_release / "comparison", "out")
     released = compare_runs("out").entries
     shutil.rmtree("out/LocalSGD")
@@ -169,7 +169,7 @@ def test_released_comparison_resumes(first_release, groups):
     assert resumed[1].mean()["loss"] == pytest.approx(released[1].mean()["loss"], rel=1e-3)
 
 
-def test_released_sweep_resumes(first_release, groups, monkeypatch):
+def test_a_sweep_saved_by_the_first_release_resumes(first_release, groups, monkeypatch):
     shutil.copytree(first_release / "sweep", "out")
     versions = yaml.safe_load(Path("out/sweep.yaml").read_text())["versions"]
     monkeypatch.setattr("offbeat.grid.manifest.versions", lambda: versions)
@@ -194,14 +194,14 @@ def test_early_stopping_skips_only_hopeless_cells(groups, budget):
     assert tables("out") == before
 
 
-def test_a_leader_that_diverges_later_stops_nothing():
+def test_early_stopping_ignores_a_leading_trial_that_later_diverges():
     base = dataclasses.replace(BASE, schedule=Steps(milestones=(320,), gamma=1e4))
     slow, fast = sweep(base, {"optimizer.lr": [1e-6, 0.05]}, "out", early_stopping=True)
     assert fast.error.startswith("diverged")
     assert slow.error is None
 
 
-def test_only_optimizer_settings_compete():
+def test_early_stopping_compares_only_runs_that_differ_in_optimizer_settings():
     rows = sweep(BASE, {"budget.samples": [64, 1280]}, "out", early_stopping=True)
     assert [row.error for row in rows] == [None, None]
 

@@ -128,7 +128,7 @@ def no_report(monkeypatch):
     monkeypatch.setattr("offbeat.studies.execute.write_report", lambda result: None)
 
 
-def test_built_in_parts_have_no_inputs():
+def test_built_in_methods_problems_and_clusters_need_no_input_checksums():
     kinds = [kind for kind in vars(methods).values() if isinstance(kind, type)]
     parts = [preset(name) for name in preset_names()] + [problems.MNIST(), problems.Digits()]
     for kind in kinds:
@@ -147,7 +147,7 @@ def test_built_in_parts_have_no_inputs():
     ],
     ids=["sweep", "compare"],
 )
-def test_edited_data_is_refused_and_rewritten_data_is_not(run):
+def test_resuming_rejects_changed_data_but_accepts_an_identical_rewrite(run):
     run(dataclasses.replace(BASE, problem=table()))
     with pytest.raises(ValueError, match=r"from before data\.csv was changed; choose another"):
         run(dataclasses.replace(BASE, problem=table(slope=2)))
@@ -196,7 +196,7 @@ def test_checkpoints_do_not_resume_on_edited_data(monkeypatch, capsys):
     assert "from before data.csv was changed" in capsys.readouterr().err
 
 
-def test_an_edited_import_is_named(capsys):
+def test_resuming_after_editing_an_imported_module_names_that_file(capsys):
     Path("my_sizes.py").write_text("HIDDEN = 4\n")
     Path("importing.py").write_text(MAKE)
     line = "sweep --method SGD --problem importing.py:make --over seed=0 --workers 1"
@@ -207,7 +207,7 @@ def test_an_edited_import_is_named(capsys):
     assert "from before my_sizes.py was changed" in capsys.readouterr().err
 
 
-def test_imports_inside_functions_and_packages_count(tmp_path):
+def test_inputs_include_modules_imported_inside_functions_and_packages(tmp_path):
     Path("my_package").mkdir()
     Path("my_package/__init__.py").write_text("")
     Path("my_package/outer.py").write_text("def f():\n    from . import inner\n")
@@ -286,14 +286,14 @@ def test_a_sweep_saved_without_inputs_resumes_and_is_then_tracked(capsys):
         ("{}, 1", "{}, 2  # A comment.\n\n", None),
     ],
 )
-def test_notebook_definitions_count(old, new, message):
+def test_edits_to_notebook_definitions_that_a_problem_uses_are_detected(old, new, message):
     assert old in NOTEBOOK
     edited = notebook(NOTEBOOK.replace(old, new))
     change = changed_inputs(inputs_of([notebook()]), inputs_of([edited]))
     assert change is None if message is None else message in change
 
 
-def test_a_notebook_resumes_after_its_cells_are_run_again():
+def test_a_sweep_resumes_after_its_notebook_cells_are_run_again():
     first = notebook()
     rows = sweep(first, SEEDS, "out")
     assert rows[0].error is None
@@ -303,7 +303,7 @@ def test_a_notebook_resumes_after_its_cells_are_run_again():
         sweep(notebook(NOTEBOOK.replace("relu", "tanh")), SEEDS, "out")
 
 
-def test_inputs_are_equal_in_another_process():
+def test_input_checksums_are_equal_in_another_process():
     script = f"{NOTEBOOK}\nfrom offbeat.experiments.inputs import inputs_of\n"
     script += "print(inputs_of([{'problem': problem}]))"
     environment = os.environ | {"PYTHONHASHSEED": "12345"}
@@ -311,7 +311,7 @@ def test_inputs_are_equal_in_another_process():
     assert printed.strip() == str(inputs_of([notebook()]))
 
 
-def test_files_that_a_custom_problem_reads_count():
+def test_edits_to_files_that_a_custom_problem_reads_are_detected():
     @dataclasses.dataclass(frozen=True, kw_only=True)
     class Pretrained(problems.Digits):
         def model(self):
@@ -332,7 +332,7 @@ def test_files_that_a_custom_problem_reads_count():
     assert found[0] == found[3]
 
 
-def test_a_table_is_read_again_but_a_run_keeps_its_units():
+def test_an_edited_csv_file_is_reloaded_but_metrics_keep_their_scale_until_then():
     problem = table(60)
     assert samples(problem) == 60
     assert problem.data() is CSV(path="data.csv").data()
@@ -342,7 +342,7 @@ def test_a_table_is_read_again_but_a_run_keeps_its_units():
     assert samples(problem) == 90
 
 
-def test_an_image_folder_is_scanned_again():
+def test_an_edited_image_folder_is_scanned_again():
     def save(name, shade):
         Path("photos", name).parent.mkdir(parents=True, exist_ok=True)
         Image.fromarray(np.full((4, 4), shade, np.uint8)).save(Path("photos", name))
@@ -368,14 +368,14 @@ def test_an_image_folder_is_scanned_again():
     ],
     ids=["text", "libsvm", "hogwild"],
 )
-def test_other_files_are_read_again(line, size):
+def test_edited_text_and_libsvm_files_are_reloaded(line, size):
     Path("file").write_text(f"{line}\n" * 20)
     before = size()
     Path("file").write_text(f"{line}\n" * 40)
     assert size() > 1.8 * before
 
 
-def test_an_edited_edge_list_has_its_own_neighbors():
+def test_editing_an_edge_list_changes_the_neighbors():
     found = []
     for text in ("0 1\n1 2", "0 2\n1 2"):
         Path("edges").write_text(text)

@@ -38,7 +38,7 @@ def test_ray_writes_the_same_files_and_contacts_no_other_host(scenario):
         assert counts[names.index("OutNoRoutes")] == "0"
 
 
-def test_unreachable_cluster_is_one_line_and_keeps_finished_cells(tmp_path, capsys):
+def test_an_unreachable_cluster_gives_a_single_error_and_keeps_finished_cells(tmp_path, capsys):
     sweep = [*SWEEP.split(), "--out", str(tmp_path)]
     assert main(sweep) == 0
     shutil.rmtree(tmp_path / "cells/seed=1")
@@ -66,14 +66,14 @@ def test_unreachable_cluster_is_one_line_and_keeps_finished_cells(tmp_path, caps
         ("--backend ray --ray-working-dir nowhere", "nowhere is not a directory"),
     ],
 )
-def test_invalid_options(options, message, tmp_path, capsys, monkeypatch):
+def test_invalid_backend_options_are_rejected(options, message, tmp_path, capsys, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     assert main(f"{SWEEP} {options} --out {tmp_path}".split()) != 0
     (error,) = capsys.readouterr().err.splitlines()
     assert message in error
 
 
-def test_libraries_are_not_shipped_and_must_match():
+def test_only_user_code_is_sent_to_ray_nodes_and_library_versions_must_match():
     code = UserCode()
     assert __name__ in code.sources
     assert code.sources.keys().isdisjoint({"offbeat", "torch", "pytest", "json"})

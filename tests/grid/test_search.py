@@ -36,7 +36,7 @@ def test_failures_rank_last_then_missed_targets_then_the_mean():
     assert scores == sorted(set(scores)) == sorted(set(scores), key=float)
 
 
-def test_zero_and_names_are_not_edges():
+def test_zero_and_string_values_do_not_count_as_grid_edges():
     assert [at_edge(value, [0, 0.5, 0.9]) for value in (0, 0.5, 0.9)] == [False, False, True]
     assert [at_edge(value, Range(0, 1)) for value in (0.01, 0.5, 0.99)] == [False, False, True]
     assert not at_edge("a", ["a", "b"])

@@ -1,4 +1,4 @@
-"""The executor that runs the cells of comparisons, sweeps and studies."""
+"""The executor of comparisons, sweeps and studies. A cell is one of their runs."""
 
 from .backends import BackendError, Ray
 from .ray_cluster import connected

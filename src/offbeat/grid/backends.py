@@ -87,7 +87,7 @@ def default_jobs(device: str) -> int:
 
 
 def _one_gpu_each(batches: Sequence[Batch]) -> list[dict[str, str]]:
-    """Return environments in which "cuda" means each GPU in turn, unless a cell names its GPU."""
+    """Return one environment per GPU if every accelerator run uses plain "cuda", or else none."""
     devices = {experiment.device for batch in batches for experiment in batch.experiments}
     if devices - {"cpu"} != {"cuda"}:
         return []

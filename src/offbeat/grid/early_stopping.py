@@ -43,6 +43,8 @@ def is_stopped(error: str | None) -> bool:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Screening(Task[Losses]):
+    """A short run that stops after `samples` or `seconds`, and returns its first and last loss."""
+
     samples: float
     seconds: float
 
@@ -77,6 +79,7 @@ class _Candidate:
 
     @property
     def can_lead(self) -> bool:
+        """Whether screening reduced the loss, and every full run kept half of that reduction."""
         limit = self.losses[0] - PROGRESS_FRACTION * self.progress
         return self.progress > 0 and all(loss <= limit for loss in self.final_losses)
 
@@ -102,7 +105,7 @@ class _Candidate:
 
 
 class EarlyStopping:
-    """Applies the rule, and remembers candidates from one round of a search to the next."""
+    """Applies the early stopping rule, keeping candidates across the rounds of a search."""
 
     def __init__(self, directory: Path | None) -> None:
         self._directory = directory
@@ -114,7 +117,7 @@ class EarlyStopping:
         """Yield every task with the result of `run`, or with its `stopped` result."""
         yield from run([task for task in tasks if task.experiment is None])
         waiting = self._candidates(tasks)
-        # A candidate is screened once it has a rival, which may be in a later round.
+        # A candidate is screened once it has a competitor, which may be in a later round.
         screenings: dict[Task[Any], _Candidate] = {
             self._screening(candidate.tasks[0]): candidate
             for rivals in self._rivals.values()

@@ -124,7 +124,7 @@ class Executor:
         if not self.execution.replicas or len(experiments) < len(tasks):
             return [[task] for task in tasks]
         groups = [[tasks[k] for k in group] for group in group_experiments(experiments)]
-        # Starting with the largest leaves fewer cores idle at the end.
+        # Running the largest groups first leaves fewer cores idle at the end.
         return sorted(groups, key=len, reverse=True)
 
     @cached_property

@@ -1,4 +1,4 @@
-"""The file that identifies a sweep or comparison, so that only the same one resumes there."""
+"""The manifest that identifies a sweep or comparison, so that no other reuses its directory."""
 
 from __future__ import annotations
 

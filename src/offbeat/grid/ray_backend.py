@@ -54,6 +54,8 @@ def resources(settings: Ray, batch: Batch) -> dict[str, float]:
 
 
 class _Driver:
+    """Submits batches to a connected Ray cluster, and saves their results as they finish."""
+
     def __init__(self, ray: Any, settings: Ray) -> None:
         self._ray = ray
         self._settings = settings

@@ -27,7 +27,7 @@ LIBRARY.declare("ray._private.services", "get_ray_address_from_environment")
 LIBRARY.declare("ray._raylet", "AuthenticationTokenLoader")
 CONNECT_TIMEOUT = 10.0
 ORIGINAL_HOME = "OFFBEAT_ORIGINAL_HOME"
-"""Tells the workers of a local instance which home directory to restore."""
+"""The environment variable from which a local instance's workers restore their home directory."""
 
 
 @contextmanager

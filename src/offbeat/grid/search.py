@@ -1,7 +1,7 @@
 """The hyperparameter search of comparisons and studies: a grid, coordinate descent or TPE.
 
 A search proposes values in rounds. The proposals depend only on the scores of earlier rounds, so
-a resumed search finds its trials saved.
+a resumed search proposes the same trials and reuses their saved results.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
 FIRST_SEED = 1000
-"""The offset of tuning seeds. Reporting the runs that selected a value would bias the result."""
+"""The offset of tuning seeds. Reusing them for the reported runs would bias the result."""
 SEEDS = 3
-"""With fewer tuning seeds, a value that usually diverges is often selected."""
+"""The minimum number of tuning seeds. With fewer, a value that usually diverges often wins."""
 MAX_TRIALS = 100_000
 EDGE = 0.05
 """The fraction of a range, at each end, that counts as its edge."""
@@ -62,7 +62,7 @@ class Score:
         return cls(failed, len(costs) - len(known), (*mean, *ties))
 
     def __float__(self) -> float:
-        """A number with the same order, which is all that TPE depends on."""
+        """Return a number that preserves the order of scores, which is all that TPE uses."""
         if self.failed or not self.costs:
             return math.inf
         return 2000 * self.missed + math.asinh(self.costs[0])  # |asinh| < 711 for finite floats.
@@ -102,7 +102,7 @@ class Search:
 
     @property
     def size(self) -> int:
-        """The number of trials without extensions of the grid, or a typical number."""
+        """The number of trials before any grid extension; an estimate for coordinate descent."""
         grid = math.prod(map(len, self._lists.values())) if self.space else 0
         if self.coordinates:
             return min(grid, self.samples or grid, 4 * len(self.space))
@@ -163,6 +163,7 @@ class Search:
         return [point for point in near if point not in tried]
 
     def _is_bracketed(self, name: str) -> bool:
+        """Return whether a setting was searched, and its best value is not at an edge."""
         tried = [values[name] for values, _ in self.scores]
         is_varied = any(value != tried[0] for value in tried) or len(self._lists[name]) == 1
         return is_varied and not at_edge(self.selected[name], tried)
@@ -208,6 +209,7 @@ def at_edge(value: Any, space: Sequence[Any] | Range) -> bool:
 
 
 def _extended(values: list[float], edge: float) -> list[float]:
+    """Return the values with one more beyond `edge`, at the same ratio as the last step."""
     inner = sorted(set(values), reverse=edge == max(values))[1]
     if edge <= 0 or inner <= 0:
         return values

@@ -98,7 +98,8 @@ class Batch:
         """Return the results of the missing tasks.
 
         Args:
-            save: replaces `saving` where the folders are out of reach, which rules out checkpoints.
+            save: replaces `saving` on a machine that cannot access the cells' folders. It also
+                disables checkpoints.
         """
         for path, expected in self.files.items():
             if os.path.exists(os.path.expanduser(path)) and checksum(path) != expected:
@@ -118,7 +119,7 @@ class Batch:
         return results
 
     def _checkpoints(self) -> Path | None:
-        """Return a folder beside the cells that no batch of other cells uses."""
+        """Return this batch's own checkpoint folder, or None if it saves or simulates nothing."""
         folder = self.tasks[0].folder
         if folder is None or not self.experiments:
             return None
