@@ -1,4 +1,4 @@
-"""The comparison: how rates are chosen, and what happens to methods that fail."""
+"""`compare` and `compare_runs`: learning rate selection, tables, saved runs and failures."""
 
 import csv
 import dataclasses
@@ -79,17 +79,17 @@ def trial(rate, accuracy, loss=1.0, *, seed=0, error=None):
     return Trial(label="m", rate=rate, seed=seed, loss=loss, accuracy=accuracy, error=error)
 
 
-# Choosing
+# Learning rate selection
 
 
-def test_the_most_accurate_rate_is_chosen_then_that_of_least_loss():
+def test_best_rate_prefers_higher_accuracy_then_lower_loss():
     assert best_rate([trial(0.1, 0.8), trial(0.3, 0.9), trial(1.0, 0.7)]) == 0.3
     assert best_rate([trial(0.1, 0.9, 0.5), trial(0.3, 0.9, 0.4)]) == 0.3
     assert best_rate([trial(0.1, math.nan, 0.5), trial(0.3, math.nan, 0.6)]) == 0.1
     assert best_rate([trial(0.3, 0.9, 0.5), trial(0.1, 0.9, 0.5)]) == 0.1
 
 
-def test_a_rate_that_fails_under_one_seed_is_not_chosen():
+def test_a_learning_rate_that_fails_with_one_seed_is_not_chosen():
     tried = [trial(0.1, 0.5), trial(0.1, 0.5, seed=1), trial(0.3, 0.9)]
     assert best_rate([*tried, trial(0.3, 0.9, seed=1, error="diverged")]) == 0.1
     assert best_rate([*tried, trial(0.3, 0.9, math.nan, seed=1)]) == 0.1
@@ -107,7 +107,7 @@ def test_rates_are_chosen_on_validation_data_and_judged_on_test_data():
     assert [run.experiment.seed for run in entry.runs] == [1, 2]
     for run in entry.runs:
         assert run.experiment.evaluate_on == "test"
-        # Every setting of the optimizer but its rate is the experiment's.
+        # Only the learning rate differs from the experiment's optimizer settings.
         assert run.experiment.optimizer.keywords == {"lr": entry.rate, "momentum": 0.5}
         assert run.experiment.cluster == BASE.cluster
     assert entry.rate == best_rate(entry.trials)
@@ -122,7 +122,7 @@ def test_rates_are_chosen_on_validation_data_and_judged_on_test_data():
 
 
 @pytest.mark.parametrize("tune", ["grid", "optuna"])
-def test_no_final_run_repeats_a_trial_and_all_methods_are_tried_alike(tune):
+def test_tuning_seeds_are_shared_by_all_methods_and_differ_from_final_seeds(tune):
     seeds = (0, 1000, 5)
     methods = {"sync": AllReduceSGD(), "async": AsyncSGD()}
     tiny = dataclasses.replace(BASE, budget=Budget(samples=64))
@@ -135,7 +135,7 @@ def test_no_final_run_repeats_a_trial_and_all_methods_are_tried_alike(tune):
         assert [run.experiment.seed for run in entry.runs] == list(seeds)
 
 
-def test_rates_at_the_edge_are_marked():
+def test_a_learning_rate_at_the_edge_of_the_grid_is_marked_unless_the_grid_is_extended():
     result = compare({"low": SGD(), "async": AsyncSGD()}, BRIEF, rates=(0.001, 0.1))
     assert all(entry.at_edge for entry in result.entries)
     assert "at the edge of the grid" in footnotes(result)[0]
@@ -145,7 +145,7 @@ def test_rates_at_the_edge_are_marked():
     assert not any("edge" in note for note in footnotes(result))
 
 
-def test_other_tuned_settings_are_not_extended_and_are_shown_everywhere(tmp_path):
+def test_other_tuned_settings_are_not_extended_and_appear_in_tables_and_reports(tmp_path):
     brief = dataclasses.replace(BASE, budget=Budget(samples=192))
     methods, over = {"a": AllReduceSGD()}, {"optimizer.momentum": [0.5, 0.9]}
     search = {"rates": (0.01, 0.02), "over": over, "extend": 1, "seeds": (0, 1)}
@@ -161,10 +161,10 @@ def test_other_tuned_settings_are_not_extended_and_are_shown_everywhere(tmp_path
     assert '<td data-value="0.9">0.9</td><td data-value="0.04">0.04*</td>' in page
 
 
-# What the table says
+# Table contents
 
 
-def test_time_and_samples_to_the_target_are_those_of_the_first_of_three_evaluations_above_it():
+def test_the_target_is_reached_at_the_first_of_three_consecutive_evaluations_that_meet_it():
     result = compare({"async": AsyncSGD()}, BASE, rates=(0.1,), target=0.6)
     (entry,) = result.entries
     (run,) = entry.runs
@@ -178,7 +178,7 @@ def test_time_and_samples_to_the_target_are_those_of_the_first_of_three_evaluati
     assert mean["bytes"] == run.metrics[-1].bytes
 
 
-def test_the_slow_worker_idles_the_others_of_a_synchronous_method_only():
+def test_a_straggler_causes_idle_time_only_with_a_synchronous_method():
     result = compare({"sync": AllReduceSGD(), "peers": ADPSGD()}, UNTUNED, tune="none")
     sync, peers = (entry.mean()["idle_share"] for entry in result.entries)
     # Three workers compute for about a quarter of the time, one for nearly all of it.
@@ -186,7 +186,7 @@ def test_the_slow_worker_idles_the_others_of_a_synchronous_method_only():
     assert peers < 0.1
 
 
-def test_what_misses_the_target_is_marked():
+def test_a_method_that_misses_the_target_is_marked_not_reached():
     result = compare({"async": AsyncSGD()}, BRIEF, rates=(0.1,), target=1.0)
     assert result.entries[0].reached == 0
     assert math.isnan(result.entries[0].mean()["seconds_to_target"])
@@ -195,7 +195,7 @@ def test_what_misses_the_target_is_marked():
     assert "not reached" in cells(result)[0][4]
 
 
-def test_the_spread_is_that_over_the_seeds_and_one_seed_has_none():
+def test_standard_deviation_over_seeds_is_shown_only_with_several_seeds():
     learning = dataclasses.replace(BRIEF, optimizer=functools.partial(torch.optim.SGD, lr=0.1))
     result = compare({"async": AsyncSGD()}, learning, tune="none", seeds=(0, 1, 2))
     (entry,) = result.entries
@@ -211,7 +211,7 @@ def test_the_spread_is_that_over_the_seeds_and_one_seed_has_none():
     assert not any("±" in cell for cell in cells(alone)[0])
 
 
-def test_at_equal_time_each_run_is_read_when_the_fastest_ended():
+def test_the_common_time_defaults_to_the_end_of_the_shortest_run():
     methods = {"sync": AllReduceSGD(), "async": AsyncSGD()}
     result = compare(methods, UNTUNED, tune="none")
     slow, fast = (entry.runs[0] for entry in result.entries)
@@ -226,7 +226,7 @@ def test_at_equal_time_each_run_is_read_when_the_fastest_ended():
     assert any(note.startswith("† finished before") for note in footnotes(late))
 
 
-def test_tables_are_as_wide_as_they_may_be():
+def test_tables_are_split_to_fit_the_terminal_width():
     result = compare({"async": AsyncSGD()}, BRIEF, tune="none", seeds=(0, 1))
     for width, count in ((130, 1), (80, 2), (60, 3)):
         tables = comparison_tables(result, width)
@@ -240,7 +240,7 @@ def test_tables_are_as_wide_as_they_may_be():
 # Tuning
 
 
-def test_optuna_tries_the_same_whatever_the_jobs_and_keeps_to_its_range():
+def test_optuna_trials_stay_in_range_and_do_not_depend_on_the_number_of_jobs():
     methods = {"async": AsyncSGD(), "sync": AllReduceSGD(), "raising": Raising()}
     options = {"rates": (0.01, 1.0), "tune": "optuna", "trials": 5}
     alone, shared = (compare(methods, BRIEF, jobs=jobs, **options) for jobs in (1, 2))
@@ -254,7 +254,7 @@ def test_optuna_tries_the_same_whatever_the_jobs_and_keeps_to_its_range():
         assert all(0.01 <= trial.rate <= 1.0 for trial in one.trials)
         assert len({trial.rate for trial in one.trials}) == 5
     first, second, raising = alone.entries
-    # The first are drawn alike, then each method's own results decide.
+    # The first trials are the same for all methods; later ones depend on each method's results.
     assert [t.rate for t in first.trials[:6]] == [t.rate for t in second.trials[:6]]
     assert [t.rate for t in first.trials] != [t.rate for t in second.trials]
     assert first.rate == best_rate(first.trials)
@@ -262,7 +262,7 @@ def test_optuna_tries_the_same_whatever_the_jobs_and_keeps_to_its_range():
     assert "failed at every learning rate" in raising.error
 
 
-def test_without_tuning_the_rate_is_the_experiment_s_own():
+def test_without_tuning_the_learning_rate_of_the_experiment_is_used():
     result = compare({"sync": AllReduceSGD()}, by_rate(0.05), tune="none", rates=(1.0, 2.0))
     (entry,) = result.entries
     assert (entry.rate, entry.trials, entry.at_edge) == (0.05, [], False)
@@ -279,7 +279,7 @@ def by_rate(rate, **settings):
 
 @pytest.fixture
 def saved(tmp_path):
-    """`saved(name, **settings)` makes a run, and gives its directory."""
+    """`saved(name, **settings)` simulates a run and returns its directory."""
 
     def save(name, rate=0.1, **settings):
         directory = tmp_path / name
@@ -289,7 +289,7 @@ def saved(tmp_path):
     return save
 
 
-def test_saved_runs_give_the_table_of_the_comparison(saved, tmp_path):
+def test_comparing_saved_runs_gives_the_same_table_as_compare(saved, tmp_path):
     methods = {"AsyncSGD": AsyncSGD(), "LocalSGD(local_steps=4)": LocalSGD(local_steps=4)}
     for label, method in methods.items():
         for seed in (0, 1):
@@ -313,7 +313,7 @@ def test_saved_runs_give_the_table_of_the_comparison(saved, tmp_path):
         ({"seed": 1}, "in {0} has seeds 0 and the one in {1} has seeds 1"),
     ],
 )
-def test_what_is_not_like_with_like_is_refused_with_both_values(saved, settings, told):
+def test_runs_with_different_settings_are_rejected_and_both_values_are_named(saved, settings, told):
     one, other = saved("one"), saved("other", **({"method": AsyncSGD()} | settings))
     with pytest.raises(ValueError, match="not comparable") as refused:
         compare_runs([one, other])
@@ -324,7 +324,7 @@ def test_what_is_not_like_with_like_is_refused_with_both_values(saved, settings,
     assert len(permitted.entries) == 2
 
 
-def test_what_varies_on_purpose_is_a_column(saved):
+def test_a_setting_passed_as_varying_becomes_a_column(saved):
     one, other = saved("one"), saved("other", cluster=Cluster(workers=2, slow={1: 4.0}))
     result = compare_runs([one, other], varying=["cluster"])
     values = [dict(entry.varying) for entry in result.entries]
@@ -343,7 +343,7 @@ def test_rows_of_one_method_are_in_numeric_order_and_notes_tell_them_apart(saved
     assert f"not reached: {names} did not" in footnotes(result)[0]
 
 
-def test_rates_may_differ_and_threads_are_noted(saved):
+def test_saved_runs_may_differ_in_learning_rate_and_get_a_note_if_threads_differ(saved):
     result = compare_runs([saved("one"), saved("other", rate=0.3, threads=2)])
     assert [entry.rate for entry in result.entries] == [0.1, 0.3]
     assert "threads differs between runs" in footnotes(result)
@@ -360,9 +360,7 @@ def test_an_interrupted_run_is_marked_and_does_not_set_the_common_time(saved):
     assert [row[2].endswith(", [red]interrupted[/red]") for row in cells(result)] == [False, True]
 
 
-def test_a_saved_comparison_keeps_its_marks_and_the_methods_that_failed(
-    tmp_path, monkeypatch, capsys
-):
+def test_a_saved_comparison_keeps_its_footnotes_and_failed_methods(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "raising_saved.py").write_text(RAISING)
     methods = ["AllReduceSGD", "AsyncSGD", "raising_saved.py:Raising"]
@@ -374,12 +372,12 @@ def test_a_saved_comparison_keeps_its_marks_and_the_methods_that_failed(
     assert capsys.readouterr().out.splitlines() == printed[:-2]
     assert any("Raising: failed at every learning rate" in line for line in printed)
     assert any(line.startswith("* at the edge") for line in printed)
-    # A part of it says nothing of the others.
+    # Failed methods are not listed if only some of the comparison's runs are given.
     assert main(["compare", "out/AsyncSGD-seed-0"]) == 0
     assert "Raising" not in capsys.readouterr().out
 
 
-def test_a_run_twice_is_refused(saved, tmp_path):
+def test_duplicate_runs_are_rejected(saved, tmp_path):
     one = saved("one")
     with pytest.raises(ValueError, match="is given twice"):
         compare_runs([one, tmp_path])
@@ -387,7 +385,9 @@ def test_a_run_twice_is_refused(saved, tmp_path):
         compare_runs([one, saved("same")])
 
 
-def test_the_command_tells_methods_from_directories(saved, tmp_path, monkeypatch, capsys):
+def test_the_command_accepts_run_directories_and_rejects_invalid_arguments(
+    saved, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     saved("one")
     assert main(["compare", "one", "--target", "0.5", "--out", "table"]) == 0
@@ -416,7 +416,7 @@ def test_the_command_tells_methods_from_directories(saved, tmp_path, monkeypatch
 # Failures
 
 
-def test_a_diverging_rate_is_passed_over_and_told():
+def test_a_diverging_learning_rate_is_skipped_and_reported():
     result = compare({"sync": AllReduceSGD()}, BRIEF, rates=(0.1, 1e30), target=0.1)
     (entry,) = result.entries
     assert entry.rate == 0.1
@@ -457,7 +457,7 @@ def test_methods_that_fail_do_not_stop_the_others(tmp_path):
     ]
 
 
-def test_interrupted_it_keeps_what_is_finished():
+def test_an_interrupted_comparison_keeps_its_finished_trials():
     result = compare({"good": AllReduceSGD(), "last": Interrupting()}, BRIEF, rates=(0.1,))
     assert result.interrupted
     good, last = result.entries
@@ -479,7 +479,7 @@ def test_interrupted_it_keeps_what_is_finished():
         ({"extend": 1, "tune": "optuna"}, "needs a grid"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, told):
+def test_invalid_arguments_are_rejected(settings, told):
     with pytest.raises(ValueError, match=told):
         compare({"sgd": SGD()}, BASE, **settings)
 
@@ -487,7 +487,7 @@ def test_settings_that_cannot_work_are_refused(settings, told):
 # The command
 
 
-def test_a_method_and_its_settings_on_one_word():
+def test_a_method_with_nested_settings_is_parsed_from_one_argument():
     assert spec_of("LocalSGD(local_steps=4)", Method) == LocalSGD(local_steps=4)
     nested = "SlowMo(inner=StochasticGradientPush(topology=Ring), beta=0.25, buffers='keep')"
     inner = StochasticGradientPush(topology=Ring())
@@ -516,7 +516,7 @@ def test_the_command_prints_a_table_and_saves_everything(tmp_path, monkeypatch, 
         "timeline.png",
     }
     assert out.splitlines()[-2:] == ["saved in out", "report     out/report.html"]
-    # Every final run is a run directory that repeats.
+    # A final run can be reproduced from its run directory.
     again = ["simulate", "--config", "out/LocalSGD-local_steps=4/experiment.yaml"]
     assert main([*again, "--out", "again"]) == 0
     first = tmp_path / "out/LocalSGD-local_steps=4/model.safetensors"
@@ -524,7 +524,7 @@ def test_the_command_prints_a_table_and_saves_everything(tmp_path, monkeypatch, 
 
 
 def cells(result):
-    """The table's rows, as lists of text."""
+    """Return the table's rows as lists of strings."""
     (table,) = comparison_tables(result, 1000)
     columns = [list(column.cells) for column in table.columns]
     return [list(row) for row in zip(*columns, strict=True)]

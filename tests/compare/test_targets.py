@@ -50,7 +50,7 @@ class Scored(LeastSquares):
         ("perplexity", "perplexity"),
     ],
 )
-def test_parse(given, normalized):
+def test_a_target_parses_to_its_normalized_form(given, normalized):
     assert str(Target.parse(given)) == normalized == str(Target.parse(normalized))
 
 
@@ -104,7 +104,7 @@ def test_selection_prefers_reliability_then_time_then_final_value():
     assert best_rate(trials(0.1, None) + trials(0.3, None, accuracy=0.91)) == 0.3
 
 
-def test_optuna_follows_the_time_rather_than_the_final_value():
+def test_optuna_optimizes_the_time_to_target_rather_than_the_final_value():
     def score(asked):
         rate = asked[0][1]["rate"]
         return [score_rate(trials(rate, 1 / rate, accuracy=1.001 - rate))]

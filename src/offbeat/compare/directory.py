@@ -47,7 +47,9 @@ def opened(
     trials: int,
     over: Mapping[str, Sequence[Any]] | None = None,
 ) -> Generator[None]:
-    """Lock the plan's directory, if it has one. It stays empty if no run finishes.
+    """Create or resume the plan's directory, if it has one, and lock it.
+
+    If no run finishes, the manifest is removed again.
 
     Raises:
         ValueError: if the directory contains something else or is in use.

@@ -63,7 +63,7 @@ class Entry:
         metric: the name of the target's metric.
         mode: whether lower ("min") or higher ("max") values of `metric` are better.
         key: if the comparison varied settings, the name of this entry's folders and trials.
-        varied: the names in `varying` that define the entry, instead of having been tuned.
+        varied: the names in `varying` that were compared rather than tuned.
     """
 
     label: str
@@ -94,7 +94,7 @@ class Entry:
 
     @property
     def tuned(self) -> dict[str, str]:
-        """The values in `varying` that do not define the entry."""
+        """The settings in `varying` whose values were selected by tuning."""
         return {name: text for name, text in self.varying.items() if name not in self.varied}
 
     @property
@@ -124,7 +124,7 @@ class Entry:
         }
 
     def summaries(self) -> dict[str, Summary]:
-        """Return each column of `row` over the seeds."""
+        """Return the statistics over seeds of each column of `row`."""
         rows = [self.row(run) for run in self.runs]
         keys = dict.fromkeys(key for row in rows for key in row)
         return {key: Summary(row.get(key, math.nan) for row in rows) for key in keys}
@@ -157,7 +157,10 @@ def entry_names(entries: Sequence[Entry]) -> list[str]:
 
 
 def final_metrics(run: Run) -> Metrics:
-    """Return the last evaluation. A script's own metrics may end earlier, with their rank."""
+    """Return a run's last evaluation.
+
+    A script's custom metrics keep their last value, since the rank that logs them may finish early.
+    """
     rows = run.metrics if run.description.is_script and not run.error else []
     held = {k: v for row in rows for k, v in row.extra.items() if not math.isnan(v)}
     last = (run.metrics or [_UNEVALUATED])[-1]
@@ -165,5 +168,5 @@ def final_metrics(run: Run) -> Metrics:
 
 
 def evaluation_at(run: Run, seconds: float) -> Metrics:
-    """The last evaluation at or before that time."""
+    """Return the last evaluation at or before `seconds`, or else the first evaluation."""
     return next((row for row in reversed(run.metrics) if row.seconds <= seconds), run.metrics[0])

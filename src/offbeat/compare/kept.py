@@ -15,9 +15,10 @@ from .target import Target
 
 
 def kept_entries(folder: Path) -> dict[str, Entry]:
-    """The methods of the comparison saved there, if any, by the names of their run directories.
+    """Return the entries of the comparison in `folder`, if any, keyed by run directory name.
 
-    They are in the order of comparison.csv, and without their runs. `error` is what no run tells.
+    The entries are in the order of comparison.csv, and their runs are not loaded. `error` is set
+    only for failures that no saved run records.
     """
     rows = _rows(folder / "comparison.csv")
     if not rows:
@@ -64,9 +65,9 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
 
 
 def kept_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
-    """What comparisons tell of these run directories, and their methods that have no run.
+    """Return the saved comparison entry of each run directory, and the entries that have no runs.
 
-    The latter only of comparisons of which all runs are given.
+    An entry without runs is included only if `runs` contains every run of its comparison.
     """
     given = {run.resolve(): run for run in runs}
     known: dict[Path, Entry] = {}
@@ -90,7 +91,7 @@ def kept_target(runs: Iterable[Path]) -> Target | None:
 
 
 def _target(folder: Path) -> Target | None:
-    # A comparison on a script has only the second file.
+    # A comparison of a user's script has only summary.csv.
     table = folder / ("comparison.csv" if (folder / "comparison.csv").exists() else "summary.csv")
     text = next((row["target"] for row in _rows(table) if row.get("target")), None)
     try:

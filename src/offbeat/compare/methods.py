@@ -117,7 +117,7 @@ def compare(
     goal = check_goals(target, seconds)
     _check_objective(goal, tune, tune_for)
     for name, word in (("accuracy", "accuracy"), ("train_loss", "loss")):
-        # The final value of a run that stops there only tells by how much it overshot.
+        # If a run stops at a target, its final value shows only how far it overshot.
         for limit in filter(None, (getattr(c.experiment.budget, name) for c in found.values())):
             raise ValueError(
                 f"budget.{name} is {limit:g}, but methods are compared at equal budgets; use "
@@ -262,7 +262,7 @@ def run_count(
 
 
 def learning_rate(experiment: Experiment) -> float:
-    """The base learning rate that the experiment's optimizer is given, or has by default."""
+    """Return the experiment's base learning rate, or else its optimizer's default."""
     settings: Mapping[str, Any] = getattr(experiment.optimizer, "keywords", {})
     if "lr" in settings:
         return float(settings["lr"])
@@ -313,6 +313,7 @@ def _reason(
     interrupted: bool,
     seeds: int,
 ) -> str | None:
+    """Return why a method's result is missing or incomplete, or None."""
     errors = [o if isinstance(o, str) else o.error for o in outcomes]
     failed = next((error for error in errors if error), None)
     if failed is not None:

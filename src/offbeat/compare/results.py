@@ -185,6 +185,6 @@ class Comparison:
 
 
 def common_seconds(entries: Sequence[Entry]) -> float | None:
-    """When the first of all runs that ended well was judged for the last time."""
+    """Return the time of the last evaluation of the shortest complete run, or None."""
     ends = [run.metrics[-1].seconds for e in entries for run in e.runs if not incomplete(run)]
     return min(ends, default=None)

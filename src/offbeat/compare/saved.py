@@ -17,18 +17,18 @@ from .results import Comparison, Entry, common_seconds, incomplete
 from .target import DEFAULT_TARGET, Target
 
 FREE = ("method", "optimizer.lr", "seed")
-"""Settings in which methods' runs differ as a matter of course."""
+"""Settings that may always differ between the runs of a comparison."""
 
 NOTED = ("evaluator", "threads", "device", "evaluate_every", "fuse_conv")
-"""Settings that change the last bits, or how finely runs are looked at: a note says so."""
+"""Settings that affect only rounding or the evaluation interval. A note reports differences."""
 
 LISTED = 3
-"""Differences that a refusal names."""
+"""The maximum number of differences that an error message lists."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Saved:
-    """A run that has been read: where it lies, and its settings by name."""
+    """A loaded run, with its directory and its settings by dotted name."""
 
     where: Path
     run: Run
@@ -104,10 +104,10 @@ def compare_runs(
 
 
 def _directories(given: Sequence[Path | str]) -> list[Path]:
-    """The run directories that are named, or lie one level below a named one or its cells/.
+    """Return the runs in these directories, their direct subdirectories and their `cells` folders.
 
     Raises:
-        ValueError: in one line, where there is none.
+        ValueError: if a directory is missing or has no runs, or a run is given twice.
     """
     found: list[Path] = []
     for text in given:
@@ -151,7 +151,7 @@ def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
 
 
 def _groups(found: Sequence[_Saved]) -> list[list[_Saved]]:
-    """Runs that differ in nothing but their seed, and in what is noted only."""
+    """Group the runs that differ only in their seed and in the `NOTED` settings."""
     runs = [saved.run for saved in found]
     groups = [[found[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
     for group in groups:
@@ -178,7 +178,7 @@ def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
 def _entry(
     group: Sequence[_Saved], differ: Sequence[str], goal: Target, kept: Entry | None
 ) -> Entry:
-    """One method's; `kept` is what its comparison tells of it."""
+    """Return the entry for a group of runs. `kept` is its entry in a saved comparison, if any."""
     runs = [saved.run for saved in group]
     about, flat = runs[0].description, group[0].flat
     return Entry(

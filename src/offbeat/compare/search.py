@@ -23,12 +23,12 @@ class RateSearch(Search):
 
     @property
     def edges(self) -> list[str]:
-        """Only the learning rate is extended: other settings may be invalid beyond their list."""
+        """The settings to extend: only the learning rate, as others may be invalid off the list."""
         return [name for name in super().edges if name == "rate"]
 
 
 def tuning_seeds(seeds: Sequence[int]) -> list[int]:
-    """Return as many other seeds as the final runs have, and at least three."""
+    """Return tuning seeds that differ from the final `seeds`: as many, and at least three."""
     first = max(seeds) + FIRST_SEED
     return list(range(first, first + max(SEEDS, len(seeds))))
 
@@ -59,7 +59,7 @@ def rate_search(
 
 
 def score_rate(trials: Sequence[Trial]) -> Score:
-    """Score one learning rate by the time to the target, the metric, the loss, then its size."""
+    """Score a learning rate by time to target, then metric and loss. Ties favor the lower one."""
     times = [math.inf if t.seconds_to_target is None else t.seconds_to_target for t in trials]
     failed = sum(not math.isfinite(trial.score[0]) for trial in trials)
     value, loss = (-statistics.fmean(trial.score[k] for trial in trials) for k in range(2))

@@ -1,4 +1,4 @@
-"""Settings of a method or the optimizer that a comparison tunes beside the learning rate."""
+"""The settings that a comparison varies, or tunes together with the learning rate."""
 
 from __future__ import annotations
 
@@ -139,7 +139,10 @@ def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) 
 
 
 def equal_grids(rates: Sequence[float], found: Mapping[str, Space]) -> dict[str, list[float]]:
-    """Return each method's learning rates. One with fewer settings gets a finer grid."""
+    """Return each method's learning rate grid, such that all methods have equally many trials.
+
+    A method with fewer combinations of other settings gets a finer grid.
+    """
     sizes = {name: math.prod(map(len, space.values())) for name, space in found.items()}
     common = math.lcm(*sizes.values())
     if len(rates) < 2 and len({*sizes.values()}) > 1:

@@ -23,7 +23,7 @@ BASELINES = ("AllReduceSGD", "SGD")
 """Default baselines, in order of preference. Without either, the first method is used."""
 
 Cell = tuple[str, float]
-"""The text of a table cell and the value it sorts by. With NaN, it sorts by its text if numeric."""
+"""A table cell's text and sort value. If the value is NaN, a numeric text is used to sort."""
 _BLANK: Cell = (NONE, math.nan)
 
 
@@ -80,12 +80,12 @@ class ResultsTable:
             )
 
     def filled(self, *names: str) -> list[str]:
-        """Return those of these columns that exist and have a value."""
+        """Return the given names whose columns exist and are not empty."""
         known = (name for name in dict.fromkeys(names) if name in self.columns)
         return [name for name in known if any(text != NONE for text, _ in self.columns[name].cells)]
 
     def table(self, columns: Sequence[str] | None = None, notes: Sequence[str] = ()) -> Table:
-        """Return these columns with a caption. By default, those of the main ones that have values.
+        """Return a table of `columns` with a caption. Defaults to the non-empty main columns.
 
         Raises:
             ValueError: if a column does not exist.
@@ -120,13 +120,13 @@ class ResultsTable:
 
     @property
     def seeds_note(self) -> str:
-        """What ± means, if there are several seeds."""
+        """The note that explains ±, or "" for a single seed."""
         seeds = max(len(entry.runs) for entry in self.entries)
         return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
 
     @property
     def shortfall_notes(self) -> list[str]:
-        """A note for each entry with a run that fell short of what was asked."""
+        """A note for each entry with a run that fell short of its budget or target."""
         is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
         names = entry_names(self.entries) if is_ambiguous else [e.label for e in self.entries]
         named = zip(names, self.entries, strict=True)
@@ -139,11 +139,11 @@ class ResultsTable:
 
     @property
     def ended_note(self) -> str:
-        """What † means."""
+        """The note that explains †."""
         return f"† finished before {_seconds(self.seconds or 0)} s; the final evaluation is shown"
 
     def summary(self, entry: Entry, key: str) -> Summary:
-        """Return a column of `Entry.row`, or else a final metric, over an entry's seeds."""
+        """Return an entry's statistics over seeds for a column of `Entry.row` or a metric."""
         found = next(s for e, s in zip(self.entries, self._summaries, strict=True) if e is entry)
         finals = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
         return found[key] if key in found else Summary(finals)
@@ -200,7 +200,7 @@ class ResultsTable:
             "consensus": column(
                 "consensus distance",
                 "consensus",
-                # Equal parameters have a mean that is off by rounding.
+                # Identical parameters differ from their mean by rounding error.
                 lambda value: "0" if value <= 1e-5 else f"{value:.2g}",
                 lambda run: run.description.has_consensus,
             ),
@@ -255,7 +255,7 @@ def duration(seconds: Summary) -> str:
 
 
 def _measured(metric: str, column: Sequence[Summary]) -> list[Cell]:
-    """Format a metric with the same decimals in each row, as far as their sizes allow."""
+    """Format a metric with equally many decimals in each row, unless magnitudes differ widely."""
     typical = statistics.median([abs(s.mean) for s in column if 1e-4 <= abs(s.mean) < 1e6] or [1])
 
     def text(found: Summary) -> str:

@@ -150,7 +150,7 @@ class Target:
     def _scores(self, run: Run) -> tuple[list[Metrics], list[float]]:
         """Return the evaluations that have the metric, and its values with higher being better."""
         rows = [row for row in run.metrics if not math.isnan(row.get(self.metric))]
-        # A run that failed did not keep its last values.
+        # The extra -inf keeps a failed run from meeting the target with its last evaluations.
         return rows, [self.sign * row.get(self.metric) for row in rows] + [-math.inf] * bool(
             run.error
         )

@@ -35,7 +35,7 @@ class Plan:
     directory: Path | None
 
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
-        """Return a run on the validation set."""
+        """Return the task of a tuning run, which is evaluated on the validation set."""
         experiment = self._experiment(label, rate, seed, "validation", settings)
         if not self.timed:  # Only the last evaluation counts.
             experiment = dataclasses.replace(experiment, evaluate_every=1 << 61)
@@ -52,7 +52,7 @@ class Plan:
         )
 
     def final(self, label: str, rate: float, seed: int, settings: Settings = ()) -> FinalRun:
-        """Return a run on the test set."""
+        """Return the task of a final run, which is evaluated on the test set."""
         name = file_name(run_label(label, seed, self.seeds))
         return FinalRun(
             name=label,
@@ -99,7 +99,7 @@ class _Targeted:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class TuningRun(_Targeted, TrialTask[Trial]):
-    """Fills in the results of the trial `blank`. Only these numbers are saved."""
+    """Runs one tuning trial and returns `blank` with its results. The run itself is not saved."""
 
     blank: Trial
 
