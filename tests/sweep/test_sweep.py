@@ -1,4 +1,4 @@
-"""Sweeps: cells, resuming after any end, tables, and what bad input is told."""
+"""Sweeps: cells, resuming, pivot tables and errors for bad input."""
 
 import csv
 import dataclasses
@@ -54,7 +54,7 @@ def rows_of(directory):
 
 
 def refusal(capsys, *options):
-    """The one line that a refused sweep is told; nothing of it is left."""
+    """Check that a sweep is rejected without creating files, and return the error message."""
     before = set(Path.cwd().iterdir())
     assert main(["sweep", *options]) == 2
     lines = capsys.readouterr().err.splitlines()
@@ -66,7 +66,7 @@ def refusal(capsys, *options):
 # Cells
 
 
-def test_every_combination_is_a_run_of_its_own():
+def test_every_combination_of_settings_is_a_separate_run():
     over = {"cluster.workers": [1, 3], "optimizer.lr": [0.01, 0.02], "seed": [0, 1]}
     rows = sweep(BASE, over, "out")
     assert [tuple(row.values.values()) for row in rows] == [
@@ -136,7 +136,7 @@ def test_fields_of_every_kind_from_the_command_line(capsys):
         assert [read[name](experiment) for experiment in found] == expected[name]
 
 
-def test_the_problem_s_own_metrics_are_columns():
+def test_custom_metrics_of_a_problem_become_columns():
     Path("t.csv").write_text("".join(f"{k},{2 * k}.5\n" for k in range(60)))
     experiment = dataclasses.replace(BASE, problem=CSV(path="t.csv"), budget=Budget(samples=32))
     (row,) = sweep(experiment, {"seed": [0]}, "out")
@@ -150,7 +150,7 @@ def test_the_problem_s_own_metrics_are_columns():
     assert again.get("parameter_norm") == row.get("parameter_norm") > 0
 
 
-def test_labels_stay_text_in_markdown():
+def test_labels_are_escaped_in_markdown():
     assert markdown(["a|b $1 *c* d_e"], []).startswith(r"| a\|b \$1 \*c\* d_e |")
 
 
@@ -181,10 +181,10 @@ def test_the_python_interface_takes_objects():
         assert cell.experiment.optimizer.keywords == {"lr": 0.5}
 
 
-# Ends and beginnings
+# Interrupting and resuming
 
 
-def test_processes_give_the_same_table_as_one():
+def test_parallel_jobs_give_the_same_table_as_a_single_job():
     assert main(["sweep", *SMALL, *OVER, "--out", "one", "--jobs", "1"]) == 0
     assert main(["sweep", *SMALL, *OVER, "--out", "two", "--jobs", "2"]) == 0
     assert tables("one") == tables("two")
@@ -193,14 +193,14 @@ def test_processes_give_the_same_table_as_one():
     diverged = [row for row in rows if row["optimizer.lr"] == "1e30"]
     assert all(row["error"].startswith("diverged") for row in diverged)
     assert not any(row["error"] for row in rows if row not in diverged)
-    # Done is done, failed or not.
+    # Finished cells are not rerun, even if they failed.
     before = {p: p.stat().st_mtime_ns for p in Path("two/cells").rglob("cell.json")}
     assert main(["sweep", *SMALL, *OVER, "--out", "two", "--jobs", "2"]) == 0
     assert before == {p: p.stat().st_mtime_ns for p in Path("two/cells").rglob("cell.json")}
 
 
 def children_of(pid):
-    """Processes below that one, by /proc."""
+    """Return the IDs of all descendants of a process, read from /proc."""
     parents = {}
     for status in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -218,7 +218,7 @@ def children_of(pid):
 
 
 def are_gone(pids):
-    """Whether all those processes end within half a minute."""
+    """Return whether all of these processes exit within 30 seconds."""
     until = time.monotonic() + 30
     while time.monotonic() < until:
         if not any(Path(f"/proc/{pid}").exists() for pid in pids):
@@ -241,14 +241,14 @@ SIX += ["--over", "seed=0,1,2", "--over", "optimizer.lr=0.01,0.02", "--out"]
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> list[bytes]:
-    """The tables of six cells that nobody disturbed."""
+    """The tables of an uninterrupted sweep of six cells."""
     out = tmp_path_factory.mktemp("whole") / "out"
     assert main(["sweep", *SIX, str(out), "--jobs", "1"]) == 0
     return tables(out)
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT])
-def test_a_sweep_that_was_ended_in_the_middle_goes_on_to_the_same_table(how, whole):
+def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, whole):
     process = Command("sweep", *SIX, "out", "--jobs", "2")
     done = functools.partial(lambda: list(Path("out/cells").glob("[!.]*/cell.json")))
     wait_for(lambda: len(done()) >= 2, process)
@@ -269,7 +269,7 @@ def test_a_sweep_that_was_ended_in_the_middle_goes_on_to_the_same_table(how, who
         assert len(told.splitlines()) == 1
         assert not list(Path("out/cells").glob(".*"))
     assert not Path("out/sweep.csv").exists()
-    # What was being written when it was killed is no cell.
+    # A partly written cell is discarded.
     (Path("out/cells") / ".part-seed=2,optimizer.lr=0.02").mkdir(exist_ok=True)
     assert main(["sweep", *SIX, "out", "--jobs", "1"]) == 0
     assert kept.items() <= {path: path.stat().st_mtime_ns for path in done()}.items()
@@ -277,7 +277,7 @@ def test_a_sweep_that_was_ended_in_the_middle_goes_on_to_the_same_table(how, who
     assert tables("out") == whole
 
 
-def test_a_cell_s_name_tells_the_rate_that_it_has(capsys):
+def test_a_learning_rate_that_conflicts_with_a_swept_optimizer_is_rejected(capsys):
     over = ["--over", "optimizer=SGD,Adam(lr=0.001)", "--optimizer.lr", "0.05", "--out", "out"]
     told = "--optimizer.lr conflicts with --over optimizer=Adam(lr=0.001); remove one"
     assert told in refusal(capsys, *SMALL, *over)
@@ -305,7 +305,7 @@ locked = fcntl.flock
 
 
 def over_nfs(file, operation):
-    """What NFS says of an exclusive lock on a file that is open for reading only."""
+    """Imitate NFS, which rejects an exclusive lock on a file that is open read-only."""
     if fcntl.fcntl(file, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
         raise OSError(errno.EBADF, "Bad file descriptor")
     locked(file, operation)
@@ -316,7 +316,9 @@ def without_locks(file, operation):
 
 
 @pytest.mark.parametrize("flock", [locked, over_nfs, without_locks])
-def test_one_process_is_at_a_sweep_where_a_file_system_can_tell(flock, monkeypatch, capsys):
+def test_a_second_process_is_locked_out_if_the_file_system_supports_locks(
+    flock, monkeypatch, capsys
+):
     monkeypatch.setattr(fcntl, "flock", flock)
     options = [*SMALL, "--over", "seed=0,1", "--jobs", "1", "--out", "out"]
     assert main(["sweep", *options]) == 0
@@ -328,7 +330,7 @@ def test_one_process_is_at_a_sweep_where_a_file_system_can_tell(flock, monkeypat
             assert refusal(capsys, *options) == "another process is running the sweep in out"
 
 
-def test_a_changed_file_of_one_s_own_is_another_sweep(capsys):
+def test_resuming_after_editing_the_method_file_is_rejected(capsys):
     own = "from offbeat.methods import SGD\n\nclass Mine(SGD):\n    pass\n"
     Path("changing.py").write_text(own)
     options = ["--method", "changing.py:Mine", "--over", "seed=0,1", "--out", "out", "--jobs", "1"]
@@ -343,7 +345,7 @@ def test_a_changed_file_of_one_s_own_is_another_sweep(capsys):
     assert tables("out") == before
 
 
-def test_a_cell_of_a_file_that_was_edited_since_is_not_shown_as_new(capsys):
+def test_a_saved_cell_is_rejected_after_its_cluster_file_is_edited(capsys):
     for name, latency in (("lan", 0.0001), ("wan", 0.05)):
         Path(f"{name}.yaml").write_text(f"workers: 2\nlatency: {latency}\n")
     options = [*SMALL, "--over", "cluster=lan.yaml,wan.yaml", "--out", "out", "--jobs", "1"]
@@ -361,7 +363,7 @@ def test_a_cell_of_a_file_that_was_edited_since_is_not_shown_as_new(capsys):
     assert tables("out") != before
 
 
-def test_another_order_is_another_sweep(capsys):
+def test_resuming_with_the_settings_in_another_order_is_rejected(capsys):
     one, other = ["--over", "seed=0,1"], ["--over", "optimizer.lr=0.1,0.2"]
     assert main(["sweep", *SMALL, *one, *other, "--out", "out", "--jobs", "1"]) == 0
     before = tables("out")
@@ -370,14 +372,14 @@ def test_another_order_is_another_sweep(capsys):
     assert tables("out") == before
 
 
-def test_a_class_is_swept_over_with_a_setting_that_all_of_them_have():
+def test_a_method_setting_applies_to_every_swept_method():
     options = ["--over", "method=LocalSGD,PostLocalSGD", "--method.local_steps", "2"]
     assert main(["sweep", *SMALL, *options, "--out", "out", "--jobs", "1"]) == 0
     cells = [load_run(Path("out/cells", row["cell"])).experiment for row in rows_of("out")]
     assert [cell.method.local_steps for cell in cells] == [2, 2]
 
 
-def test_a_cell_that_lost_its_result_is_made_again():
+def test_a_cell_without_its_result_file_is_rerun():
     options = ["--over", "seed=0,1", "--out", "out", "--jobs", "1"]
     assert main(["sweep", *SMALL, *options]) == 0
     before = tables("out")
@@ -386,20 +388,20 @@ def test_a_cell_that_lost_its_result_is_made_again():
     assert tables("out") == before
 
 
-def test_a_damaged_cell_is_named(capsys):
+def test_a_damaged_cell_is_named_in_the_error(capsys):
     over = ["--over", "seed=0,1", "--jobs", "1", "--out", "out"]
     assert main(["sweep", *SMALL, *over]) == 0
     Path("out/cells/seed=1/cell.json").write_text("{")
     assert "out/cells/seed=1/cell.json" in refusal(capsys, *SMALL, *over)
 
 
-def test_light_cells_say_why_they_cannot_be_read():
+def test_loading_a_cell_saved_with_the_light_option_explains_the_missing_trace():
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "out", "--light"]) == 0
     with pytest.raises(ValueError, match="--light, which does not save traces"):
         load_run(next(Path("out/cells").iterdir()))
 
 
-def test_light_cells_have_no_trace():
+def test_the_light_option_omits_only_the_trace():
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "a", "--light", "--jobs", "1"]) == 0
     assert main(["sweep", *SMALL, "--over", "seed=0", "--out", "b", "--jobs", "1"]) == 0
     light, full = ({p.name for p in Path(d, "cells/seed=0").iterdir()} for d in "ab")
@@ -415,7 +417,7 @@ def row(loss=1.0, accuracy=math.nan, error=None, **values):
     return Row(cell="-", values=values, loss=loss, accuracy=accuracy, error=error)
 
 
-def test_seeds_are_averaged_and_other_settings_are_tables_of_their_own():
+def test_pivot_averages_seeds_and_makes_a_table_for_each_remaining_setting():
     rows = [
         row(accuracy=0.1 * workers + 0.01 * seed + rate, workers=workers, lr=rate, seed=seed, m=m)
         for m in "ab"
@@ -437,7 +439,7 @@ def test_seeds_are_averaged_and_other_settings_are_tables_of_their_own():
     assert math.isnan(seeds.groups["0", "0.1"].spread)
 
 
-def test_the_printed_pivot_shows_means_spreads_and_what_diverged(capsys):
+def test_the_pivot_table_shows_means_standard_deviations_and_diverged_cells(capsys):
     options = ["--method", "AsyncSGD", "--budget.samples", "1600", "--cluster.workers", "2"]
     over = ["--over", "optimizer.lr=0.1,1e30", "--over", "cluster.workers=1,2"]
     seeds = ["--over", "seed=0,1", "--jobs", "1", "--out", "out", "--stable", "optimizer.lr"]
@@ -456,7 +458,7 @@ def test_the_printed_pivot_shows_means_spreads_and_what_diverged(capsys):
     assert "| 2 | 0.1 |" in text
 
 
-def test_who_would_tune_on_test_data_is_told_so(capsys):
+def test_sweeping_a_hyperparameter_on_test_data_prints_a_warning(capsys):
     def said(over, *options):
         out = "-".join(["out", *options])
         given = ["--method", "AsyncSGD", "--budget.samples", "640", "--over", over, *options]
@@ -473,11 +475,11 @@ def test_who_would_tune_on_test_data_is_told_so(capsys):
     assert "best method.servers" in said("method.servers=1,2")
     assert said("optimizer.lr=0.01,0.02", "--evaluate_on=validation") is None
     assert said("cluster.workers=1,2") is None
-    # Its parts are all the same samples.
+    # All splits of LeastSquares contain the same samples.
     assert said("optimizer.lr=0.01,0.02", "--problem=LeastSquares") is None
 
 
-def test_the_largest_stable_rate_neither_diverges_nor_stays_at_chance():
+def test_the_largest_stable_learning_rate_neither_diverges_nor_stays_at_chance_accuracy():
     def cell(n, lr, accuracies, error=None):
         return [
             row(accuracy=a, cluster_workers=n, optimizer_lr=lr, seed=s, error=error)
@@ -504,7 +506,7 @@ def test_the_largest_stable_rate_neither_diverges_nor_stays_at_chance():
     assert stable_rates(rows, "optimizer.lr", chance=0.1, margin=0.04)[1][1] == "0.1"
 
 
-def test_a_rate_at_the_grid_s_end_is_not_called_the_largest_stable(capsys):
+def test_a_stable_learning_rate_at_the_end_of_the_grid_is_shown_as_a_lower_bound(capsys):
     Path("uneven.py").write_text(
         "import dataclasses\n"
         "from offbeat.problems import Digits\n\n"
@@ -526,7 +528,7 @@ def test_a_rate_at_the_grid_s_end_is_not_called_the_largest_stable(capsys):
     assert "above chance (90." in text
 
 
-def test_chance_is_the_share_of_the_most_frequent_class():
+def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
     problem = Digits()
     targets = problem.data().test.targets
     most = max((targets == k).sum().item() for k in range(10))
@@ -579,7 +581,7 @@ def test_chance_is_the_share_of_the_most_frequent_class():
         (["--over", "seed=0,1", "--nonsense", "2"], "unknown option --nonsense"),
     ],
 )
-def test_bad_input_is_told_in_one_line_before_anything_runs(capsys, options, told):
+def test_bad_input_gives_a_single_error_before_anything_runs(capsys, options, told):
     assert told in refusal(capsys, *SMALL, *options, "--out", "out")
 
 
@@ -588,7 +590,7 @@ def test_a_sweep_needs_a_directory(capsys):
     assert refusal(capsys, *SMALL).endswith("add --over FIELD=VALUES and --out DIR")
 
 
-def test_a_cell_that_raises_is_a_row_with_its_reason(here, monkeypatch, capsys):
+def test_a_cell_that_raises_gets_a_row_with_its_error_message(here, monkeypatch, capsys):
     monkeypatch.setattr(sys, "path", list(sys.path))
     Path("sweep_raising.py").write_text(
         "from dataclasses import dataclass\n"

@@ -20,7 +20,7 @@ from ..util.labels import label
 
 MAX_CELLS = 100_000
 NAME_LENGTH = 150
-"""Characters of a cell's directory name; file systems bear 255."""
+"""The maximum length of a cell's directory name. File systems allow 255 characters."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,7 +108,7 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
 
 
 def cell_name(values: Mapping[str, str]) -> str:
-    """A readable name for the cell's directory."""
+    """Return a readable name for a cell's directory."""
     text = ",".join(f"{name}={value}" for name, value in values.items())
     plain = re.sub(r"[^\w.=,+-]+", "-", text)
     return re.sub(r"-+(?=,|$)", "", plain).strip("-.")[:NAME_LENGTH]

@@ -204,5 +204,5 @@ class _CellTask(TrialTask[Row]):
 
 
 def _finite(values: Mapping[str, float]) -> dict[str, float | None]:
-    """JSON has no NaN or infinity."""
+    """Replace NaN and infinity, which JSON lacks, with None."""
     return {name: value if math.isfinite(value) else None for name, value in values.items()}

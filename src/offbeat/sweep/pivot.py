@@ -97,7 +97,7 @@ def _value_text(group: Group, measure: str) -> str:
         return word if whole else f"{group.failed} of {len(group.rows)} {word}"
     mean, spread = group.mean, group.spread
     if any(math.isnan(row.accuracy) for row in group.rows):
-        # Where only some problems have no accuracy, the title does not say so.
+        # If other problems in the table have an accuracy, the title does not mention the loss.
         prefix = "" if measure == "loss" else "loss "
         text = f"{mean:.3g}" if math.isnan(spread) else f"{mean:.3g} ±{spread:.2g}"
         return f"{prefix}{text}"

@@ -104,19 +104,19 @@ def results_of(run: Run) -> dict[str, Any]:
 
 
 def completed(row: Row, folder: Path) -> Row:
-    """Add what a cell that was saved by an earlier release has only in its run directory."""
+    """Fill in the fields that earlier releases did not save, from the cell's run directory."""
     if row.stop or not (folder / "metrics.csv").is_file():
         return row
     last = read_metrics(folder / "metrics.csv")[-1]
     row = replace(row, extra=row.extra or last.extra, others={name: last[name] for name in OTHERS})
-    with suppress(ValueError):  # A light cell cannot be loaded.
+    with suppress(ValueError):  # A cell saved with `light` has no trace and cannot be loaded.
         found = results_of(load_run(folder))
         return replace(row, stop=found["stop"], shortfall=found["shortfall"])
     return row
 
 
 def columns_of(cells: Sequence[Cell] | Sequence[Row]) -> dict[str, list[str]]:
-    """Every swept setting's values, in order."""
+    """Return the values of each swept setting, in order."""
     names = cells[0].values
     return {name: list(dict.fromkeys(cell.values[name] for cell in cells)) for name in names}
 

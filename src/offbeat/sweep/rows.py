@@ -29,7 +29,7 @@ class Rows(list[Row]):
     Attributes:
         split: the data split that the cells were evaluated on.
         setup: sentences that name the method, problem, cluster, partition and budget.
-        rates: the last of them, which gives the learning rates unless they are swept.
+        rates: the last sentence of `setup`, which gives the learning rates; "" if they are swept.
     """
 
     split = ""
@@ -60,7 +60,7 @@ class Rows(list[Row]):
     def exhibits(self, metrics: Sequence[str] | None = None) -> Exhibits:
         """Return a chart and the pivot tables of each metric.
 
-        By default, the loss and the problem's own metrics get charts, and only the main one tables.
+        By default, the main metric gets both, and the loss and custom metrics get only charts.
 
         Raises:
             ValueError: if a metric was not recorded.
@@ -135,7 +135,7 @@ class Rows(list[Row]):
         )
 
     def _pivots(self, metric: str) -> list[Pivot]:
-        """A pivot shows `accuracy` as a percentage, or else `loss`, so the metric replaces one."""
+        """Return a metric's pivots, passing it as `accuracy` if it is a fraction, else `loss`."""
         if metric in FRACTIONS:
             return pivot([replace(row, accuracy=row.get(metric)) for row in self], self.axis)
         return pivot([replace(r, accuracy=math.nan, loss=r.get(metric)) for r in self], self.axis)
