@@ -1,4 +1,4 @@
-"""Exports of the trace: what they hold is what the run recorded."""
+"""Perfetto and CSV exports match the run's trace."""
 
 import csv
 import json
@@ -37,7 +37,7 @@ def of(events, phase, name=None):
     return [e for e in events if e["ph"] == phase and name in (None, e["name"])]
 
 
-def test_slices_are_the_gradients_in_microseconds(run, events):
+def test_perfetto_slices_match_the_gradient_times_in_microseconds(run, events):
     names = {e["tid"]: e["args"]["name"] for e in of(events, "M", "thread_name")}
     found = sorted((names[e["tid"]], e["ts"], e["dur"]) for e in of(events, "X", "computing"))
     table = run.trace.gradients
@@ -49,14 +49,14 @@ def test_slices_are_the_gradients_in_microseconds(run, events):
 
 
 def test_slices_of_one_thread_never_overlap(events):
-    """Viewers show the slices of a thread wrongly unless they are nested or apart."""
+    """Viewers show the slices of a thread wrongly unless they are nested or disjoint."""
     ends = {}
     for event in sorted(of(events, "X"), key=lambda e: (e["tid"], e["ts"], e["dur"])):
         assert event["ts"] >= ends.get(event["tid"], 0) - 1e-6
         ends[event["tid"]] = event["ts"] + event["dur"]
 
 
-def test_each_message_that_arrived_is_a_flow_from_its_slice_to_the_receivers(run, events):
+def test_each_delivered_message_is_a_flow_event_from_sender_to_receiver(run, events):
     starts = {e["id"]: e for e in of(events, "s")}
     finishes = {e["id"]: e for e in of(events, "f")}
     assert starts.keys() == finishes.keys()
@@ -71,20 +71,20 @@ def test_each_message_that_arrived_is_a_flow_from_its_slice_to_the_receivers(run
         )
 
 
-def test_staleness_is_a_counter_and_faults_are_instants(run, events):
+def test_staleness_is_exported_as_a_counter_and_faults_as_instant_events(run, events):
     counted = sorted(e["args"]["staleness"] for e in of(events, "C"))
     assert counted == sorted(run.staleness.tolist())
     (crash,) = of(events, "i", "crash")
     assert crash["ts"] == pytest.approx(50_000)
 
 
-def test_a_server_has_a_counter_of_its_own(tmp_path):
+def test_a_server_has_its_own_staleness_counter(tmp_path):
     run = simulate(AsyncSGD(), cluster=Cluster(workers=2), budget=Budget(samples=640))
     stored = json.loads(write_perfetto(run, tmp_path / "trace.json").read_text())
     assert {e["name"] for e in of(stored["traceEvents"], "C")} == {"staleness at server"}
 
 
-def test_csv_tables_say_kinds_in_words(run, tmp_path):
+def test_csv_tables_contain_names_instead_of_integer_codes(run, tmp_path):
     paths = write_csv_tables(run, tmp_path / "tables")
     assert [path.stem for path in paths] == list(TABLES)
     with (tmp_path / "tables/messages.csv").open(newline="") as file:
@@ -97,7 +97,7 @@ def test_csv_tables_say_kinds_in_words(run, tmp_path):
     assert faults == ["node,at_ns,kind,factor", "1,50000000,crash,1.0"]
 
 
-def test_the_command_writes_both_formats(run, tmp_path, capsys):
+def test_the_export_command_writes_perfetto_and_csv_files(run, tmp_path, capsys):
     run.save(tmp_path / "run")
     assert main(["export", str(tmp_path / "run")]) == 0
     assert json.loads((tmp_path / "run/trace.json").read_text())["traceEvents"]
@@ -116,7 +116,9 @@ def test_the_command_writes_both_formats(run, tmp_path, capsys):
         (["export", "run", "--out", "missing/trace.json"], "cannot write --out missing/trace.json"),
     ],
 )
-def test_bad_input_is_one_line(run, argv, told, tmp_path, monkeypatch, capsys):
+def test_bad_input_gives_a_single_error_and_writes_nothing(
+    run, argv, told, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     run.save(tmp_path / "run")
     assert main(argv) == 2

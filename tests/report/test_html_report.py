@@ -1,4 +1,4 @@
-"""The report as a browser shows it: headless Chromium, from the file, without a network."""
+"""The HTML report and its data. Browser tests open the file in headless Chromium, offline."""
 
 import dataclasses
 import functools
@@ -82,7 +82,7 @@ def browser():
 
 
 class Tab:
-    """A tab of the browser, without a network. Its first page takes longest to load."""
+    """An offline browser tab. Tests share it because its first page is slow to load."""
 
     def __init__(self, browser):
         self.complaints = []
@@ -112,7 +112,7 @@ def tab(browser):
 
 @pytest.fixture
 def opened(tab, page_file):
-    """`opened(width, scheme)`: the page, which must not complain or ask for anything."""
+    """`opened(width, scheme)` opens the page. Any console message or network request fails."""
     tab.complaints.clear()
     yield lambda width=1440, scheme="light", path=page_file: tab.open(path, width, scheme)
     assert tab.complaints == []
@@ -127,7 +127,7 @@ def shown(browser, page_file):
 
 
 def traces(page, selector):
-    """What Plotly has drawn there, other than bands: name, x and y of each trace, NaN as None."""
+    """Return the name, x and y of each Plotly trace except error bands, with NaN as None."""
     return page.evaluate(
         """selector => document.querySelector(selector).data
           .filter(t => t.line?.width !== 0).map(t => ({
@@ -138,7 +138,7 @@ def traces(page, selector):
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(375, "light"), (1440, "dark")])
-def test_every_section_is_there_and_fits(opened, width, scheme):
+def test_every_section_is_present_and_fits_the_window(opened, width, scheme):
     page = opened(width, scheme)
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     headings = page.locator("h2").all_inner_texts()
@@ -151,7 +151,7 @@ def test_every_section_is_there_and_fits(opened, width, scheme):
     assert (ground == "rgb(255, 255, 255)") == (scheme == "light")
 
 
-def test_the_table_says_the_runs_numbers(shown, runs):
+def test_the_table_shows_the_learning_rate_and_final_metrics_of_each_run(shown, runs):
     rows = shown.locator("table.summary tbody tr")
     found = {
         row.locator("th").inner_text().strip(): row.locator("td").all_inner_texts()
@@ -164,12 +164,12 @@ def test_the_table_says_the_runs_numbers(shown, runs):
     assert float(found["alone"][2]) == pytest.approx(runs["alone"].metrics[-1].loss, rel=1e-3)
 
 
-def test_an_error_is_in_plain_sight(shown, runs):
+def test_the_error_of_a_failed_run_is_shown(shown, runs):
     error = shown.locator("p.error").inner_text()
     assert error == f"diverged: {runs['diverged'].error}"
 
 
-def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
+def test_curves_match_the_metrics_for_every_choice_of_x_axis(opened, runs):
     page = opened()
     rows = runs["async"].metrics
     for axis in ("seconds", "samples", "epoch", "bytes"):
@@ -177,7 +177,7 @@ def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
         line = traces(page, "[data-group='0'] [data-curve=accuracy]")[0]
         assert line["x"] == pytest.approx([getattr(row, axis) for row in rows])
         assert line["y"] == pytest.approx([row.accuracy for row in rows])
-    # Only that problem's runs share the axis; the other has no accuracy, and shows its loss.
+    # A plot has only one problem's runs. LeastSquares has no accuracy, so it shows its loss.
     names = {t["name"] for t in traces(page, "[data-group='0'] [data-curve=accuracy]")}
     assert "alone" not in names
     assert page.locator("[data-group='1'] [data-curve=accuracy]").count() == 0
@@ -185,7 +185,7 @@ def test_curves_are_the_metrics_and_the_switch_changes_their_axis(opened, runs):
     assert loss == pytest.approx([row.loss for row in runs["alone"].metrics])
 
 
-def test_a_diverged_run_ends_in_a_cross(shown, runs):
+def test_the_curve_of_a_diverged_run_ends_with_a_cross(shown, runs):
     line, cross = (
         t for t in traces(shown, "[data-group='0'] [data-curve=loss]") if "diverged" in t["name"]
     )
@@ -212,7 +212,7 @@ def test_the_legend_highlights_and_hides_runs(opened):
     page.locator("[data-group='0'] .switch input").first.focus()
     page.keyboard.press("Tab")
     assert opacities(page) == shares
-    # A hidden run leaves the others as they were.
+    # Highlighting a hidden run does not dim the others.
     page.keyboard.press("Enter")
     assert {share for _, share in opacities(page)} == {1}
     page.keyboard.press("Enter")
@@ -231,7 +231,7 @@ def long_names(runs, tmp_path_factory):
 
 
 @pytest.mark.parametrize("width", [375, 1440])
-def test_long_names_keep_to_their_places(opened, long_names, width):
+def test_long_names_do_not_overflow_the_layout(opened, long_names, width):
     page = opened(width, path=long_names)
     assert page.evaluate("document.documentElement.scrollWidth") == width
     for row in page.locator("table.summary tbody tr").all():
@@ -245,7 +245,7 @@ def test_long_names_keep_to_their_places(opened, long_names, width):
         assert chip.get_attribute("title").startswith("AdaptiveDelayCompensatedSGD, workers 16")
     chooser = page.locator(".chooser select").bounding_box()
     assert chooser["x"] + chooser["width"] <= width
-    # The label is one line, not a letter a line.
+    # The label does not wrap.
     assert page.locator(".chooser span").bounding_box()["height"] < 30
     if width > 375:
         assert page.locator(".runs .scroller").evaluate("box => box.scrollWidth <= box.clientWidth")
@@ -300,7 +300,7 @@ def test_staleness_is_counted_by_worker(shown, runs):
     assert [row[0][2] for row in by_node] == [f"worker {k}" for k in range(4)]
 
 
-def test_the_copy_button_holds_the_command(opened, runs, tmp_path):
+def test_the_copy_button_copies_the_command_that_repeats_the_run(opened, runs, tmp_path):
     run = runs["async"]
     run.save(tmp_path / "a run")
     path = write_report([tmp_path / "a run"], tmp_path / "report.html")
@@ -315,7 +315,7 @@ def test_the_copy_button_holds_the_command(opened, runs, tmp_path):
     assert page.locator("pre").inner_text() == (tmp_path / "a run/experiment.yaml").read_text()
 
 
-def test_many_workers_and_events_stay_usable(opened, tmp_path):
+def test_the_timeline_shows_binned_activity_when_there_are_too_many_events(opened, tmp_path):
     run = run_of(
         SGD(),
         LeastSquares(samples=4000),
@@ -385,7 +385,7 @@ def test_plots_have_no_upload_button(shown):
     assert shown.locator(".modebar-btn[data-title^=Share]").count() == 0
 
 
-# What needs no browser
+# Tests without a browser
 
 
 def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_path):
@@ -404,7 +404,7 @@ def test_unreached_default_target_is_replaced_but_a_chosen_one_is_not(runs, tmp_
     assert "default target" not in table.read_text("utf-8")
 
 
-def test_methods_that_sometimes_miss_the_target_are_ranked_by_what_is_shown(runs):
+def test_methods_that_miss_the_target_equally_often_are_ranked_by_final_value(runs):
     curves = {"early": [[4, 1], [4, 3]], "low": [[4, 4, 1], [4, 4, 2]]}
     made = {
         name: [with_losses(runs["async"], each, seed=seed) for seed, each in enumerate(losses)]
@@ -424,7 +424,7 @@ def test_the_title_names_variants_of_a_method_once(runs, tmp_path):
     assert "<title>AsyncSGD on " in write_report(made, tmp_path / "r.html").read_text("utf-8")
 
 
-def test_a_metric_that_ends_before_a_script_keeps_its_last_value(runs, monkeypatch):
+def test_a_script_metric_that_stops_being_logged_keeps_its_last_value(runs, monkeypatch):
     run = with_losses(runs["async"], [4, 2, 1])
     run.metrics[-1] = dataclasses.replace(run.metrics[-1], extra={"f1": float("nan")})
     assert "f1" not in rankings(run)[0].table.own
@@ -432,7 +432,7 @@ def test_a_metric_that_ends_before_a_script_keeps_its_last_value(runs, monkeypat
     assert rankings(run)[0].table.columns["f1"].cells == [("0.5000", 0.5)]
 
 
-def test_no_element_comes_from_a_name(page_file):
+def test_html_in_a_run_name_is_escaped(page_file):
     page = page_file.read_text()
     assert HOSTILE not in page
     assert "<script>alert" not in page
@@ -451,21 +451,21 @@ def test_amounts_are_spread_over_bins():
     assert found == pytest.approx([1.0, 2.0, 7.0])
 
 
-def test_the_networks_load_adds_up_to_the_bytes_sent(runs):
+def test_network_load_adds_up_to_the_bytes_sent(runs):
     run = runs["async"]
     found = network_data(run)
     total = np.frombuffer(b64decode(found["total"]["bdata"]), "<f8")
     assert total.sum() * found["width"] == pytest.approx(run.metrics[-1].bytes, rel=1e-6)
 
 
-def test_colocated_nodes_send_nothing_between_them():
+def test_network_load_excludes_messages_between_colocated_nodes():
     run = run_of(AsyncSGD(servers=2, colocated=True))
     found = network_data(run)
     total = np.frombuffer(b64decode(found["total"]["bdata"]), "<f8")
     assert total.sum() * found["width"] == pytest.approx(run.metrics[-1].bytes, rel=1e-6)
 
 
-def test_gradients_of_a_server_are_those_of_its_workers(runs):
+def test_server_steps_are_attributed_to_the_workers_that_computed_the_gradients(runs):
     run = runs["async"]
     owners = gradient_owners(run)
     computed = np.bincount(run.trace.gradients["node"], minlength=4)
@@ -475,14 +475,14 @@ def test_gradients_of_a_server_are_those_of_its_workers(runs):
     assert max(range(4), key=means.__getitem__) == 2
 
 
-def test_too_many_events_are_cut_to_a_stretch_and_counted(runs):
+def test_the_timeline_keeps_only_a_window_of_events_when_there_are_too_many(runs):
     found = timeline_data(runs["async"], most=50)
     assert found["events_kept"] < found["events"]
     assert found["kept"][0] == 0 < found["kept"][1] < found["seconds"]
     assert found["view"][1] <= found["kept"][1]
 
 
-def test_the_first_view_holds_few_gradients_of_many_workers():
+def test_the_initial_timeline_view_shows_about_80_gradients_with_many_workers():
     run = run_of(AsyncSGD(), cluster=Cluster(workers=16), budget=Budget(samples=6400))
     begin, end = timeline_data(run)["view"]
     ends = run.trace.gradients["end_ns"] / 1e9
@@ -490,14 +490,14 @@ def test_the_first_view_holds_few_gradients_of_many_workers():
     assert 60 <= (ends <= end).sum() <= 100
 
 
-def test_the_first_view_reaches_the_first_message():
+def test_the_initial_timeline_view_includes_the_first_message():
     run = run_of(LocalSGD(local_steps=50), budget=Budget(samples=16 * 4 * 200))
     begin, end = timeline_data(run)["view"]
     assert begin == 0
     assert run.trace.messages["end_ns"].min() / 1e9 <= end < run.seconds
 
 
-def test_names_say_what_sets_runs_apart():
+def test_run_names_include_the_settings_that_differ():
     plain = run_of(AsyncSGD(), cluster=Cluster(workers=4), budget=Budget(samples=320))
     slow = run_of(
         AsyncSGD(),
@@ -530,7 +530,7 @@ def test_a_note_appears_once_with_the_runs_that_it_concerns(runs, tmp_path):
     assert "<strong>SGD; AllReduceSGD, seed 1</strong>: odd" in page
 
 
-def test_runs_of_a_comparison_are_in_its_order(runs, tmp_path):
+def test_runs_are_found_in_the_order_of_comparison_csv(runs, tmp_path):
     for name in ("SlowMo-seed-0", "SGD-seed-1", "SGD-seed-0", "LocalSGD-local_steps=4", "another"):
         runs["alone"].save(tmp_path / name)
     (tmp_path / "comparison.csv").write_text(
@@ -546,7 +546,7 @@ def test_runs_of_a_comparison_are_in_its_order(runs, tmp_path):
     ]
 
 
-def test_the_page_of_a_comparison_says_of_rates_and_failures_what_the_table_says(
+def test_a_comparison_report_has_the_same_notes_as_the_terminal_table(
     tmp_path, monkeypatch, capsys
 ):
     monkeypatch.chdir(tmp_path)
@@ -581,7 +581,7 @@ def test_runs_are_found_in_comparisons_and_sweeps(runs, tmp_path):
     assert [str(path.relative_to(tmp_path)) for path in found] == names
 
 
-def test_the_command_writes_the_file(runs, tmp_path, capsys):
+def test_the_report_command_writes_the_file(runs, tmp_path, capsys):
     runs["alone"].save(tmp_path / "run")
     out = tmp_path / "made.html"
     assert main(["report", str(tmp_path / "run"), "--out", str(out)]) == 0
@@ -602,7 +602,9 @@ def test_the_command_writes_the_file(runs, tmp_path, capsys):
         (["damaged"], "damaged/metrics.csv is missing"),
     ],
 )
-def test_bad_input_is_one_line(runs, argv, told, tmp_path, monkeypatch, capsys):
+def test_bad_input_gives_a_single_error_and_writes_nothing(
+    runs, argv, told, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "empty").mkdir()
     for name in ("run", "damaged"):

@@ -104,7 +104,7 @@ def test_optimizers_are_tuned_and_compared_over_batch_sizes(capsys):
     assert "contains a different comparison" in capsys.readouterr().err
 
 
-def test_the_grid_follows_each_optimizer_to_its_own_learning_rate():
+def test_the_grid_is_extended_to_the_best_learning_rate_of_each_optimizer():
     def scaled(parameters, lr):
         return torch.optim.SGD(parameters, lr=lr / 100)
 
@@ -118,7 +118,7 @@ def test_the_grid_follows_each_optimizer_to_its_own_learning_rate():
     assert not other.at_edge
 
 
-def test_a_sweep_shows_default_rates_missed_targets_and_any_metric(capsys):
+def test_a_sweep_shows_default_learning_rates_missed_targets_and_any_metric(capsys):
     over = "--over optimizer=LARS,LAMB --over problem.batch_size=32,64 --budget.train_loss 0.01"
     assert main(f"sweep --method SGD --workers 1 {over} {SMALL} --out out".split()) == 0
     said = capsys.readouterr().out
@@ -166,7 +166,7 @@ def test_an_analysis_averages_seeds_in_the_order_of_the_sweep():
     assert shown == pytest.approx([statistics.mean(values), statistics.stdev(values)], abs=0.01)
     first, second = chart.panels[0].series[0].marks
     assert (first.x, first.values, second.x) == ("a", pytest.approx(values), "b")
-    # Runs with one seed start from one model, and so end much closer than the others.
+    # Runs with the same seed start from the same model, so they end much closer than others.
     assert cells["distance to first run"][0] == "-"
     assert float(cells["distance to first run"][1].split()[0]) < float(rows[3]["distance"]) / 10
     assert exhibits.charts["3-from-ring-0-to-each-run-1"].title == "From a (0) to each run (1)"

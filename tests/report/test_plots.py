@@ -1,4 +1,4 @@
-"""Plots: they exist, show what they should, and bear odd runs."""
+"""The PNG plots of runs, including runs that are large, failed or truncated."""
 
 import dataclasses
 import functools
@@ -37,19 +37,19 @@ def synchronous():
 
 
 def share(path, colour):
-    """The share of an image's pixels that have that colour."""
+    """Return the fraction of an image's pixels that have the given color."""
     pixels = imread(path)[..., :3]
     return float((np.abs(pixels - np.array(to_rgb(colour))).max(axis=-1) < 0.02).mean())
 
 
-def test_accuracy_shows_a_line_per_method(asynchronous, synchronous, tmp_path):
+def test_the_accuracy_plot_has_a_curve_per_method(asynchronous, synchronous, tmp_path):
     path = plot_metric({"a": [asynchronous], "b": [synchronous]}, tmp_path, target=0.5)
     assert path == tmp_path / "accuracy.png"
     assert [share(path, color) > 5e-4 for color in COLORS[:3]] == [True, True, False]
     assert 0.5 < share(path, "white") < 0.99
 
 
-def test_timelines_show_waiting_where_there_is_waiting(asynchronous, synchronous, tmp_path):
+def test_timelines_show_more_waiting_for_a_synchronous_method(asynchronous, synchronous, tmp_path):
     shares = {}
     for name, run in (("async", asynchronous), ("sync", synchronous)):
         (tmp_path / name).mkdir()
@@ -77,7 +77,7 @@ def test_a_trace_that_ended_early_is_drawn_as_far_as_it_goes(asynchronous, tmp_p
     assert first <= begin < end <= last <= drawn["seconds"] < asynchronous.seconds / 3
 
 
-def test_bars_are_clipped_to_the_span():
+def test_timeline_bars_are_clipped_to_the_window():
     rows = [(0, 0, 10, 0.0), (0, 10, 30, 0.0), (0, 30, 50, 0.0), (1, 0, 50, 0.0)]
     table = np.array(
         [(node, start * 10**6, end * 10**6, loss) for node, start, end, loss in rows],
@@ -99,14 +99,14 @@ def test_a_run_that_failed_at_once_is_plotted(tmp_path):
     assert all(path.is_file() for path in plot_run(run, tmp_path))
 
 
-def test_nodes_are_counted_in_words():
+def test_the_summary_describes_the_numbers_of_workers_and_servers():
     assert nodes(SGD(), 1) == "1 worker"
     assert nodes(AsyncSGD(), 4) == "4 workers + 1 server"
     assert nodes(AsyncSGD(servers=2), 4) == "4 workers + 2 servers"
     assert nodes(AsyncSGD(servers=2, colocated=True), 4) == ("4 workers, 2 colocated servers")
 
 
-def test_the_summary_says_what_went_wrong_and_who_left(asynchronous):
+def test_the_summary_shows_the_stop_reason_and_notes(asynchronous):
     lines = dict(summary(dataclasses.replace(asynchronous, stop="error", notes=["node 1 left"])))
     assert lines["stopped"] == "error"
     assert lines["note"] == "node 1 left"

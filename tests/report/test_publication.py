@@ -74,7 +74,7 @@ def test_a_study_exports_its_labels_as_text():
         assert image.width == 990
 
 
-def test_a_comparison_exports_a_document_under_the_problems_own_name(capsys):
+def test_a_comparison_exports_a_document_that_names_the_custom_problem(capsys):
     Path("own_problem.py").write_text(OWN_PROBLEM)
     options = (
         "--problem own_problem.py:tiny --workers 2 --budget.samples 64 --rates 0.1,0.2 --jobs 1"
@@ -162,7 +162,7 @@ def test_an_analysis_exports_each_figure():
         ("other", "report out --out r.pdf", "offbeat export out --format pdf"),
     ],
 )
-def test_errors_say_what_to_do(capsys, file, command, message):
+def test_export_errors_say_what_to_do(capsys, file, command, message):
     Path("out").mkdir()
     Path("out", file).write_text("[1]")
     assert main(command.split()) == 2

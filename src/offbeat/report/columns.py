@@ -14,12 +14,12 @@ GAP = 2
 """Spaces between two columns."""
 
 LABEL_WIDTH = 36
-"""Of a method's name; longer ones are broken."""
+"""The maximum width of a label column, such as method names. Longer labels wrap."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Column:
-    """A title, of one line or several, and a cell per row; both may hold Rich's markup."""
+    """A title, which may span lines, and one cell per row. Both may contain Rich markup."""
 
     title: str
     cells: Sequence[str]
@@ -32,7 +32,7 @@ class Column:
 
 
 def fitted(head: Sequence[Column], columns: Sequence[Column], width: int) -> list[Table]:
-    """As few tables as are no wider than that; the `head` columns begin each of them."""
+    """Split `columns` into as few tables as fit in `width`. Each starts with `head`."""
     begin = sum(min(column.width, LABEL_WIDTH) + GAP for column in head)
     blocks: list[list[Column]] = [[]]
     used = begin

@@ -16,7 +16,7 @@ from ..util.files import whole
 from .html.progress import node_names
 
 PROCESS = 1
-"""All nodes are threads of one process, so that they stand below each other."""
+"""The process ID of all events. Nodes are threads of one process, so viewers stack them."""
 
 
 def write_perfetto(run: Run, path: Path | str) -> Path:
@@ -49,7 +49,7 @@ def trace_events(run: Run) -> Iterator[dict[str, Any]]:
     work += [(start, end, rank, "waiting", math.nan) for rank, start, end in _rows(run, "waits")]
     work += [(start, end, rank, "working", math.nan) for rank, start, end in _rows(run, "work")]
     for start, end, rank, what, loss in sorted(work, key=lambda slice: slice[:4]):
-        # JSON has no NaN: a loss that is none is left out.
+        # JSON has no NaN or infinity, so such a loss is omitted.
         about = {"loss": loss} if math.isfinite(loss) else {}
         yield _slice(what, threads.at(rank, "", start, end), start, end, about)
     for k, row in enumerate(sorted(_rows(run, "messages"), key=lambda row: row[5])):
@@ -65,7 +65,7 @@ def trace_events(run: Run) -> Iterator[dict[str, Any]]:
 
 
 class _Threads:
-    """Threads of each node, enough that no slices overlap on one; viewers cannot show that."""
+    """Assigns slices to a node's threads. Viewers cannot show overlapping slices on one thread."""
 
     def __init__(self, names: list[str]) -> None:
         self._names = names
@@ -75,18 +75,18 @@ class _Threads:
             self._number(rank, "", 0)
 
     def first(self, rank: int) -> int:
-        """The thread of what the node computes."""
+        """Return the ID of the node's first compute thread."""
         return self._number(rank, "", 0)
 
     def at(self, rank: int, what: str, start: int, end: int) -> int:
-        """A thread that is free for a slice; slices of one kind come in order of their starts."""
+        """Return a thread that is free for a slice. Add slices of each kind in order of start."""
         free = self._free.setdefault((rank, what), [])
         lane = next((k for k, until in enumerate(free) if until <= start), len(free))
         free[lane : lane + 1] = [end]
         return self._number(rank, what, lane)
 
     def metadata(self) -> Iterator[dict[str, Any]]:
-        """Names of the threads, and their order: all of a node together."""
+        """Yield the events that name the threads and sort them by node."""
         ordered = sorted(self._numbers.items())
         for place, ((rank, what, lane), thread) in enumerate(ordered):
             more = f" ({lane + 1})" if lane else ""
@@ -115,6 +115,7 @@ def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
 
 
 def _worded(table: str, row: dict[str, Any], run: Run) -> dict[str, Any]:
+    """Replace the integer codes in a row of a trace table with their names."""
     if table == "messages":
         outcome = "lost" if row["outcome"] == LOST else "delivered"
         return row | {"kind": run.trace.kinds[row["kind"]], "outcome": outcome}
@@ -130,7 +131,7 @@ def _rows(run: Run, table: str) -> list[Any]:
 def _message(
     k: int, row: tuple[Any, ...], kinds: list[str], threads: _Threads, names: list[str]
 ) -> Iterator[dict[str, Any]]:
-    """The transfer as a slice at both ends, and a flow from one to the other."""
+    """Yield a message's slices at the sender and the receiver, and a flow event between them."""
     source, to, kind, size, sent, start, end, outcome = row
     lost = outcome == LOST
     about = {"from": names[source], "to": names[to], "bytes": size, "sent_us": sent / 1e3}
@@ -142,7 +143,7 @@ def _message(
     yield _slice(kinds[kind], arrives, start, end, about)
     flow = {"name": kinds[kind], "cat": "message", "id": k, "pid": PROCESS}
     yield {"ph": "s", **flow, "tid": leaves, "ts": start / 1e3}
-    # It binds to the slice that encloses it: the last nanosecond is inside.
+    # A flow's end binds to its enclosing slice, so it is placed 1 ns before the slice ends.
     yield {"ph": "f", "bp": "e", **flow, "tid": arrives, "ts": max(start, end - 1) / 1e3}
 
 

@@ -33,9 +33,9 @@ from ..topology import (
 Positions = dict[int, NDArray[np.float64]]
 NODE, EDGE, TEXT = "#0072B2", "#8A9AA8", "#333333"
 ROUNDS = 6
-"""Panels of one time-varying topology, at most; random ones get half of them."""
+"""The maximum number of panels for a time-varying topology. Random topologies get half as many."""
 NUMBERED = 32
-"""Up to so many workers their ranks are written."""
+"""The largest number of workers for which nodes are labeled with their ranks."""
 
 
 def draw_topologies(
@@ -54,7 +54,7 @@ def draw_topologies(
     ]
     columns = min(len(panels), max(math.ceil(math.sqrt(len(panels))), min(len(panels), 4)))
     rows = math.ceil(len(panels) / columns)
-    # The same bytes at every call.
+    # A fixed salt makes SVG output reproducible.
     with mpl.rc_context({"svg.hashsalt": "offbeat", "font.size": 9}):
         figure = Figure(figsize=(2.6 * columns, 2.75 * rows), dpi=150, layout="constrained")
         FigureCanvasAgg(figure)
@@ -70,7 +70,7 @@ def draw_topologies(
 
 
 def positions(topology: Topology, size: int) -> Positions:
-    """Where each worker is drawn, {rank: (2,)}, so that the structure shows."""
+    """Return each worker's (x, y) position by rank, in a layout that shows the structure."""
     graph: nx.Graph[int] = nx.Graph(topology.graph(size).edges)
     graph.add_nodes_from(range(size))
     match topology:
@@ -96,7 +96,7 @@ def positions(topology: Topology, size: int) -> Positions:
 
 
 def _circle(size: int) -> Positions:
-    """Rank 0 at the top, then clockwise."""
+    """Place the workers clockwise on a circle, with rank 0 at the top."""
     angles = np.pi / 2 - 2 * np.pi * np.arange(size) / size
     return {k: np.array([np.cos(angle), np.sin(angle)]) for k, angle in enumerate(angles)}
 
@@ -107,7 +107,7 @@ def _folded(rank: int, columns: int) -> NDArray[np.float64]:
 
 
 def _layers(tree: Tree, size: int) -> Positions:
-    """The root in the middle, each level a circle around it; leaves share the angle evenly."""
+    """Place the root at the center and each level on a circle, with leaves at equal angles."""
     children = {
         k: [c for c in tree.out_neighbors(k, size, 0) if c > k] for k in reversed(range(size))
     }
@@ -148,7 +148,7 @@ def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positio
     one_way = sorted((i, j) for i, j in edges if (j, i) not in edges)
     dots = 7 if size <= NUMBERED else max(1.5, 28 / math.sqrt(size))
     dots = 11 if size <= 20 else dots
-    # Many edges are thin and pale, so that they do not run together.
+    # The more edges there are, the thinner and paler they are drawn, so that they stay distinct.
     weight = min(1.0, (60 / max(len(edges), 1)) ** 0.5)
     width, alpha = 0.3 + 1.0 * weight, 0.2 + 0.8 * weight
     if size > NUMBERED:
@@ -194,7 +194,7 @@ def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positio
 def _lines(
     start: NDArray[np.float64], end: NDArray[np.float64], torus: bool
 ) -> list[NDArray[np.float64]]:
-    """One line, or for an edge round the back of a torus a stub at either end."""
+    """Return an edge's line segment, or a stub at each end if it wraps around a torus."""
     apart = end - start
     distance = float(np.abs(apart).max())
     on_circle = float(np.abs(start).max()) <= 1 and float(np.abs(end).max()) <= 1

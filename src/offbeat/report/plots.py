@@ -28,9 +28,9 @@ from .runs.ranking import Ranking, rankings
 
 COMPUTING, WAITING, TRANSFERRING = "#56A0D3", "#E4E4E4", VERMILION
 ROWS = 32
-"""Nodes shown in a timeline."""
+"""The maximum number of nodes in a timeline."""
 GRADIENTS = 36
-"""How many gradients of the median worker a timeline spans."""
+"""The length of a timeline, in multiples of the median gradient time."""
 
 
 def plot_run(run: Run, directory: Path | str) -> list[Path]:
@@ -109,7 +109,7 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
     for table, colour in tables:
         for rank in range(shown):
             bars = _bars(table, "node", rank, start, span)
-            # White edges set one gradient off from the next.
+            # White edges separate consecutive gradients.
             axes.broken_barh(bars, (rank - 0.42, 0.84), facecolor=colour, edgecolor="w", lw=0.3)
     for rank in range(shown):
         # The edge keeps short transfers visible.
@@ -138,7 +138,7 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
 def _bars(
     table: np.ndarray[Any, Any], column: str, rank: int, start: float, span: float
 ) -> list[tuple[float, float]]:
-    """(start, length) in milliseconds of what that node's rows say of the span."""
+    """Return a node's intervals as (start, length) in milliseconds, clipped to the window."""
     rows = table[table[column] == rank]
     starts = np.maximum(rows["start_ns"] / 1e6, start * 1e3)
     ends = np.minimum(rows["end_ns"] / 1e6, (start + span) * 1e3)
@@ -147,15 +147,15 @@ def _bars(
 
 
 def _begin(run: Run) -> float:
-    """Seconds into the run at which its timeline begins.
+    """Return the time in seconds at which a run's timeline begins.
 
-    Real runs are shown from their middle, when every process has long been warm.
+    Real runs are shown from their middle, when all processes have warmed up.
     """
     return 0.0 if run.mode == "simulated" else run.traced / 2
 
 
 def _span(run: Run) -> float:
-    """Seconds that a timeline shows."""
+    """Return the length of a run's timeline in seconds."""
     table = run.trace.gradients
     if not len(table):
         return max(run.traced, 1e-6)

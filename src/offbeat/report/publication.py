@@ -26,7 +26,7 @@ from .sweep import sweep_exhibits
 Format = Literal["pdf", "svg", "png", "latex", "document"]
 TIMELINE = "What each node does during part of the first run of each method."
 _RENAMED = {"collided": "writes_collided", "lost": "writes_lost", "lag": "staleness"}
-"""Released names of columns."""
+"""Maps the column names of earlier releases to the current ones."""
 
 
 def export_results(
@@ -152,7 +152,7 @@ def refuse(for_runs: dict[str, object]) -> None:
 
 
 def with_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
-    """Keep only these figures, or all for None."""
+    """Keep only the named figures, or all of them if `names` is None."""
     for name in set(names or ()) - exhibits.charts.keys():
         raise ValueError(f"unknown figure {name!r}; choose from {', '.join(exhibits.charts)}")
     return replace(exhibits, charts={n: exhibits.charts[n] for n in names or exhibits.charts})

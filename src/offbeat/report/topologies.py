@@ -37,7 +37,7 @@ class Properties:
 
     @property
     def rounds_to_tenth(self) -> float:
-        """Rounds until the consensus distance is a tenth; inf for never, nan if not known."""
+        """The rounds needed to cut the consensus distance tenfold; inf if never, NaN if unknown."""
         if self.contraction is None:
             return math.nan
         if self.contraction == 0:
@@ -48,7 +48,7 @@ class Properties:
 
 
 def properties(topology: Topology, size: int) -> Properties:
-    """Validate and look at one period, or at the first rounds of a random topology.
+    """Compute the properties over one period, or over the first rounds of a random topology.
 
     Raises:
         ValueError: the topology does not exist for `size` workers, or does not connect them.
@@ -56,7 +56,7 @@ def properties(topology: Topology, size: int) -> Properties:
     topology.validate(size)
     period = topology.period(size)
     matrices = first_matrices(topology, size)
-    # A column has an entry for its worker itself and one for each that it sends to.
+    # A worker's column has one entry for itself and one for each worker that it sends to.
     sent = np.stack([np.bincount(W.indices, minlength=size) - 1 for W in matrices])
     return Properties(
         degree=(int(sent.min()), int(sent.max())),
@@ -69,7 +69,10 @@ def properties(topology: Topology, size: int) -> Properties:
 
 
 def topologies_table(known: Mapping[str, Properties | None], size: int, message: int) -> Table:
-    """One line per topology, None for one that does not exist; `message` is bytes sent at once."""
+    """Return a table with one row per topology, for messages of `message` bytes.
+
+    A value of None in `known` marks a topology that does not exist for `size` workers.
+    """
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column(f"{size} {'worker' if size == 1 else 'workers'}\ntopology", overflow="fold")
     for column in (
@@ -90,7 +93,7 @@ def topologies_table(known: Mapping[str, Properties | None], size: int, message:
 
 
 def notes(known: Iterable[Properties | None]) -> list[str]:
-    """What the table's figures mean."""
+    """Return the notes that explain the table's columns."""
     found = [entry for entry in known if entry is not None]
     lines = [
         "eigenvalue and gap are per round; bytes are given for the busiest worker and in total"
@@ -134,6 +137,6 @@ def _diameter(union: scipy.sparse.csr_array) -> int:
     size = int(union.sum(axis=0).size)
     edges = union.nnz - int((union.diagonal() != 0).sum())
     if edges == size * (size - 1):
-        return int(size > 1)  # Thousands of workers have too many edges to walk.
+        return int(size > 1)  # A large complete graph has too many edges to search.
     blocks = np.array_split(np.arange(size), -(-size // 1024))  # Bounds the memory.
     return int(max(shortest_path(union.T, unweighted=True, indices=k).max() for k in blocks))

@@ -17,7 +17,7 @@ from ..runs.curves import grid_rows
 from .results import TITLES, Results
 
 Figures = Iterator[Chart]
-"""A chart without panels is one whose measure was not computed."""
+"""The charts of a section. A chart has no panels if its measure was not computed."""
 
 
 def analysis_exhibits(results: Results) -> Exhibits:
@@ -67,7 +67,7 @@ def sections(results: Results) -> list[tuple[str, str, Figures]]:
 
 
 def _sharpness(results: Results) -> Figures:
-    """The top eigenvalue against a numeric setting if the runs vary one, or else by group."""
+    """Plot the top eigenvalue against a numeric setting that varies, or else by group."""
     title = TITLES["top_eigenvalue"]
     rows = [
         Row(cell=m.group, values=m.values, shortfall=m.shortfall, extra={title: a.eigenvalues[0]})
@@ -76,7 +76,7 @@ def _sharpness(results: Results) -> Figures:
     ]
     if len({row.cell for row in rows}) > 1:
         found = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
-        if len((chart := found.chart(title)).panels) == 1:  # A page cannot show more.
+        if len((chart := found.chart(title)).panels) == 1:  # Plotly charts have one panel.
             yield replace(chart, title="Top Hessian eigenvalue", caption="")
 
 
@@ -163,7 +163,7 @@ def _lines(
     log: bool = False,
     limit: float | None = None,
 ) -> Chart:
-    """Return one line per group. Those without a curve are listed too, so that styles agree."""
+    """Return a chart with a line per group. Groups without data stay, so styles are consistent."""
     series = [
         replace(
             _series(name, [curves[run] for run in runs if run in curves]),

@@ -59,7 +59,7 @@ class Member(NamedTuple):
 
 @dataclass
 class Results:
-    """Analyses and directories by run name, and paths by the names of their two ends."""
+    """The analysis and directory of each run by name, and the loss paths between pairs of runs."""
 
     settings: Settings
     analyses: dict[str, Analysis] = field(default_factory=dict[str, Analysis])
@@ -70,7 +70,7 @@ class Results:
     setup: str = ""
 
     def member(self, name: str) -> Member:
-        """Earlier releases saved only the names of runs."""
+        """Return a run's group. For files of earlier releases, it is derived from the name."""
         return self.members.get(name) or Member(re.sub(r", seed \d+$", "", name), {}, "")
 
     @property
@@ -83,7 +83,7 @@ class Results:
 
     @property
     def seeds_note(self) -> str:
-        """What ± means, if there are several seeds."""
+        """The note that explains ±, or "" for a single seed."""
         seeds = max(map(len, self.groups.values()))
         return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
 

@@ -72,7 +72,7 @@ def _progress(rows: Sequence[Row]) -> Chart:
 
 
 def _delays(rows: Sequence[Row]) -> Chart:
-    """The paper's figure 5: speed-up against the time that a gradient takes."""
+    """Plot the speedup against the delay per gradient, as in figure 5 of the Hogwild! paper."""
     lines = _grouped(
         [row for row in rows if not math.isnan(row.speed_up) and _workers_of(row) > 1],
         lambda row: (
@@ -124,7 +124,7 @@ def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
 
 
 def _chart(title: str, x: str, y: str, lines: list[Series], *, log: bool = True) -> Chart:
-    """An axis is logarithmic if its values span a decade; the vertical one only with `log`."""
+    """Return a line chart. An axis that spans a decade is logarithmic; y also requires `log`."""
     marks = [mark for line in lines for mark in line.marks]
     xs, ys = [float(mark.x) for mark in marks] or [0], [mark.mean for mark in marks] or [0]
     panel = Panel(y=y, series=lines, log=log and max(ys) >= 10 * min(ys) > 0)
@@ -136,7 +136,7 @@ def _line(name: str, points: Iterable[tuple[float, float]]) -> Series:
 
 
 def _met(rows: Sequence[Row]) -> list[Row]:
-    """The runs in which workers could collide, and it was noted."""
+    """Return the runs that have several workers and recorded collisions."""
     return [row for row in rows if row.outcome.collisions is not None and _workers_of(row) > 1]
 
 
@@ -167,7 +167,7 @@ def _grouped(
     x: Callable[[Row], float],
     y: Callable[[Row], float],
 ) -> list[Series]:
-    """Lines of at least two points with different x, in the order of their x."""
+    """Return a line per value of `line_of`, sorted by x. Lines with a single x are dropped."""
     groups: dict[tuple[object, ...], list[Row]] = {}
     for row in rows:
         groups.setdefault(line_of(row), []).append(row)

@@ -16,7 +16,10 @@ NOTE = (
 
 
 class Published(NamedTuple):
-    """A row of the table; seconds and errors, None where it has none."""
+    """A row of the published table. A value that the paper does not give is None.
+
+    `hogwild` and `round_robin` are training times in seconds; `train` and `test` are errors.
+    """
 
     kind: str
     data: str

@@ -16,14 +16,14 @@ from ..columns import Column, fitted
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """An outcome as text, and as the figures that the pictures are of."""
+    """One run's outcome and speedup, as the table and the charts show them."""
 
     outcome: Outcome
     speed_up: float
-    """Seconds of the serial run with the same delay, over its own; NaN without one."""
+    """The time of the matching serial run divided by this run's, or NaN if there is none."""
 
     def cells(self) -> dict[str, str]:
-        """Text by column; "" where there is nothing to say."""
+        """Return the text of each column, with "" for a missing value."""
         outcome, settings = self.outcome, self.outcome.settings
         kind = "simulated" if outcome.simulated else f"thread{'s' * (settings.workers != 1)}"
         cells = {
@@ -50,14 +50,14 @@ def _percentage(fraction: float) -> str:
 
 
 def rows(outcomes: Sequence[Outcome]) -> list[Row]:
-    """One for each outcome, compared with the serial one of its problem, kind and delay."""
+    """Return a row per outcome. Speedups refer to a serial run of equal problem, mode and delay."""
     serial = {
         _alike(outcome): outcome for outcome in outcomes if outcome.settings.scheme == "serial"
     }
     found = list[Row]()
     for outcome in outcomes:
         alone = serial.get(_alike(outcome))
-        # Averaging makes as many passes as it has workers.
+        # Averaging gets no speedup value, because each of its workers makes a full pass.
         compared = outcome.settings.scheme != "averaging" and outcome.seconds > 0
         ratio = alone.seconds / outcome.seconds if alone and compared else math.nan
         found.append(Row(outcome=outcome, speed_up=ratio))
@@ -69,7 +69,7 @@ def _alike(outcome: Outcome) -> tuple[str, bool, float]:
 
 
 def by_problem(outcomes: Sequence[Outcome]) -> dict[str, list[Row]]:
-    """The rows of each problem, in the order in which they were run."""
+    """Return the rows of each problem, in the order in which they were run."""
     groups: dict[str, list[Row]] = {}
     for row in rows(outcomes):
         groups.setdefault(row.outcome.problem, []).append(row)
@@ -77,7 +77,7 @@ def by_problem(outcomes: Sequence[Outcome]) -> dict[str, list[Row]]:
 
 
 def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
-    """Titles, and the cells of each row; columns that say nothing are left out."""
+    """Return the column titles and the cells of each row, omitting empty columns."""
     cells = [row.cells() for row in group]
     titles = [
         title
@@ -88,7 +88,7 @@ def columns(group: Sequence[Row]) -> tuple[list[str], list[list[str]]]:
 
 
 def about(outcome: Outcome) -> str:
-    """How large and how sparse the problem is."""
+    """Describe the problem's size and sparsity, and its optimum if known."""
     optimum = "" if outcome.optimum is None else f", optimal objective {outcome.optimum:.4g}"
     return f"{outcome.edges:,} samples, {outcome.sparsity}{optimum}"
 
@@ -110,7 +110,7 @@ def key(group: Sequence[Row]) -> list[str]:
 
 
 def notes(group: Sequence[Row]) -> list[str]:
-    """What a reader of the figures has to know."""
+    """Return notes on how the numbers were measured."""
     machines = [row.outcome.machine for row in group if not row.outcome.simulated]
     said = [f"threads on {machine}" for machine in dict.fromkeys(machines)]
     if any(row.outcome.simulated for row in group):
@@ -130,7 +130,7 @@ def _lost_by_threads(row: Row) -> bool:
 def print_outcomes(outcomes: Sequence[Outcome], out: Console) -> None:
     """Print one table per problem."""
     for problem, group in by_problem(outcomes).items():
-        # A setting may hold brackets, which are no markup.
+        # Settings may contain brackets, which Rich would read as markup.
         out.print(f"[bold]{escape(problem)}[/bold]: {about(group[0].outcome)}", highlight=False)
         titles, lines = columns(group)
         scheme, workers, *rest = (

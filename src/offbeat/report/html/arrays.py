@@ -1,4 +1,4 @@
-"""Numbers on their way into a page: packed arrays, and sums over bins of time."""
+"""Prepare arrays for an HTML page: encode them for Plotly, and sum them over time bins."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 Packed = dict[str, str]
-"""Plotly's form of a typed array: its dtype, its bytes in base64, and its shape if not flat."""
+"""Plotly's typed array format: the dtype, the bytes in base64, and the shape if not 1-D."""
 
 
 def packed(values: ArrayLike, dtype: str = "f8") -> Packed:
-    """Little-endian; NaN stays NaN, which JSON's numbers could not say."""
+    """Encode values as a little-endian typed array. Unlike JSON numbers, it can hold NaN."""
     array = np.asarray(values, dtype=np.dtype(dtype).newbyteorder("<"))
     form = {"dtype": dtype, "bdata": base64.b64encode(array.tobytes()).decode()}
     return form if array.ndim == 1 else form | {"shape": ", ".join(map(str, array.shape))}
@@ -23,21 +23,22 @@ def packed(values: ArrayLike, dtype: str = "f8") -> Packed:
 def binned(
     starts: NDArray[Any], ends: NDArray[Any], amounts: ArrayLike, edges: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """How much of each amount, spread evenly from its start to its end, falls between the edges.
+    """Spread each amount evenly from its start to its end, and return the total in each bin.
 
     Args:
-        starts, ends: in the unit of the edges (m,). An amount without duration is at its instant.
-        amounts: (m,) or one for all.
-        edges: ascending (bins + 1,). What is before the first or after the last is left out.
+        starts, ends: shape (m,), in the unit of `edges`. An interval may have zero length.
+        amounts: shape (m,), or a scalar that applies to all intervals.
+        edges: ascending bin edges, shape (bins + 1,). Anything outside them is ignored.
 
     Returns:
-        Sums (bins,).
+        The sums, shape (bins,).
     """
     begins = np.asarray(starts, dtype=float)
-    # A tiny duration, well below a bin, stands for none.
+    # An interval of zero length gets a tiny duration, so that its rate is finite.
     least = (edges[-1] - edges[0]) * 1e-9
     lasts = np.maximum(np.asarray(ends, dtype=float), begins + least)
     rates = np.broadcast_to(np.asarray(amounts, dtype=float), begins.shape) / (lasts - begins)
+    # The running total is piecewise linear, and its slope changes at every start and end.
     times = np.concatenate([begins, lasts])
     order = np.argsort(times, kind="stable")
     times = times[order]
@@ -56,7 +57,7 @@ def binned_by(
     amounts: ArrayLike,
     edges: NDArray[np.float64],
 ) -> NDArray[np.float64]:
-    """`binned` for the rows of each group by itself (groups, bins)."""
+    """Apply `binned` to the rows whose key equals each group. Returns shape (groups, bins)."""
     each = np.broadcast_to(np.asarray(amounts, dtype=float), keys.shape)
     rows = [binned(starts[keys == g], ends[keys == g], each[keys == g], edges) for g in groups]
     return np.stack(rows)

@@ -1,4 +1,4 @@
-"""The shell of every self-contained page."""
+"""Template rendering and chart embedding for all self-contained HTML reports."""
 
 from __future__ import annotations
 
@@ -58,6 +58,6 @@ def embed(chart: Chart) -> Markup:
 
 
 def json_in_html(data: Any) -> Markup:
-    """Return JSON that cannot end the script element it is in, whatever its strings hold."""
+    """Return JSON that is escaped for use inside a `<script>` element."""
     text = json.dumps(data, allow_nan=False, separators=(",", ":"))
     return Markup(text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026"))

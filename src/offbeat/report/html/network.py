@@ -1,4 +1,4 @@
-"""The network's load: bytes per second, in all and in and out of each node."""
+"""Data for the report's network plot: bytes per second, in total and for each node."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ BINS = 120
 
 
 def network_data(run: Run) -> dict[str, Any] | None:
-    """Bytes per second by bin of time; None if no message left its host.
+    """Return the bytes per second in each time bin, or None if no message left its host.
 
-    A message's bytes are spread evenly over its transfer. Nothing is sent within a host.
+    A message's bytes are spread evenly over its transfer. Messages within a host do not count.
     """
     messages = run.trace.messages
     hosts = np.array(_hosts(run))
@@ -43,7 +43,7 @@ def network_data(run: Run) -> dict[str, Any] | None:
 
 
 def _hosts(run: Run) -> list[int]:
-    """The host of each node: a colocated server is on that of the worker with its number."""
+    """Return the host of each node. Colocated server k shares the host of worker k."""
     about, workers = run.description, run.description.workers
     first = 0 if about.colocated else workers
     return [*range(workers), *(first + k for k in range(about.servers))]

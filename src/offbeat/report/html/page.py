@@ -70,7 +70,7 @@ def write_report(
 
 
 def breakable(name: str) -> Markup:
-    """The name as HTML that may break inside a class name: `Async|SGD`."""
+    """Return a name as HTML that may wrap inside a class name, as between `Async` and `SGD`."""
     return Markup(re.sub(r"(?<=[a-z])(?=[A-Z])", "<wbr>", str(escape(name))))
 
 
@@ -81,7 +81,7 @@ def _with_series(ranking: Ranking) -> list[tuple[Named, int]]:
 
 
 def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
-    """What the scripts draw."""
+    """Return the data that the page's scripts plot, with up to `most` timeline events per run."""
     return {
         "metric": ranking.target.metric,
         **progress_data(ranking),
@@ -100,7 +100,7 @@ def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
 
 
 def _group_view(ranking: Ranking) -> dict[str, Any]:
-    """What the template writes."""
+    """Return the template variables for one problem's section."""
     about = ranking.table.runs[0].description
     summary = ranking.table.runs[0].summary if len(ranking.named) == 1 else ""
     return {
@@ -112,7 +112,7 @@ def _group_view(ranking: Ranking) -> dict[str, Any]:
         **progress_view(ranking),
         "errors": grouped_notes(ranking, errors=True),
         "remarks": grouped_notes(ranking, errors=False),
-        # Runs under several seeds have the same to tell.
+        # Each seed of a method would repeat the same note.
         "notes": list(dict.fromkeys(rate_notes(ranking.tuned))),
         "runs": [
             {
@@ -133,7 +133,7 @@ def _group_view(ranking: Ranking) -> dict[str, Any]:
 
 
 def settings_text(named: Named) -> str:
-    """The run's experiment.yaml."""
+    """Return the contents of the run's experiment.yaml."""
     if named.directory is not None:
         return (named.directory / "experiment.yaml").read_text(encoding="utf-8")
     config = named.run.description.config | named.run.resolved
@@ -141,7 +141,7 @@ def settings_text(named: Named) -> str:
 
 
 def repeat_command(named: Named) -> str:
-    """The command that repeats the run, from the working directory where the report was made."""
+    """Return the command that repeats the run when started in the current working directory."""
     command = "simulate" if named.run.mode == "simulated" else "run"
     path = Path("experiment.yaml")
     if named.directory is not None:

@@ -29,7 +29,7 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
     """Return the axes and metrics that these runs can be plotted with, the main metric first."""
     rows, main = [row for run in ranking.table.runs for row in run.metrics], ranking.target.metric
     names = recorded(rows)
-    # Equal parameters have a consensus distance that is off by rounding.
+    # Identical parameters still have a tiny consensus distance, due to rounding.
     if not any(row.consensus > 1e-5 for row in rows):
         names = [name for name in names if name != "consensus"]
     metrics = sorted(
@@ -82,7 +82,7 @@ def _with_faults(series: Series, run: Run, x: str) -> Series:
 
 
 def fault_list(run: Run) -> list[dict[str, Any]]:
-    """Each fault that happened: node, seconds, kind, and a line of text."""
+    """Return the node, time in seconds, kind and description of each fault, in time order."""
     table = run.trace.faults
     listed: list[dict[str, Any]] = []
     for node, at_ns, kind, factor in table[np.argsort(table["at_ns"], kind="stable")].tolist():
@@ -103,7 +103,7 @@ def fault_list(run: Run) -> list[dict[str, Any]]:
 
 
 def node_names(run: Run) -> list[str]:
-    """ "worker 0", ..., and the servers after the workers."""
+    """Return the display names of the workers, such as "worker 0", followed by the servers."""
     workers, servers = run.description.workers, run.description.servers
     names = [f"worker {k}" for k in range(workers)]
     if servers == 1:

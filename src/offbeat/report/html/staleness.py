@@ -1,4 +1,4 @@
-"""How stale gradients were when they were applied, by the worker that had computed them."""
+"""Data for the report's staleness histograms, by the worker that computed each gradient."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from .arrays import packed
 from .progress import node_names
 
 BINS = 60
-"""At most; a staleness beyond shares its bin with its neighbours."""
+"""The maximum number of bins. With a larger range, each bin covers several staleness values."""
 
 
 def staleness_data(run: Run) -> dict[str, Any] | None:
-    """Counts by bin of staleness, for all and for each worker; None if nothing was applied."""
+    """Return the total and per-worker staleness histograms, or None if the run has no steps."""
     steps = run.trace.steps
     if not len(steps):
         return None
@@ -43,10 +43,11 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
 
 
 def gradient_owners(run: Run) -> NDArray[np.int64]:
-    """The worker that computed the gradient of each step; else the node that applied it.
+    """Return the worker that computed each step's gradient, or else the node that applied it.
 
-    A server's trace does not name the worker. Where a server makes one step for each message of
-    some kind, its k-th step is of its k-th such message; the steps of other servers stay theirs.
+    A server's trace does not record the worker. If a server takes one step per message of some
+    kind, its k-th step is attributed to the sender of the k-th such message. Otherwise its steps
+    are attributed to the server itself.
     """
     steps, messages = run.trace.steps, run.trace.messages
     owners = steps["node"].astype(np.int64)
@@ -59,7 +60,7 @@ def gradient_owners(run: Run) -> NDArray[np.int64]:
         for kind in np.unique(pushed["kind"]):
             same = pushed[pushed["kind"] == kind]
             ends = same["end_ns"]
-            # Two that arrived at one instant may have been taken in either order.
+            # Messages that arrived simultaneously may have been processed in either order.
             apart = len(ends) < 2 or bool((np.diff(ends) > 0).all())
             if len(same) == len(mine) and apart and bool((steps["at_ns"][mine] >= ends).all()):
                 owners[mine] = same["source"]

@@ -1,4 +1,4 @@
-"""What each node did when: every event of a window, and shares of the time for the whole run."""
+"""Data for the report's timeline: the events in a window, and binned activity for the whole run."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from .arrays import binned_by, packed
 from .progress import fault_list, node_names
 
 BINS = 240
-"""Of the whole run, for which shares are given however many events it has."""
+"""The number of time bins in the overview of the whole run."""
 EVENTS = 400_000
-"""Gradients, waits and messages of all runs of a report together that are kept one by one."""
+"""The maximum number of individual gradients, waits and messages over all runs of a report."""
 GRADIENTS = (80, 5, 36)
-"""How many computations the first view is to hold, and at least and at most of each worker."""
+"""The number of gradients in the initial view: the total, and the limits per worker."""
 DRAWN = 1200
-"""How many computations and waits the first view draws at most."""
+"""The maximum number of computations and waits in the initial view."""
 SPAN = np.dtype([("node", "i4"), ("start_ns", "i8"), ("end_ns", "i8")])
 
 
 def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
-    """Shares of computing and waiting by bin, and up to `most` events one by one.
+    """Return the fractions of each bin spent computing and waiting, and up to `most` events.
 
-    The events kept are those of one stretch of the run: from its beginning, or if it is real
-    from its middle, when every process has long been warm.
+    If there are more events, one contiguous window is kept. It starts at the beginning of a
+    simulated run, and in the middle of a real run, when all processes have warmed up.
     """
     trace = run.trace
     nodes = range(len(node_names(run)))
     tables = {
-        # A server's own work on a message is computing too.
+        # The time that a server spends processing a message counts as computing.
         "gradients": np.concatenate([_spans(trace.gradients), _spans(trace.work)]),
         "waits": _spans(trace.waits),
         "messages": trace.messages,
     }
-    # Servers go on after the last gradient, and a wait may outlast it.
+    # Server work and waits may end after the last gradient.
     ends = [table["end_ns"].max() for table in tables.values() if len(table)]
     total = max([run.traced, *(int(end) / 1e9 for end in ends)])
     edges = np.linspace(0.0, max(total, 1e-9), BINS + 1)
@@ -98,7 +98,7 @@ def _bars(table: NDArray[Any]) -> dict[str, Any]:
 def _stretch(
     tables: dict[str, NDArray[Any]], begin: float, total: float, most: int
 ) -> tuple[float, float]:
-    """The longest stretch of seconds with no more than so many events: all, or from `begin` on."""
+    """Return the time window to keep: the whole run, or `most` events starting at `begin`."""
     starts = np.sort(np.concatenate([table["start_ns"] for table in tables.values()])) / 1e9
     if len(starts) <= most:
         return 0.0, total
@@ -112,7 +112,7 @@ def _spans(table: NDArray[Any]) -> NDArray[Any]:
 
 
 def _view(run: Run, tables: dict[str, NDArray[Any]], begin: float) -> float:
-    """Seconds that the first view spans: few enough events to tell each from the next."""
+    """Return the initial view's length in seconds, short enough to show individual events."""
     gradients, messages = run.trace.gradients, tables["messages"]
     if not len(gradients):
         return max(run.traced, 1e-9)

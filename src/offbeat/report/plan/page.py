@@ -83,7 +83,7 @@ def _time_to_loss(plan: Plan) -> Chart | None:
                     mean, low, high = (own.step_seconds * factor for factor in factors)
                     yield _Estimate(text.bandwidth(cell.bandwidth), [mean], span=(low, high))
 
-    # The other methods have empty series, so that each keeps its color of the other figures.
+    # The other methods have empty series, so that colors match the other figures.
     series = [Series(row.title, [*marks(row)]) for row in plan.rows]
     panel = Panel(y="seconds per DDP step", series=series, log=True)
     return Chart(x="bandwidth of the slowest link", panels=[panel])

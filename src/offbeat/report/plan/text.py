@@ -16,7 +16,7 @@ from ...planning.links import network_of
 from ...planning.results import BALANCED, TIE
 
 MAX_LOCAL_WORKERS = 16
-"""The most workers that a printed command starts on one machine."""
+"""The maximum number of workers that a printed command starts on one machine."""
 
 EVIDENCE = {
     "published": (
@@ -125,7 +125,7 @@ def _speed(row: Row) -> str:
 
 
 def recommendation(plan: Plan) -> str:
-    """Return the verdict."""
+    """Return the paragraph that recommends a method and explains the trade-off."""
     best = plan.best
     if best.seconds_to_target is not None:
         verdict = f"{best.name} reaches {plan.target} first, in {number(best.seconds_to_target)} s."
@@ -194,7 +194,7 @@ def _trade_off(plan: Plan) -> Iterator[str]:
 
 
 def measurement(plan: Plan) -> list[tuple[str, str]]:
-    """Return how to measure the cost of the best alternative to DDP, like `instructions`."""
+    """Return a sentence and a command that measure the loss of the best alternative to DDP."""
     row, cluster = plan.alternative, plan.cluster
     if row is None or (method := row.deployment.script_method) is None:
         return []
@@ -213,7 +213,7 @@ def measurement(plan: Plan) -> list[tuple[str, str]]:
 
 
 def next_steps(plan: Plan) -> list[tuple[str, str]]:
-    """Return the `instructions` of the recommendation, after those of balanced DDP if it gains."""
+    """Return the best method's `instructions`, preceded by balanced DDP's if that is faster."""
     row = plan.balanced_baseline
     if row is None or row is plan.best or not row.deployment.is_launchable:
         return instructions(plan.best)
@@ -266,7 +266,7 @@ def caveat(plan: Plan) -> str:
 
 
 def suggestions(plan: Plan) -> list[tuple[str, str]]:
-    """Return pairs of a method's name and a suggestion. A search replaces all but DDP's."""
+    """Return pairs of a method's name and a suggestion. After a search, only DDP has any."""
     has_searched = any(row.is_tuned for row in plan.rows)
     rows = [row for row in plan.rows if not has_searched or row.is_baseline]
     return [(row.name, _suggestion(row, found)) for row in rows for found in row.suggestions]

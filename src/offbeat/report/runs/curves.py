@@ -16,7 +16,7 @@ from .ranking import Ranking
 
 
 def default_figures(ranking: Ranking) -> list[list[str]]:
-    """Return the metrics of each figure: the main one, loss, train against test, and own ones."""
+    """Return the metrics of each figure: main metric, loss, train vs. test, then custom ones."""
     rows = [row for run in ranking.table.runs for row in run.metrics]
     figures = [
         [name] for name in dict.fromkeys([ranking.target.metric, "loss", *own_metrics(rows)])
@@ -52,9 +52,9 @@ def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
 
 
 def grid_rows(rows: Sequence[Row]) -> Rows | None:
-    """Return runs as a sweep, if they have every combination of some settings and one is numeric.
+    """Return the rows as a sweep if they form a full grid with a numeric setting, or else None.
 
-    The `cell` of each row names its group. Lines take these names, which the user may have chosen.
+    The `cell` of each row names its group. Series take these names, which the user may have chosen.
     """
     if len({tuple(row.values) for row in rows}) != 1 or (axis := Rows(rows).axis) is None:
         return None

@@ -23,15 +23,15 @@ CHOSEN = (
     "improved."
 )
 MISSED = "No run reached the default target"
-"""The start of a note that concerns the user, but not the reader of a caption."""
+"""The start of a note that reports show but exported captions omit."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ranking:
-    """The runs of one problem. Those that differ only in their seed form one entry of `table`.
+    """The runs of one problem. Runs that differ only in their seed form one entry of `table`.
 
     Args:
-        tuned: what comparisons recorded about the tuning of these runs.
+        tuned: the comparison entries that record how these runs were tuned.
         is_chosen: whether the target was chosen from the results rather than by the user.
     """
 
@@ -49,7 +49,7 @@ class Ranking:
 
     @property
     def order(self) -> list[int]:
-        """The indices of `groups`, by the share that reached the target, time and final value."""
+        """The indices of `groups`, best first: by success rate, time to target, final value."""
 
         def key(k: int) -> tuple[float, ...]:
             entry = self.table.entries[k]
@@ -62,7 +62,7 @@ class Ranking:
 
     @property
     def answer(self) -> str:
-        """The fastest method, followed by the sentences that say how far that holds."""
+        """A sentence that names the fastest method, followed by any caveats."""
         table = self.table
         best, *others = (table.entries[k] for k in self.order)
         times = table.summary(best, "seconds_to_target")
@@ -153,7 +153,7 @@ def _rank(
     baseline: str | None,
     comparison: Comparison | None,
 ) -> Ranking:
-    """The default target is that of the runs' comparison, or else is chosen from the results."""
+    """Rank one problem's runs. The target defaults to the comparison's, or to one all reach."""
     named = [entry for members in series.values() for entry in members]
     runs = [entry.run for entry in named]
     rows, split = [row for run in runs for row in run.metrics], runs[0].description.evaluate_on

@@ -43,7 +43,7 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
         if not given.is_dir():
             raise ValueError(f"directory not found: {given}")
         order = {name: k for k, name in enumerate(kept_entries(given) or _swept(given))}
-        # Sorting keeps the order of what is not in the table.
+        # Runs that the table does not list come last, in their original order.
         inside = sorted(run_directories(given), key=lambda p: order.get(p.name, len(order)))
         if not inside:
             require_finished(given)
@@ -59,10 +59,10 @@ def _swept(directory: Path) -> list[str]:
 
 
 def named_runs(runs: Sources) -> list[Named]:
-    """Load runs, and give each of them and each group of seeds a name that its problem has once.
+    """Load runs, and give each run and each group of seeds a name that is unique in its problem.
 
     Raises:
-        ValueError: in one line, if there are none, or one cannot be read.
+        ValueError: if there are no runs, or one cannot be read.
     """
     is_varied = False  # Whether all runs are from comparisons that varied settings.
     if isinstance(runs, Comparison):
