@@ -87,7 +87,7 @@ def regression():
 @pytest.mark.parametrize(
     "options", [{"variables": {"epochs": "20"}}, {"overrides": {"budget.epochs": "20"}}]
 )
-def test_a_variable_changes_the_schedule_with_the_budget(path, options):
+def test_setting_epochs_changes_both_the_budget_and_the_schedule(path, options):
     (cell,) = example_cells(Planner(load_study(path, **options)), "tuned")
     assert (float(cell.settings["budget.epochs"]), cell.settings["schedule.warmup_epochs"]) == (
         20,
@@ -101,7 +101,7 @@ def test_a_part_runs_with_its_prerequisites_and_claims(path):
     assert study.changes[-1] == "1 of 3 claims are about those runs and are left out."
 
 
-def test_an_added_limit_names_the_one_that_remains(path):
+def test_adding_a_budget_limit_notes_that_the_original_limit_still_applies(path):
     (change,) = load_study(path, overrides={"budget.samples": 5000}).changes
     assert "--budget.epochs null" in change
     assert not load_study(path, overrides={"budget.samples": 5000, "budget.epochs": None}).changes
@@ -131,7 +131,7 @@ def test_bad_options_fail_before_anything_runs(path, tmp_path, capsys, options, 
     assert not (tmp_path / "out").exists()
 
 
-def test_a_regression_object_runs_the_parts_that_apply(path, tmp_path):
+def test_a_regression_problem_object_runs_only_the_parts_that_apply(path, tmp_path):
     def run():
         return run_study(load_study(path, overrides={"problem": regression()}), tmp_path / "out")
 
@@ -152,7 +152,7 @@ def test_a_regression_object_runs_the_parts_that_apply(path, tmp_path):
         load_study(path, overrides={"optimizer": torch.optim.Adam})
 
 
-def test_a_function_needs_no_batch_size_argument(path, tmp_path, capsys):
+def test_batch_size_can_vary_for_a_problem_function_without_that_argument(path, tmp_path, capsys):
     (tmp_path / "two_classes.py").write_text(OWN)
     options = ["--problem", "two_classes.py:problem", "--jobs", "1", "--out", str(tmp_path / "out")]
     assert main(["study", path, *options]) == 0
@@ -178,7 +178,9 @@ claims:
 """
 
 
-def test_a_study_names_the_data_answers_first_and_marks_runs_that_fall_short(tmp_path, capsys):
+def test_study_output_starts_with_the_answer_names_the_data_and_marks_missed_targets(
+    tmp_path, capsys
+):
     (tmp_path / "short.yaml").write_text(SHORT)
     table = tmp_path / "students.csv"
     table.write_text("x,passed\n" + "".join(f"{k / 7},{'ny'[k % 2]}\n" for k in range(80)))
@@ -227,7 +229,7 @@ def test_variables_that_describe_the_data_follow_the_problem():
     assert study.variables == {"epochs": 1, "train_size": 54}
 
 
-def test_regularization_evaluates_as_often_on_any_data_and_budget():
+def test_the_regularization_study_has_60_evaluations_for_any_data_size_and_budget():
     for epochs, size in ((30, 1000), (8, 450), (2, 60_000)):
         study = load_study("regularization", variables={"epochs": epochs, "train_size": size})
         for cell in example_cells(Planner(study), "real"):
@@ -235,7 +237,9 @@ def test_regularization_evaluates_as_often_on_any_data_and_budget():
             assert samples / cell.settings["evaluate_every"] == 60
 
 
-def test_check_estimates_without_training(path, tmp_path, capsys, monkeypatch):
+def test_the_check_option_estimates_the_cost_without_running_the_study(
+    path, tmp_path, capsys, monkeypatch
+):
     monkeypatch.setattr("offbeat.studies.runners.probing.PROBE_SECONDS", 0)
     monkeypatch.chdir(tmp_path)
     assert main(["study", path, "--check", "--part", "tuned"]) == 0

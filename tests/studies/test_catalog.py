@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("no_figure_layout")
 
 
 @pytest.mark.parametrize("name", study_names())
-def test_smoke_runs_without_downloaded_data(name, tmp_path, monkeypatch):
+def test_every_study_runs_at_the_smoke_scale_without_downloaded_data(name, tmp_path, monkeypatch):
     monkeypatch.delenv("OFFBEAT_DATA", raising=False)
     study = load_study(name, "smoke")
     result = run_study(study, tmp_path)
@@ -29,7 +29,7 @@ def test_smoke_runs_without_downloaded_data(name, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("scale", ["laptop", "paper"])
 @pytest.mark.parametrize("name", study_names())
-def test_larger_scales_expand(name, scale):
+def test_every_study_is_valid_and_has_enough_seeds_at_larger_scales(name, scale):
     study = load_study(name, scale)
     assert all(runs > 0 for _, runs in check_study(study).values())
     assert study.claims

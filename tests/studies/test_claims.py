@@ -1,4 +1,4 @@
-"""Verdicts and measures on hand-written records."""
+"""Verdicts and measures on synthetic records."""
 
 from math import inf, isnan, nan
 from pathlib import Path
@@ -21,7 +21,7 @@ FAILED = Record(error="worker 0 was killed")
 
 
 def measured(*columns, measures=None):
-    """One list of losses or records per delay 0, 1, ..."""
+    """Build measurements from one list of losses or records for each delay 0, 1, ..."""
     parts = {"main": {"over": {"delay": list(range(len(columns)))}, "measures": measures or {}}}
     data = Measurements(Study(question="?", parts=parts, path=Path("s.yaml"), scale="laptop"))
     for delay, column in enumerate(columns):
@@ -75,7 +75,7 @@ def test_verdict_and_sentence_flip_with_the_data():
         ([inf] * 3, [inf] * 3, UNSURE),
     ],
 )
-def test_paired_comparison(first, second, verdict):
+def test_verdict_of_a_comparison_paired_by_seed(first, second, verdict):
     assert finding([first, second]).verdict is verdict
     assert finding([second, first], "higher").verdict is verdict
 
@@ -100,7 +100,7 @@ def test_paired_comparison(first, second, verdict):
         ("decreasing", {"along": "delay"}, NO),
     ],
 )
-def test_criteria(relation, keys, verdict):
+def test_verdict_for_each_relation_margin_and_factor(relation, keys, verdict):
     assert finding([[1, 1, 1], [1.9, 2, 2.1], [3, 3, 3]], relation, **keys).verdict is verdict
 
 
@@ -161,7 +161,7 @@ def held_rate(seeds, effect, missed=0.0, trials=400):
 
 
 @pytest.mark.parametrize("missed", [0, 0.1, 0.4])
-def test_false_positive_rate(missed):
+def test_false_positive_rate_is_at_most_about_five_percent(missed):
     assert np.mean([held_rate(seeds, 0, missed, 300) for seeds in (3, 5, 10)]) < 0.062
 
 
@@ -197,7 +197,7 @@ def test_the_suggested_number_of_seeds_has_the_promised_power():
         ("corr(across('loss', 'delay'), [1, 0])", -1, nan),
     ],
 )
-def test_measures(expression, finished, diverged):
+def test_measure_expressions_on_finished_diverged_and_failed_runs(expression, finished, diverged):
     rows = [(0, 3, 0.1), (2, 1, 0.9), (4, 2, 0.8)]
     run = Record(history=[{"seconds": s, "loss": x, "accuracy": a} for s, x, a in rows])
     data = measured([run, DIVERGED, FAILED], [8, 5, 7])

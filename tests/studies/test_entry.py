@@ -65,7 +65,9 @@ def ran(tmp_path_factory):
     return run_study(path, path.with_name("out"))
 
 
-def test_an_entry_that_copies_an_arm_gets_its_results_and_runs_alone(ran, tmp_path):
+def test_an_entered_copy_of_an_existing_method_gets_equal_results_without_rerunning_others(
+    ran, tmp_path
+):
     saved = load_results(ran.study, ran.directory)
     result = run_entry(saved, {"method": "LocalSGD(local_steps=2)"}, tmp_path)
     table = result.to_pandas().query("part == 'main'").set_index("arm")
@@ -80,13 +82,15 @@ def test_an_entry_that_copies_an_arm_gets_its_results_and_runs_alone(ran, tmp_pa
     assert {row[1]: row[-2] for row in ranked.rows}["Local"] == "0 (0 to 0)"
 
 
-def test_an_entry_tunes_its_settings_within_the_limit(ran, tmp_path):
+def test_an_entered_method_is_tuned_within_the_trial_limit(ran, tmp_path):
     tune = {"method.local_steps": [1, 2, 3, 4, 5]}
     result = run_entry(ran, {"method": "LocalSGD"}, tmp_path, tune=tune)
     assert len(result.searches[-1].trials) == 4
 
 
-def test_a_method_file_is_ranked_in_communication(tmp_path, monkeypatch, capsys):
+def test_a_method_from_a_user_file_is_ranked_in_the_communication_study(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "mine.py").write_text(METHOD)
     # Fewer arms keep this quick; the catalog's test runs all of them.
@@ -111,7 +115,7 @@ def test_a_method_file_is_ranked_in_communication(tmp_path, monkeypatch, capsys)
 
 
 @pytest.mark.parametrize("name", sorted(set(study_names()) - {"delay-rule", "hogwild"}))
-def test_an_entry_fits_a_built_in_study_and_its_included_results(name):
+def test_a_method_can_be_entered_against_the_included_results_of_a_study(name):
     saved = load_results(name)
     study, part = saved.study, entered_parts(saved.study)[0]
     assert check_study(with_entry(study, {"method": "DANA"}, {}))[part][1] >= 3
@@ -119,7 +123,7 @@ def test_an_entry_fits_a_built_in_study_and_its_included_results(name):
     assert all(isfinite(saved.data.values(part, p, by)).any() for p in points(study.parts[part]))
 
 
-def test_a_study_without_entries_names_those_that_take_them(capsys):
+def test_entering_an_unsupported_study_lists_the_supported_ones(capsys):
     assert main(["study", "hogwild", "--enter", "DANA", "--check"]) == 2
     assert (
         "--enter works with bandwidth, communication, compensation, delay, l"
@@ -128,7 +132,7 @@ def test_a_study_without_entries_names_those_that_take_them(capsys):
 
 
 @pytest.mark.parametrize(("method", "workers"), [("SGD", 1), ("DANA", 8)])
-def test_a_serial_entry_gets_one_worker(method, workers):
+def test_entering_serial_sgd_uses_one_worker(method, workers):
     study = with_entry(load_study("minima"), {"method": method}, {})
     assert example_cells(Planner(study), "main")[0].settings["workers"] == workers
 
@@ -155,17 +159,17 @@ def test_an_invalid_entry_is_refused(ran, options, message, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("loss", "cost"), [(3, 100), (2.5, 200), (2, 400), (1.5, 800), (0.5, 6400), (4, 0), (inf, 0)]
 )
-def test_the_cost_of_a_loss_is_interpolated_between_complete_runs(loss, cost):
+def test_the_cost_to_reach_a_loss_is_interpolated_between_complete_runs(loss, cost):
     runs = [(400, 2), (100, 3), (1600, 1), (6400, 1.8)]
     assert cost_to_finish(runs, loss) == pytest.approx(cost)
 
 
-def test_the_cost_of_a_loss_with_runs_that_diverged_or_failed():
+def test_the_cost_to_reach_a_loss_skips_diverged_runs_and_is_nan_with_failed_runs():
     assert cost_to_finish([(100, inf), (200, 1)], 2) == 200
     assert isnan(cost_to_finish([(100, nan), (200, 1)], 2))
 
 
-def test_communication_keeps_its_headlines_on_a_problem_that_muon_cannot_train():
+def test_the_communication_study_keeps_its_main_claims_if_muon_cannot_train_the_problem():
     study = load_study("communication", "quick", overrides={"problem": "LeastSquares"})
     adapted = for_own_problem(study)
     assert adapted.claims[:3] == study.claims[:3]

@@ -14,7 +14,7 @@ def experiment(*faults):
     return small_experiment(method, cluster=cluster, budget=Budget(seconds=0.2), evaluate_every=12)
 
 
-def test_without_faults_it_matches_the_simulator():
+def test_training_with_restarts_matches_the_simulator_without_faults():
     last = train_with_restarts(experiment(), 0.05, 4).history[-1]
     assert last["loss"] == simulated(experiment()).metrics[-1].loss
 
@@ -40,7 +40,7 @@ def test_only_a_crash_rolls_back(kind, kept, workers):
         ({"cluster": "one-straggler"}, "identical workers"),
     ],
 )
-def test_unsupported_settings(change, message):
+def test_unsupported_restart_settings_are_rejected(change, message):
     settings = {"restart.seconds": 0, "restart.checkpoint_steps": 1, "budget.seconds": 1}
     with pytest.raises(StudyError, match=message):
         RestartRunner().build(settings | {"method": "AllReduceSGD"} | change)

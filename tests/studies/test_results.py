@@ -61,7 +61,7 @@ def exhibits(result):
     )
 
 
-def test_the_files_alone_give_the_same_report(ran, files):
+def test_result_files_reproduce_the_report_without_the_saved_runs(ran, files):
     loaded = load_results(ran.study, files)
     assert exhibits(loaded) == exhibits(ran)
     labels = ["held (provisional)", "did not hold", "did not hold"]
@@ -70,7 +70,7 @@ def test_the_files_alone_give_the_same_report(ran, files):
     assert len(read_rows(files / "verdicts.csv")) == 5
 
 
-def test_claims_and_titles_can_change_but_the_design_cannot(ran, files):
+def test_saved_results_load_after_edits_to_claims_or_titles_but_not_to_settings(ran, files):
     path = files / "edited.yaml"
     path.write_text(STUDY.replace("Tuned", "Other").replace("measure: gain", "measure: accuracy"))
     assert "accuracy was" in load_results(path, files).answer
@@ -84,7 +84,7 @@ def test_claims_and_titles_can_change_but_the_design_cannot(ran, files):
 
 @pytest.mark.parametrize("name", ["results.json", "results.csv", "tuning.csv", "curves.csv"])
 @pytest.mark.parametrize("kept", [0, 0.5, None])
-def test_a_damaged_or_missing_file_is_one_error(ran, files, name, kept):
+def test_a_damaged_or_missing_result_file_is_named_in_the_error(ran, files, name, kept):
     lines = (files / name).read_text().splitlines(keepends=True)
     (files / name).unlink()
     if kept is not None:
@@ -96,7 +96,9 @@ def test_a_damaged_or_missing_file_is_one_error(ran, files, name, kept):
 
 
 @pytest.mark.parametrize(("hours", "warns"), [(0.9, False), (3, True)])
-def test_a_long_study_says_so_before_it_runs(tmp_path, monkeypatch, capsys, hours, warns):
+def test_a_long_study_prints_its_estimated_time_before_it_runs(
+    tmp_path, monkeypatch, capsys, hours, warns
+):
     command = "offbeat.cli.commands.study"
     monkeypatch.setattr(f"{command}.estimate_cost", lambda *_, **__: {"a": Cost(3600 * hours, 0)})
     monkeypatch.setattr(f"{command}._run", lambda *_: 0)

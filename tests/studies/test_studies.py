@@ -66,7 +66,7 @@ def test_resume_runs_only_what_is_missing_or_changed(write, tmp_path):
     assert run_study(write(STUDY.replace("0.001", "0.002")), out).computed == 3
 
 
-def test_a_run_that_stops_at_its_target_has_reached_it(write, tmp_path):
+def test_a_run_that_stops_at_its_target_counts_as_reaching_it(write, tmp_path):
     text = """
 question: Q
 settings: {method: AsyncSGD, workers: 8, optimizer.lr: 0.2, problem.hidden: 8, evaluate_every: 256}
@@ -123,7 +123,7 @@ published:
     assert len(list(out.glob("*.png"))) == 4
 
 
-def test_edges_and_added_seeds_qualify_the_verdict(write, tmp_path):
+def test_tuning_at_a_grid_edge_or_adding_seeds_makes_the_verdict_provisional(write, tmp_path):
     text = STUDY.replace("optimizer.lr: 0.5", "tune: {optimizer.lr: [0.25, 0.5]}")
     first = run_study(write(text), tmp_path / "out").answer
     assert first.startswith("Held (provisional): ")
@@ -144,7 +144,7 @@ def test_trials_that_all_miss_the_target_rank_by_loss(write, tmp_path):
     assert search.warning == "every trial diverged or missed the target"
 
 
-def test_a_setting_that_diverges_is_not_selected_for_its_other_seeds():
+def test_a_setting_that_diverges_with_one_seed_is_not_selected():
     search = Search(part="main", point={}, tuning=Tuning(by="accuracy"), space={"lr": [1, 2, 3]})
     results = {1: ([0.2] * 3, 0), 2: ([0.3] * 3, 0), 3: ([0.9, 0.9, 0.1], 1)}
     run_searches([search], lambda asked: [s.record(v, *results[v["lr"]]) for s, v in asked])
@@ -156,7 +156,7 @@ def test_a_file_without_a_quick_scale_keeps_its_names_and_laptop_values(write):
     assert (study.seeds, list(study.parts["main"].arms)) == (7, ["quick", "slow"])
 
 
-def test_a_printed_study_finds_its_published_values(write, capsys):
+def test_a_copy_of_a_built_in_study_finds_its_file_of_published_values(write, capsys):
     assert main(["study", "delay", "--print"]) == 0
     assert check_study(load_study(write(capsys.readouterr().out), "smoke"))
 
@@ -215,7 +215,7 @@ def test_data_directory_applies_only_to_problems_with_files(write):
         check_study(study, load_data=True)
 
 
-def test_directory_must_be_free(write, tmp_path):
+def test_a_non_empty_or_locked_output_directory_is_rejected(write, tmp_path):
     with pytest.raises(StudyError, match="not empty"):
         run_study(write(), tmp_path)
     with (

@@ -69,7 +69,7 @@ def test_text_follows_the_problem_variables_and_parts():
     assert load_study("stragglers", overrides={"workers": "4"}).description.startswith("One of 4 ")
 
 
-def test_braces_that_are_no_template_stay_as_written(tmp_path, capsys):
+def test_braces_that_are_not_a_valid_template_stay_as_written(tmp_path, capsys):
     (tmp_path / "s.yaml").write_text("question: Is x_{{k}} small?\nparts: {main: {}}")
     assert load_study(tmp_path / "s.yaml").question == "Is x_{{k}} small?"
     assert "'k' is undefined" in capsys.readouterr().err

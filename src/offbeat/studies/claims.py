@@ -18,7 +18,7 @@ from .measures import Measurements, Observation
 from .schema import MAX_SEEDS, Claim, Point, Study, StudyError
 
 Group = list[tuple[str, Point]]
-"""The parts and points of one comparison: one, a pair, or those of a trend."""
+"""The (part, point) pairs of one comparison: a single point, two points, or a trend."""
 
 
 class Verdict(StrEnum):
@@ -170,7 +170,7 @@ def decide(data: Measurements, claim: Claim) -> Finding:
 
 
 def _advice(data: Measurements, group: Group, measure: str) -> str:
-    """Say how to get the values that a comparison lacks, in terms of the study's variables."""
+    """Return advice on how to get the values that a comparison lacks."""
     runs = [run for member in group for run in data.runs(*member)]
     lacking = [run for run in runs if not math.isfinite(data.value(run, measure))]
     if not lacking or any(run.record.status == "failed" for run in lacking):
@@ -183,7 +183,7 @@ def _advice(data: Measurements, group: Group, measure: str) -> str:
 
 
 def remedy(study: Study, run: Observation, measure: str = "") -> str:
-    """Say how a run could reach its target, in terms of the study's variables."""
+    """Return advice on how a run could reach its target, naming the variables to change."""
     cell = run.cell
     settings = study.settings | study.parts[cell.part].settings
     settable = cell.variables.keys() - {"seed", *map(short, cell.point)}
@@ -225,6 +225,7 @@ def _difference(value: float, unit: str) -> str:
 
 
 def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -> Check:
+    """Return the verdict on one comparison, with its interval as text."""
     verdict, (low, high) = judge(claim, effect), _limits(claim)
     slack = float(np.nan_to_num(np.fmin(effect.estimate - low, high - effect.estimate)))
     if seeds < MIN_SEEDS:
@@ -262,6 +263,7 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
 
 
 def _compare(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
+    """Return each seed's difference from the second point or a constant, and a description."""
     values = [data.values(*member, claim.measure) for member in group]
     if isinstance(claim.than, int | float):
         part, point = group[0]
@@ -304,7 +306,7 @@ def _relevant_axes(data: Measurements, measure: str, part: str, point: Point) ->
 
 
 def _contrast(data: Measurements, measure: str, *pair: tuple[str, Point]) -> list[str]:
-    """Format two means. The second is labelled only with what distinguishes it."""
+    """Format two means. The second is labeled only with the axes on which it differs."""
     study = data.study
     if pair[0][0] == pair[1][0]:
         first, second = (point for _, point in pair)

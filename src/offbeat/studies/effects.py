@@ -66,7 +66,7 @@ class Effect:
 
 
 def estimate(differences: Values) -> Effect:
-    """Return the effect in some differences. A NaN is unknown, and counts against each bound."""
+    """Estimate the effect from one difference per seed. Each bound assumes the worst for a NaN."""
     unknown = np.isnan(differences)
     low, lower, _, statistic = _interval(np.where(unknown, -math.inf, differences))
     high, _, upper, other = _interval(np.where(unknown, math.inf, differences))

@@ -29,7 +29,7 @@ from .validation import check_study, located
 ENTRY = "Entry"
 """The label of the new arm."""
 OWN_SETTINGS = ("method", "optimizer")
-"""What an entry may choose. Everything else is the study's."""
+"""The settings that an entry may choose. The study fixes all others."""
 
 
 def entered_parts(study: Study) -> list[str]:
@@ -48,7 +48,7 @@ def entered_parts(study: Study) -> list[str]:
 
 
 def check_enterable(study: Study) -> None:
-    """Raise StudyError, and name the studies that take entries, if this one does not."""
+    """Raise StudyError if the study does not accept entries, naming the studies that do."""
     names = entered_parts(study)
     if not names or not all(study.parts[name].arms for name in names):
         others = ", ".join(name for name in study_names() if entered_parts(load_study(name)))
@@ -60,8 +60,8 @@ def check_enterable(study: Study) -> None:
 def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     """Return the study with the entry as the only arm of each part that it joins.
 
-    Those parts are `selected`. Their prerequisites remain for their tuned values, and are not to
-    be run.
+    Those parts are `selected`. Their prerequisites stay in the study to supply tuned values, but
+    must not be run again.
     """
     check_enterable(study)
     for key in (*settings, *tune):

@@ -28,7 +28,7 @@ from .validation import check_study, located
 
 
 def as_saved(study: Study, directory: Path) -> Study:
-    """Return the design that `directory` holds: the laptop scale of version 0.2.0 is now quick."""
+    """Return the study at the scale saved in `directory`. Version 0.2.0's laptop is now quick."""
     is_default = study.scale == "laptop" and study.path.parent == CATALOG
     if not is_default or kept_settings(directory).get("data_version") != 1:
         return study
@@ -136,7 +136,7 @@ def run_part(planner: Planner, store: Store, data: Measurements, name: str) -> l
 
 
 def _add_caveats(planner: Planner, store: Store, data: Measurements, tuned: list[Search]) -> None:
-    """Mark the points that were tuned badly, or that got more seeds after a verdict."""
+    """Add caveats to points with a tuning warning, or with seeds added after a verdict."""
     study = planner.study
     warnings = {
         repr((search.part, point)): f"tuning {describe(study, search.point) or search.part}: "

@@ -19,7 +19,7 @@ _JINJA = SandboxedEnvironment(undefined=StrictUndefined)
 
 
 def _extreme(choose: Callable[[Iterable[float]], float], *values: Any) -> float:
-    """Like the built-in min and max, whose result with NaN depends on the order."""
+    """Return the min or max, or NaN if any value is NaN. The built-ins depend on the order."""
     items = values[0] if len(values) == 1 else values
     return math.nan if any(map(math.isnan, items)) else choose(items)
 

@@ -49,7 +49,7 @@ def problem_text(settings: Settings) -> str:
 
 
 def setup_of(data: Measurements, part: str) -> str:
-    """Name the problem, cluster and partition of a part's runs, unless they are many."""
+    """Describe a part's problem, cluster and partition, omitting any with over four values."""
     cells = [run.cell for run in data.all_runs() if run.cell.part == part]
     is_training = cells[0].runner in ("simulation", "processes")
     defaults = {"problem": "Digits", "partition": "IID"} if is_training else {}

@@ -42,6 +42,7 @@ class Observation:
         is_trial: Whether the run only shows which metrics exist. It has no saved model.
         caveats: The reasons to trust the run less, which qualify the verdicts that use it.
         sources: For each measure, the other runs that it refers to.
+        pending: The stack of measures that are being evaluated.
     """
 
     cell: Cell
@@ -120,6 +121,7 @@ class Measurements:
         return run.values[measure]
 
     def _lookup(self, run: Observation, name: str) -> Any:
+        """Return the value of a name in an expression: a measure, function, variable or metric."""
         record, defined = run.record, self.study.measures_of(run.cell.part)
         # In its own definition, a name refers to the metric or function that it shadows.
         if name in defined and name != run.pending[-1]:
@@ -154,13 +156,14 @@ class Measurements:
         return np.float64(np.mean([self._through(run, other, measure) for other in used]))
 
     def _through(self, run: Observation, other: Observation, measure: str) -> float:
-        """Evaluate a measure of `other` for the one pending on `run`, and record that use."""
+        """Evaluate a measure on `other`, recording it as a source of `run`'s pending measure."""
         value = self.value(other, measure)
         sources = run.sources.setdefault(run.pending[-1], [])
         sources += [other, *other.sources.get(measure, ())]
         return value
 
     def _ref(self, run: Observation, measure: str, /, **selector: Any) -> float:
+        """Return a measure at the point that `selector` picks, paired by seed."""
         selector = {"part": run.cell.part} | selector
         point = select_one(self.study, selector, run.cell.point)
         return self._paired(run, selector["part"], point, measure)
@@ -171,9 +174,11 @@ class Measurements:
         return select(self.study, {"part": run.cell.part}, fixed)
 
     def _across(self, run: Observation, measure: str, *axes: str) -> list[float]:
+        """Return a measure at every value of `axes`, with the run's other axes fixed."""
         return [self._paired(run, run.cell.part, p, measure) for p in self._neighbors(run, *axes)]
 
     def _largest(self, run: Observation, axis: str, condition: str, default: float = 0) -> float:
+        """Return the largest value of `axis` at which `condition` holds, or else `default`."""
         axis = require_axis(self.study.parts[run.cell.part], axis)
         outcomes = self._across(run, condition, axis)
         if any(map(math.isnan, outcomes)):
@@ -192,6 +197,7 @@ class Measurements:
         return np.float64(cost_to_finish(ladder, sign * self._through(run, run, measure)))
 
     def _probe(self, run: Observation, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a probe on the saved run, and cache the result in its record."""
         record = run.record
         if record.status != "ok" or run.is_trial:
             return _Unavailable(math.nan)

@@ -16,7 +16,7 @@ from ..methods.sgp import StochasticGradientPush
 class LastWorkerSGP(StochasticGradientPush):
     """SGP that evaluates the last worker's model instead of the mean. Training is unchanged.
 
-    Worker 0 would not do: it is the hub of a star, which holds the mean after every round.
+    Worker 0 is unsuitable because, as the hub of a star, it holds the mean after every round.
     """
 
     supports_replicas: ClassVar[bool] = False

@@ -24,7 +24,7 @@ TRIALS = 32
 
 
 def _of_topology(function: Callable[..., float]) -> Callable[..., float]:
-    """Make a probe of a function of a topology and its size. It is NaN for a method without one."""
+    """Turn `function(topology, size)` into a probe. It returns NaN if there is no topology."""
 
     def probe(run: Run, *args: float, **kwargs: float) -> float:
         topology = getattr(run.experiment.method, "topology", None)

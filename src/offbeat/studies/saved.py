@@ -1,4 +1,4 @@
-"""A study's result files, from which its verdicts, tables and figures follow without the runs."""
+"""Write and read a study's result files, which reproduce its report without the saved runs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from .tuning import Search, searches
 from .validation import optional_at_smoke
 
 PUBLISHED = CATALOG / "results"
-"""Has a folder for each built-in study whose results at the laptop scale are included."""
+"""The included laptop-scale results of the built-in studies, one folder per study."""
 MANIFEST = "results.json"
 
 Row = dict[str, Any]
@@ -176,7 +176,7 @@ def _curves(data: Measurements) -> list[Row]:
 
 
 def _grouped(study: Study, manifest: Manifest, path: Path, *names: str) -> Groups:
-    """Split the rows of a file by part, point and the columns `names`, which they then lack."""
+    """Group a file's rows by part, point and the columns `names`, and remove those columns."""
     count = manifest.rows[path.stem]
     if len(rows := read_rows(path) if count else []) != count:
         raise ValueError(f"{path.name} has {len(rows)} rows instead of {count}")

@@ -217,7 +217,7 @@ class Published(Section):
 
 
 class Entry(Section):
-    """Where a method that is entered runs, with which settings, and what ranks it."""
+    """The parts, settings and ranking measure for a method that is added with `--enter`."""
 
     parts: Names = []
     settings: Settings = {}

@@ -70,7 +70,7 @@ class Store:
         return self.directory / CELLS / self._names[cell.key]
 
     def _adopt(self, cell: Cell) -> str | None:
-        """Return the folder that version 0.2.0 saved, and tie it to the first inputs seen."""
+        """Return the cell's folder from version 0.2.0, if any, binding it to the first inputs."""
         name = self._names.get(cell.settings_key)
         if name is not None and cell.settings_key not in self._adopted:
             self._adopted[cell.settings_key] = cell.key
@@ -80,7 +80,7 @@ class Store:
         return name if self._adopted.get(cell.settings_key) == cell.key else None
 
     def first_look(self, cell: Cell, seeds: int) -> int:
-        """Record a verdict on the point of `cell`, and return its number of seeds at the first."""
+        """Return the number of seeds at a point's first verdict, recording `seeds` if it is new."""
         if not self._looks.get(cell.key, "").isdecimal():
             self._looks[cell.key] = str(seeds)
             _append_pair(self.directory / LOOKS, cell.key, str(seeds))
@@ -203,7 +203,7 @@ class _CellTask(TrialTask[Record]):
         assert folder is not None
         start = time.process_time()
         if outcome.run is None:
-            # A simulation that raised is repeated too, to locate the error in the user's code.
+            # Other runners train here. A simulation that raised is rerun to locate the error.
             record = self._run_alone(folder)
         else:
             outcome.run.save(folder)

@@ -54,7 +54,7 @@ class _Runs:
 
 
 def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
-    """Estimate each part's cost by timing its most common kinds of run for a moment.
+    """Estimate each part's cost by briefly timing its most common kinds of run.
 
     Other runs get the speed of the most similar one that was timed.
     """

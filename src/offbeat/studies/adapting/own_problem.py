@@ -159,7 +159,7 @@ def _reason(error: ValueError) -> str:
 
 
 def _skipped_points(study: Study, name: str, excluded: list[tuple[Point, ValueError]]) -> list[str]:
-    """Name each group of skipped points by the axis values that only they have."""
+    """Return a sentence per reason for skipping, naming the axis values that were dropped."""
     by_reason: dict[str, list[Point]] = {}
     for point, error in excluded:
         by_reason.setdefault(_reason(error), []).append(point)

@@ -42,7 +42,7 @@ def with_parts(study: Study, names: Collection[str]) -> Study:
 
 
 def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Study:
-    """Return the study with other parts, and without whatever refers to missing runs."""
+    """Return the study with other parts, dropping claims and figures that lack their runs."""
     smaller, first = study.model_copy(update={"parts": parts}), next(iter(study.parts))
 
     def has(*selectors: Selector) -> bool:

@@ -31,7 +31,7 @@ _JINJA = SandboxedEnvironment(
 def described(study: Study) -> Study:
     """Render the templates in the study's text. Notes that become empty are dropped.
 
-    Published values belong to the built-in problem, so they are dropped with it.
+    Published values apply only to the built-in problem, so they are dropped if it is overridden.
     """
     built_in = "problem" not in study.overrides
     contexts = {name: _context(study, name) for name in (None, *study.parts)}
@@ -69,7 +69,7 @@ def described(study: Study) -> Study:
 
 
 def _context(study: Study, part: str | None) -> Settings:
-    """Return what the text of a part, or of the whole study, can refer to."""
+    """Return the template variables for the text of a part, or of the whole study."""
     parts = reversed(study.parts) if part is None else [part]
     layers = [study.parts[name].settings for name in parts]
     layers.insert(0 if part else len(layers), study.settings)
@@ -96,6 +96,6 @@ def _render(text: str, context: Settings) -> str:
     try:
         return " ".join(_JINJA.from_string(text).render(context).split())
     except (TemplateError, ArithmeticError, KeyError, TypeError, ValueError) as error:
-        # Text had no templates before, so a file may use these braces for something else.
+        # Files written for earlier releases may contain these braces as plain text.
         say(f"cannot fill in {text!r:.60}, which is shown as written: {error}")
         return text

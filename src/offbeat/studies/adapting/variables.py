@@ -32,7 +32,7 @@ def constants(study: Study) -> Settings:
 
 
 def with_variables(study: Study, values: Settings) -> Study:
-    """Return the study with these variables, and with those that its overrides stand for.
+    """Return the study with these variable values, and with those that its overrides imply.
 
     If the study sets `budget.epochs: "{{ epochs }}"`, overriding that setting changes `epochs`, so
     that the schedule follows.

@@ -29,7 +29,7 @@ def study_charts(data: Measurements) -> dict[str, Chart]:
 
 
 def chart_of(data: Measurements, figure: Figure) -> Chart:
-    """Return a chart with our panels, followed by the published ones."""
+    """Return a chart with panels of measured values, followed by those of published values."""
     study, part = data.study, data.study.part_of(figure.of)
     x_axis = None if figure.kind == "curve" else axis_of(study.parts[part], figure.x)
     x_scale = _scale(study, part, figure.x)

@@ -14,7 +14,7 @@ from ..schema import Published
 
 
 def published_table(result: StudyResult, source: Published) -> Table:
-    """Return published numbers beside ours."""
+    """Return a table of published numbers beside this study's."""
     rows: list[list[str]] = []
     for row in source.rows:
         ours, selector = "", source.of | row.of

@@ -104,7 +104,7 @@ class Runner(ABC):
         self.load_data(settings)
 
     def prepare(self, settings: Settings) -> Any:
-        """Return what `run` needs. It may be sent to a machine without the user's files."""
+        """Return the `config` for `run`. It may be sent to a machine without the user's files."""
         return self.build(settings)
 
     def load_data(self, settings: Settings) -> None:
@@ -119,7 +119,7 @@ class Runner(ABC):
         return {name: value for name, value in defaults.items() if self.accepts(name)} | settings
 
     def build(self, settings: Settings) -> Any:
-        """Return the cached result of `parse`, which is slower than a small run."""
+        """Return the result of `parse`, cached because parsing is slower than a small run."""
         for name in settings:
             if not self.accepts(name):
                 raise unknown("setting", name.partition(".")[0], self.fields)

@@ -17,7 +17,7 @@ from ..schema import StudyError
 from .base import Speed
 
 PROBE_SECONDS = 0.2
-"""The least training time from which a speed is computed."""
+"""The minimum training time from which a speed is computed."""
 
 
 def short_runs(experiment: Experiment, steps: int, replicas: int = 1) -> list[Run]:
@@ -38,7 +38,7 @@ def measure_speed(experiment: Experiment, replicas: int) -> Speed:
     """Time a minimal run, which is mostly its two evaluations, and then longer ones."""
     optimizer: Any = experiment.optimizer
     if "lr" in getattr(optimizer, "keywords", {}):
-        # A run that diverges stops early.
+        # A tiny learning rate prevents divergence, which would end the run early.
         experiment = dataclasses.replace(
             experiment, optimizer=functools.partial(optimizer, lr=1e-9)
         )

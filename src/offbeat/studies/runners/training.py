@@ -56,7 +56,7 @@ def given_objects(overrides: Settings) -> Settings:
 
 
 def _step_seconds(run: Run) -> float:
-    """The mean time between a worker's gradients, after two in which any pipeline fills."""
+    """Return the mean time between a worker's gradients, skipping the first two as warm-up."""
     table = np.sort(run.trace.gradients, order="start_ns")
     starts = (table["start_ns"][table["node"] == node] for node in np.unique(table["node"]))
     gaps = np.concatenate([np.empty(0), *(np.diff(times[2:]) for times in starts)])
@@ -101,10 +101,10 @@ class SimulationRunner(Runner):
         return dataclasses.replace(experiment, problem=problem)
 
     def build(self, settings: Settings) -> Experiment:
-        """Also accept a problem object, and set the batch size of any problem."""
+        """Build an experiment. The problem may be an object, and its batch size can be set."""
         if isinstance(given := settings.get("problem"), GivenProblem):
             own = {k: v for k, v in settings.items() if k.startswith("problem.")}
-            # The default problem stands in, with the batch size that the budget must allow.
+            # Parse with the default problem at the given batch size, which the budget must allow.
             rest = {k: v for k, v in settings.items() if k != "problem" and k not in own}
             rest[BATCH_SIZE] = own.get(BATCH_SIZE, given.problem.batch_size)
             return self._with_problem(super().build(rest), given.problem, own)
