@@ -1,4 +1,4 @@
-"""`recv(departures=True)`: a wait that whoever departs ends."""
+"""`recv(departures=True)` stops waiting when any peer departs."""
 
 import pytest
 import torch
@@ -15,7 +15,7 @@ class Word:
 
 
 def heard(script, *, departures, faults, from_two_at=10.0):
-    """What worker 0 meets, and when: workers 1 and 2 say a word at 1 s and later."""
+    """Return worker 0's events and their times. Worker 1 sends at 1 s, and worker 2 later."""
     met = []
 
     async def worker(node):
@@ -39,14 +39,14 @@ def heard(script, *, departures, faults, from_two_at=10.0):
 
 
 @pytest.mark.parametrize("departures", [True, False])
-def test_a_wait_for_anybody_is_ended_by_a_departure_only_if_asked(script, departures):
+def test_departure_interrupts_recv_from_any_source_only_if_requested(script, departures):
     crash = Fault(kind="crash", rank=1, at=5.0)
     met = heard(script, departures=departures, faults=(crash,))
     words = [(1, "word", 1), (2, "word", 10)]
     assert met == ([words[0], (1, "lost", 5), words[1]] if departures else words)
 
 
-def test_what_a_departed_peer_has_sent_is_read_first(script):
+def test_unread_message_of_departed_peer_is_received_before_peer_lost(script):
     seen = []
 
     async def worker(node):

@@ -28,7 +28,7 @@ class Bare:
 
 
 def wire(sent, pool=None):
-    """The parts of a message as they arrive: writable bytes, one for each."""
+    """Return the parts of a message as they are received: one writable buffer each."""
     parts = codec_of(type(sent)).parts(sent, pool)
     return [bytearray(p) if isinstance(p, bytes) else bytes_of(p) for p in parts]
 
@@ -64,14 +64,14 @@ def equal(one, other):
 
 
 @given(everything)
-def test_unpack_gives_back_what_was_sent(sent):
+def test_message_round_trips_through_unpack(sent):
     received = unpack(wire(sent))
     assert type(received) is Everything
     assert equal(sent, received)
 
 
 @given(everything)
-def test_size_is_that_of_all_parts(sent):
+def test_size_is_total_length_of_parts(sent):
     assert sum(map(len, wire(sent))) == codec_of(Everything).size(sent)
 
 
@@ -86,7 +86,7 @@ def test_tensors_that_are_not_contiguous_are_sent(take, pooled):
         assert (total_bytes(pool) > 0) is (not x.is_contiguous())
 
 
-def test_tensors_that_need_no_copy_are_sent_as_they_are():
+def test_contiguous_cpu_tensors_are_sent_without_copy():
     x = torch.ones(3)
     learned = x.clone().requires_grad_()
     _, first, second = codec_of(Everything).parts(Everything(x, 1, learned, 2.0, True))
@@ -99,7 +99,7 @@ def test_a_message_without_fields_is_sent():
     assert type(unpack(wire(Bare()))) is Bare
 
 
-def test_a_copy_does_not_see_what_the_sender_does_later():
+def test_copy_is_unaffected_by_later_writes_to_the_original():
     x = torch.ones(3)
     sent = Everything(x, 1, x[:2], 2.0, True)
     copied = codec_of(Everything).copy(sent)
@@ -128,7 +128,7 @@ def test_truncated_lengthened_and_missing_parts_are_refused(sent, data):
 
 
 @given(st.lists(st.binary(max_size=200)))
-def test_garbage_is_refused_as_no_message(noise):
+def test_random_bytes_raise_message_error(noise):
     with pytest.raises(MessageError):
         unpack([bytearray(part) for part in noise])
 
@@ -148,27 +148,27 @@ def test_damaged_bytes_give_a_message_or_a_message_error(sent, damage):
 )
 def test_shapes_that_overflow_are_refused(shape):
     parts = wire(Everything(torch.ones(1), 0, torch.ones(1), 0.0, False))
-    # After the kind come the three numbers, then the first tensor: dtype, dimensions, extents.
+    # The header has the kind, three numbers, then the first tensor's dtype, dimensions and shape.
     start = 4 + struct.calcsize("<qd?")
     struct.pack_into("<BB4q", parts[0], start, 0, len(shape), *shape, *(0,) * (4 - len(shape)))
     with pytest.raises(MessageError, match="first"):
         unpack(parts)
 
 
-def test_an_unknown_kind_is_refused_by_number():
+def test_unknown_message_type_error_shows_its_id():
     with pytest.raises(MessageError, match="unknown message type 0xdeadbeef"):
         unpack([bytearray(struct.pack("<I", 0xDEADBEEF))])
 
 
 @pytest.mark.parametrize("hint", [str, "list[int]", dict, "Tensor | None", object])
-def test_a_field_of_another_type_is_refused(hint):
+def test_field_of_unsupported_type_is_refused(hint):
     with pytest.raises(
         MessageError, match=r"Wrong.what is declared .*float, bool or another message"
     ):
         message(type("Wrong", (), {"__annotations__": {"what": hint}}))
 
 
-def test_a_class_without_the_decorator_is_no_message():
+def test_codec_of_rejects_class_without_message_decorator():
     class Plain:
         pass
 
@@ -207,7 +207,7 @@ def test_a_number_out_of_range_is_refused():
 
 
 @pytest.mark.parametrize("tensor", [torch.ones(1, 1, 1, 1, 1), torch.ones(1, dtype=torch.cfloat)])
-def test_tensors_that_do_not_fit_the_wire_are_refused(tensor):
+def test_tensors_with_unsupported_dtype_or_dimensions_are_refused(tensor):
     with pytest.raises(MessageError, match=r"Everything\.first is a .* tensor of .* dimensions"):
         codec_of(Everything).parts(Everything(tensor, 1, torch.ones(1), 1.0, True))
 
@@ -222,7 +222,7 @@ def test_a_message_declared_inside_a_function_finds_its_local_names():
     assert unpack(wire(Local(7))).count == 7
 
 
-def test_random_bytes_after_a_true_kind_never_raise_anything_else():
+def test_random_bytes_after_valid_type_id_raise_only_message_error():
     rng = random.Random(0)
     kind = struct.pack("<I", codec_of(Everything).kind)
     size = codec_of(Everything).header.size
@@ -232,7 +232,7 @@ def test_random_bytes_after_a_true_kind_never_raise_anything_else():
             unpack([bytearray(kind + rng.randbytes(size - len(kind))), *bodies])
 
 
-def test_a_message_goes_to_the_device_of_its_receiver():
+def test_codec_moves_message_tensors_to_another_device():
     sent = Everything(torch.ones(2), 1, torch.ones(3), 2.0, True)
     codec = codec_of(Everything)
     assert codec.to(sent, torch.device("cpu")) is sent

@@ -1,4 +1,4 @@
-"""Random numbers whose state of some moment can be had later."""
+"""Lazy snapshots of a random number generator's state."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def shuffled(rng: random.Random) -> list[int]:
 
 
 @pytest.mark.parametrize("draw", [*DRAW.values(), shuffled], ids=[*DRAW, "shuffle"])
-def test_whatever_is_drawn_the_state_before_is_kept(draw: Callable[[random.Random], object]):
+def test_kept_state_is_unchanged_by_every_kind_of_draw(draw: Callable[[random.Random], object]):
     rng, plain = Draws("7/3"), random.Random("7/3")
     assert [draw(rng) for _ in range(3)] == [draw(plain) for _ in range(3)]
     rng.keep()
@@ -44,7 +44,7 @@ def test_whatever_is_drawn_the_state_before_is_kept(draw: Callable[[random.Rando
     assert rng.kept == rng.getstate()
 
 
-def test_the_present_state_is_kept_until_one_is_asked_for():
+def test_kept_is_current_state_until_keep_is_called():
     rng = Draws(1)
     assert rng.kept == rng.getstate()
     rng.random()

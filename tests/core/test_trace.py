@@ -1,4 +1,4 @@
-"""The typed record of a run, as it grows and as it is read."""
+"""Appending to, reading, merging and saving traces."""
 
 import pickle
 import sys
@@ -17,7 +17,7 @@ def rows(count: int, first: int = 0) -> list[tuple[float, ...]]:
 
 
 @pytest.mark.parametrize("count", [0, 1, PACKED - 1, PACKED, PACKED + 1, 3 * PACKED + 5])
-def test_rows_are_read_as_they_were_appended_however_often_one_looks(count: int) -> None:
+def test_rows_keep_their_order_when_reads_interleave_with_appends(count: int) -> None:
     table, expected = Rows(TABLES["gradients"]), rows(count)
     for number, row in enumerate(expected):
         if number % 1000 == 999:
@@ -31,7 +31,7 @@ def test_rows_are_read_as_they_were_appended_however_often_one_looks(count: int)
     assert bool(table) == bool(expected)
 
 
-def test_what_is_read_cannot_be_written_and_does_not_change() -> None:
+def test_table_is_read_only_and_unaffected_by_later_appends() -> None:
     table = Rows(TABLES["gradients"])
     table.append((0, 1, 2, 0.5))
     read = table.table()
@@ -42,17 +42,17 @@ def test_what_is_read_cannot_be_written_and_does_not_change() -> None:
     assert len(table.table()) == 2
 
 
-def test_rows_that_wait_to_be_read_take_little_memory() -> None:
+def test_appended_rows_are_packed_compactly() -> None:
     table = Rows(TABLES["messages"])
     for k in range(10 * PACKED):
         table.append((0, 1, 0, 1000 + k, k, k, k, 0))
     held = sum(sys.getsizeof(piece) for piece in table._packed)
-    # Eight numbers, and the tuples that they come in would be ten times as large.
+    # As tuples, rows of eight numbers would be ten times as large.
     assert held < 50 * 10 * PACKED
     assert len(table._latest) < PACKED
 
 
-def test_another_host_s_messages_keep_their_kinds() -> None:
+def test_merge_renumbers_message_kinds() -> None:
     here, there = Trace(), Trace()
     for trace, kinds in ((here, ["Push", "Pull"]), (there, ["Pull", "Offer"])):
         for source, kind in enumerate(kinds):
@@ -71,7 +71,7 @@ def test_another_host_s_messages_keep_their_kinds() -> None:
     assert sent.hash() == here.hash()
 
 
-def test_a_trace_that_stopped_early_says_so_wherever_it_goes(tmp_path: Path) -> None:
+def test_cutoff_time_survives_saving_and_serialization(tmp_path: Path) -> None:
     trace = Trace()
     for end in (1_000, 2_000, 3_000):
         trace.rows["gradients"].append((0, end - 900, end, 0.5))
@@ -85,7 +85,7 @@ def test_a_trace_that_stopped_early_says_so_wherever_it_goes(tmp_path: Path) -> 
         assert found.hash() == trace.hash()
 
 
-def test_columns_that_differ_in_length_are_no_trace() -> None:
+def test_columns_of_unequal_length_are_rejected() -> None:
     trace = Trace()
     trace.rows["waits"].append((0, 1, 2))
     columns = trace.columns()
@@ -94,7 +94,7 @@ def test_columns_that_differ_in_length_are_no_trace() -> None:
         Trace.of_columns(columns, [])
 
 
-def test_a_host_records_no_more_than_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_trace_is_limited_to_max_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "MAX_ROWS", 10)
     kept = Records(None, traces=True)
     for _ in range(30):

@@ -52,7 +52,7 @@ ATTACHMENT = "_attachment"
 """An attribute with bytes that the runtime carries with a message. Methods never see it."""
 
 Buffer: TypeAlias = bytearray | memoryview
-"""Writable: a message's tensors may be written."""
+"""A writable buffer, because a receiver may modify the tensors that view it."""
 
 
 class Allocator(Protocol):
@@ -69,7 +69,7 @@ class MessageError(ValueError):
 
 
 class Codec:
-    """Wire form of one message class."""
+    """Serializes and parses the messages of one class."""
 
     def __init__(self, cls: type, name: str, hints: dict[str, type]) -> None:
         self._hints = hints
@@ -90,17 +90,17 @@ class Codec:
         return _register, (self.cls, self.name, self._hints)
 
     def size(self, message: object) -> int:
-        """Bytes of the message on the wire, padding left out."""
+        """Return the message's size on the wire in bytes, excluding padding."""
         total = self.header.size
         for name in self.tensors:
             total += message.__dict__[name].nbytes
         return total
 
     def copy(self, message: T, clone: Callable[[Tensor], Tensor] = Tensor.clone) -> T:
-        """The message by value: what the sender does to its tensors later does not show.
+        """Return a copy of the message that later changes to its tensors do not affect.
 
         Raises:
-            MessageError: a value of another type than declared.
+            MessageError: if a field's value does not have the declared type.
         """
         duplicate = object.__new__(self.cls)
         values = duplicate.__dict__
@@ -111,7 +111,7 @@ class Codec:
         return duplicate  # pyright: ignore[reportReturnType]
 
     def to(self, message: T, device: torch.device) -> T:
-        """The message with its tensors on that device; itself if they are there."""
+        """Return the message with its tensors on `device`, without a copy if they already are."""
         if all(message.__dict__[name].device == device for name in self.tensors):
             return message
         moved = object.__new__(self.cls)
@@ -123,12 +123,12 @@ class Codec:
     def parts(
         self, message: object, pool: Allocator | None = None
     ) -> tuple[bytes, *tuple[Tensor, ...]]:
-        """The message as its header and its tensors, all contiguous and on the CPU.
+        """Return the message's header followed by its tensors, contiguous and on the CPU.
 
-        A tensor that is so already is not copied; another is, if large into a slot of `pool`.
+        Tensors are copied only if necessary. Large copies are allocated from `pool`.
 
         Raises:
-            MessageError: a value of another type than declared, or that has no wire form.
+            MessageError: if a value does not have the declared type or cannot be serialized.
         """
         values = message.__dict__
         self._require_declared(values)
@@ -154,13 +154,13 @@ class Codec:
         return (packed, *tensors)
 
     def unpack(self, parts: Sequence[Buffer], at: int = 0) -> Any:
-        """The message whose tensors are views of the parts after the first, its header.
+        """Parse a message from its header and tensor buffers. Its tensors view the buffers.
 
         Args:
-            at: where in the first part the header begins.
+            at: the offset of the header in the first part.
 
         Raises:
-            MessageError: the parts are no message of this class.
+            MessageError: if the parts do not form a message of this class.
         """
         packed, *bodies = parts
         length = len(packed) - at
@@ -187,7 +187,7 @@ class Codec:
             flat = torch.frombuffer(body, dtype=dtype) if count else torch.empty(0, dtype=dtype)
             try:
                 contents[name] = flat if dimensions == 1 else flat.view(shape)
-            except RuntimeError:  # An empty tensor with extents beyond all bounds.
+            except RuntimeError:  # An empty tensor whose other dimensions overflow.
                 raise MessageError(f"{self.name}.{name}: invalid shape {shape}") from None
         message = object.__new__(self.cls)
         message.__dict__.update(contents)
@@ -234,10 +234,10 @@ def _register(record: type, name: str, hints: dict[str, type]) -> Codec:
 
 
 def codec_of(cls: type) -> Codec:
-    """The codec of a message class.
+    """Return the codec of a message class.
 
     Raises:
-        MessageError: the class was not declared with `@message`.
+        MessageError: if the class was not declared with `@message`.
     """
     try:
         return _BY_TYPE[cls]
@@ -248,13 +248,13 @@ def codec_of(cls: type) -> Codec:
 
 
 def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
-    """The message that these parts are; its tensors are views of them, on the CPU.
+    """Parse a message of any declared class. Its tensors are CPU views of `parts`.
 
     Args:
-        at: where in the first part its header begins.
+        at: the offset of the header in the first part.
 
     Raises:
-        MessageError: an unknown kind, or parts that do not fit it.
+        MessageError: if the message type is unknown or the parts do not match it.
     """
     if not parts or len(parts[0]) - at < _KIND.size:
         raise MessageError(f"truncated message with parts of {[len(part) for part in parts]} bytes")
@@ -266,7 +266,7 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
 
 
 def _sendable(tensor: Tensor, pool: Allocator | None) -> Tensor:
-    # Not detached in vain: the transport asks the very tensor whether it was changed since.
+    # Detach only if necessary: the transport checks this same tensor for later modifications.
     if tensor.is_cpu and tensor.is_contiguous():
         return tensor.detach() if tensor.requires_grad else tensor
     if pool is None or tensor.nbytes < pool.min_bytes:

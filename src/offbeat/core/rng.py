@@ -7,25 +7,25 @@ from typing import Any
 
 
 class Draws(random.Random):
-    """The numbers of `random.Random`, to the bit.
+    """A `random.Random` that generates the same numbers and can snapshot its state lazily.
 
-    A state has 625 numbers, and a copy of it takes longer than many a message. So one that is to be
-    kept is copied when the first number is drawn, and if none is, not at all.
+    Copying the state's 625 integers takes longer than handling a typical message. The copy is
+    therefore made at the first draw after `keep()`, and skipped if there is no draw.
     """
 
     _kept: Any = None
     _keeps = False
 
     def keep(self) -> None:
-        """From now on `kept` is the present state."""
+        """Mark the current state as the one that `kept` returns."""
         self._kept, self._keeps = None, True
 
     @property
     def kept(self) -> Any:
-        """As of `getstate`, when `keep` was called last; the present state if it never was."""
+        """The `getstate()` result at the last `keep()`, or the current state if there was none."""
         return self.getstate() if self._kept is None else self._kept
 
-    # What all other methods draw by, and the one that may give a number drawn before.
+    # All other methods draw through `random` and `getrandbits`. `gauss` may return a cached value.
 
     def random(self) -> float:
         if self._keeps:

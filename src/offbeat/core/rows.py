@@ -13,13 +13,13 @@ from numpy.lib.format import dtype_to_descr, write_array_header_1_0
 from numpy.typing import NDArray
 
 PACKED = 4096
-"""Rows that are packed at once."""
+"""The number of rows that are packed into an array at a time."""
 MAX_BYTES = 8 << 20
-"""The size from which packed rows move to the file."""
+"""The size in bytes above which packed rows move to the file."""
 
 
 class Rows:
-    """The latest rows are tuples, earlier ones are packed in arrays, and the oldest are on disk.
+    """A table whose newest rows are tuples, older rows arrays, and oldest rows on disk.
 
     Only one thread at a time may append to it or read it.
     """
@@ -42,7 +42,7 @@ class Rows:
             self._store(MAX_BYTES)
 
     def extend(self, table: NDArray[np.void]) -> None:
-        """Append the rows of such a table."""
+        """Append the rows of a structured array with the same columns."""
         self._pack()
         self._packed.append(table.astype(self.dtype))
         self._store(MAX_BYTES)
@@ -66,7 +66,7 @@ class Rows:
 
     @property
     def last(self) -> tuple[float, ...] | None:
-        """None if there are none."""
+        """The last row, or None if the table is empty."""
         if not self._latest and len(self):
             return self.since(len(self) - 1)[0].item()
         return self._latest[-1] if self._latest else None
@@ -93,7 +93,7 @@ class Rows:
         yield from (part.tobytes() for part in self._packed)
 
     def save(self, file: IO[bytes]) -> None:
-        """Write what `np.save` writes for `table()`."""
+        """Write `table()` in the format of `np.save`."""
         described = dtype_to_descr(self.dtype)
         header = {"descr": described, "fortran_order": False, "shape": (len(self),)}
         write_array_header_1_0(file, header)
@@ -115,7 +115,7 @@ class Rows:
                     self._stored += len(self._packed.pop(0))
 
     def _mapped(self) -> NDArray[np.void]:
-        """Map the stored rows. Their pages leave the process's memory with the array."""
+        """Memory-map the stored rows. Their pages are released when the array is freed."""
         if self._file is None or not self._stored:
             return np.empty(0, self.dtype)
         return np.asarray(np.memmap(self._file.stream, self.dtype, "r", shape=self._stored))

@@ -15,7 +15,7 @@ R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 
 Group = range | tuple[int, ...]
-"""Members of a collective, in the order of its ring; of all workers a range, which hashes fast."""
+"""The ranks of a collective, in ring order. All workers are a range, which is fast to hash."""
 
 
 class Requester(Protocol):
@@ -35,7 +35,7 @@ class PeerLost(Exception):
 
 
 class Suspension(Generic[R]):
-    """What a role awaits: the scheduler takes it and later resumes the role with its result."""
+    """A request that a role awaits. The scheduler later resumes the role with its result."""
 
     __slots__ = ()
 
@@ -98,14 +98,13 @@ class Gradient:
 class GradientRequest(Suspension[Gradient]):
     node: Requester
     snapshot: Tensor
-    """Not a copy: the runtime makes one where anything may change it before the gradient is there.
-    """
+    """The point at which to compute the gradient. The runtime copies it if it could change."""
     batch: Tensor | None
     cancel_on: type | None
     step: int
     versions: tuple[int, ...]
     changes: int
-    """How often the node's parameters had been changed."""
+    """The node's `changes` counter at the time of the request."""
 
     def __await__(self) -> Generator[Any, Any, Gradient]:
         if self.node.changes != self.changes:
@@ -121,15 +120,15 @@ class GradientRequest(Suspension[Gradient]):
 
 @dataclass(slots=True, eq=False)
 class Reduction:
-    """A mean that is awaited where it is called for: until then nobody copies its operand."""
+    """A pending all-reduce. Its operand is not copied, so it must not change before the await."""
 
     node: Requester
     operand: Tensor
     mean: Callable[[Tensor], Awaitable[Tensor]]
     changes: int
-    """How often the node's parameters had been changed."""
+    """The node's `changes` counter at the time of the call."""
     version: int
-    """Of the operand, by which torch counts how often it was written."""
+    """The operand's `_version`, PyTorch's count of in-place writes, at the time of the call."""
 
     def __await__(self) -> Generator[Any, Any, Tensor]:
         return self.mean(self._unchanged_operand()).__await__()
@@ -161,11 +160,12 @@ class Receive(Suspension[tuple[int, M]]):
     source: int | None
     tag: tuple[int, int] | None
     departures: bool = False
-    """Whether the departure of any peer ends it."""
+    """Whether to stop waiting when any peer departs."""
 
     def __await__(self) -> Generator[Any, Any, tuple[int, M]]:
-        # In a list, for whoever resumes a role keeps what it is given until the next suspension,
-        # and the memory of a message may be another node's, who waits for it.
+        # The result arrives in a list and is popped, because the scheduler references what it
+        # passes in until the next suspension. That would pin a message buffer that the sender may
+        # be waiting to reuse.
         return (yield self).pop()
 
     def accepts(self, source: int, message: Any) -> bool:
@@ -188,7 +188,7 @@ class Sleep(Suspension[None]):
 
 @dataclass(slots=True, eq=False)
 class Meet(Suspension[Tensor]):
-    """A collective that the runtime carries out itself, without messages of the role's."""
+    """A collective that the runtime computes directly, without exchanging messages."""
 
     values: Tensor
     group: Group
