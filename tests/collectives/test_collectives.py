@@ -36,13 +36,13 @@ from tests.support.runtime import Host, run_processes
 
 HEADER = codec_of(Chunk).size(Chunk(torch.empty(0), 0, 0))
 FREE = Cluster(workers=4, latency=0.0, bandwidth=float("inf"))
-BYTES_SENT = {  # by all members together, of vectors of S bytes, over S
+BYTES_SENT = {  # total bytes sent by n members, as a multiple of the vector size
     "ring": lambda n: 2 * (n - 1),
     "whole-ring": lambda n: n * (n - 1),
     "direct": lambda n: n * (n - 1),
     "tree": lambda n: 2 * (n - 1),
     "server": lambda n: 2 * (n - 1),
-    "shared": lambda n: n * (n - 1),  # small ones
+    "shared": lambda n: n * (n - 1),  # for small vectors
 }
 every_algorithm = pytest.mark.parametrize("algorithm", BYTES_SENT)
 
@@ -62,7 +62,7 @@ def test_chunks_cover_the_vector_and_differ_by_one_at_most(size, parts):
 @every_algorithm
 @settings(max_examples=30)
 @given(st.integers(1, 9), st.integers(0, 20), st.integers(0, 100))
-def test_the_mean_is_the_mean(algorithm, n, size, seed):
+def test_mean_of_each_algorithm_matches_torch_mean(algorithm, n, size, seed):
     values = torch.randn(n, size, generator=torch.Generator().manual_seed(seed)).double()
     mean = ALGORITHMS[algorithm].mean(list(values))
     torch.testing.assert_close(mean, values.mean(dim=0), rtol=0, atol=1e-12)
@@ -78,7 +78,7 @@ def test_the_order_of_summation_is_the_documented_one():
 
 
 def reduce_once(script, n, size, delays, algorithm, latency=3e-4, bandwidth=1e5, **settings):
-    """All workers enter one all-reduce after their delays: (Simulation, exit times)."""
+    """Run one all-reduce after the given delays. Return the simulation and each finish time."""
     values = torch.randn(n, size, generator=torch.Generator().manual_seed(size), dtype=torch.double)
     results, left = {}, {}
 
@@ -116,7 +116,7 @@ def test_an_all_reduce_takes_the_time_of_its_closed_form(script, algorithm, n, c
 @pytest.mark.parametrize("n", [3, 5, 6, 7, 9, 11])
 @given(st.floats(0, 1e-2), st.floats(1e3, 1e9))
 @settings(max_examples=20)
-def test_a_tree_that_is_not_full_takes_at_most_its_bound(n, latency, bandwidth):
+def test_incomplete_tree_stays_within_its_time_bound(n, latency, bandwidth):
     values = torch.zeros(50)
     network = UniformNetwork(n, latency, bandwidth)
     price = ALGORITHMS["tree"].price(network, range(n), [0] * n, values)
@@ -127,7 +127,7 @@ def test_a_tree_that_is_not_full_takes_at_most_its_bound(n, latency, bandwidth):
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
 @pytest.mark.parametrize("n", [2, 4, 7])
 @every_algorithm
-def test_an_all_reduce_moves_its_share_of_the_bytes(script, algorithm, n, collectives):
+def test_all_reduce_sends_the_expected_bytes(script, algorithm, n, collectives):
     size = 5 * n
     simulation, _ = reduce_once(script, n, size, [0.0] * n, algorithm, collectives=collectives)
     messages = BYTES_SENT[algorithm](n) * (n if algorithm == "ring" else 1)
@@ -145,7 +145,7 @@ def test_an_all_reduce_moves_its_share_of_the_bytes(script, algorithm, n, collec
     st.sampled_from([0.0, 1e-5, 3e-3]),
     st.sampled_from([3e3, 1e5, math.inf]),
 )
-def test_the_price_of_a_collective_is_the_time_and_bytes_of_its_messages(
+def test_modelled_collective_matches_time_and_bytes_of_its_messages(
     script, algorithm, entering, size, latency, bandwidth
 ):
     n, delays = entering
@@ -164,7 +164,7 @@ def test_the_price_of_a_collective_is_the_time_and_bytes_of_its_messages(
     assert sent[0].tolist() == sent[1].tolist()
 
 
-def test_two_collectives_in_a_row_are_priced_as_their_messages(script):
+def test_modelled_times_of_consecutive_collectives_match_their_messages(script):
     def run(algorithm, collectives):
         left = {}
 
@@ -188,7 +188,7 @@ def test_two_collectives_in_a_row_are_priced_as_their_messages(script):
         assert run(algorithm, "priced") == run(algorithm, "messages")
 
 
-def test_an_unknown_algorithm_has_no_cost():
+def test_cost_rejects_unknown_algorithm():
     with pytest.raises(ValueError, match="unknown all-reduce algorithm 'star'; choose from ring"):
         cost("star", 4, 1e6, 0.0, 1e6)
 
@@ -209,7 +209,7 @@ def test_any_shape_is_reduced(script, shape):
 
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_a_group_reduces_without_the_others(script, collectives):
+def test_subgroups_reduce_independently(script, collectives):
     means = {}
 
     async def worker(node):
@@ -222,7 +222,7 @@ def test_a_group_reduces_without_the_others(script, collectives):
 
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_collectives_of_different_keys_may_be_open_in_any_order(script, collectives):
+def test_collectives_with_different_keys_may_start_in_any_order(script, collectives):
     means = {}
 
     async def reduce(node, key):
@@ -253,7 +253,7 @@ def test_calls_under_one_key_are_matched_in_order(script, collectives):
 
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_a_barrier_holds_everyone_until_the_last_has_come(script, collectives):
+def test_barrier_blocks_until_the_last_worker_arrives(script, collectives):
     passed = {}
 
     async def worker(node):
@@ -267,7 +267,7 @@ def test_a_barrier_holds_everyone_until_the_last_has_come(script, collectives):
 
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_what_is_reduced_is_what_was_given_then(script, collectives):
+def test_all_reduce_in_progress_ignores_later_writes_to_its_input(script, collectives):
     means = []
 
     async def worker(node):
@@ -286,8 +286,8 @@ def test_what_is_reduced_is_what_was_given_then(script, collectives):
 
 
 @pytest.mark.parametrize("change", ["mix", "load", "its own", "outer", "nothing"])
-def test_what_is_reduced_may_not_change_before_that_is_awaited(script, change):
-    """No runtime would have to copy it, and real ones do not."""
+def test_changing_all_reduce_input_before_await_is_an_error(script, change):
+    """This rule lets real runtimes avoid copying the input."""
 
     async def worker(node):
         outer = node.outer("outer", torch.ones(3), torch.optim.SGD, lr=0.1)
@@ -334,7 +334,7 @@ def test_a_group_without_the_caller_is_refused(script):
     assert "node 0 is not in the group (1,)" in script(worker).result.error
 
 
-def test_different_shapes_are_refused_with_both(script):
+def test_shape_mismatch_error_lists_both_shapes(script):
     async def worker(node):
         await node.all_reduce(torch.ones(1 + node.rank))
 
@@ -343,7 +343,7 @@ def test_different_shapes_are_refused_with_both(script):
 
 
 @pytest.mark.parametrize("cluster", [FREE, Cluster(workers=4)], ids=["free", "1 Gbit/s"])
-def test_the_ring_in_messages_is_the_collective_to_the_bit(cluster):
+def test_ring_all_reduce_sgd_is_bitwise_identical_to_all_reduce_sgd(cluster):
     def run(method, **settings):
         settings = vars(cluster) | settings
         simulation = Simulation(
@@ -383,7 +383,9 @@ def test_processes_and_replays_use_the_experiments_algorithm(algorithm, tmp_path
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
 @pytest.mark.parametrize(("n", "size"), [(2, 600_000), (3, 150_000), (4, 200_000), (5, 90_000)])
-def test_members_of_one_machine_share_large_vectors_out(script, n, size, collectives):
+def test_shared_all_reduce_of_large_vectors_has_chunked_time_and_bytes(
+    script, n, size, collectives
+):
     latency, bandwidth = 2e-4, 1e9
     simulation, left = reduce_once(
         script, n, size, [0.0] * n, "shared", latency, bandwidth, collectives=collectives
@@ -394,7 +396,7 @@ def test_members_of_one_machine_share_large_vectors_out(script, n, size, collect
     assert simulation.bytes_sent - messages * HEADER == 2 * (n - 1) * 8 * size
 
 
-def test_chunks_of_uneven_size_are_priced_as_their_messages(script):
+def test_modelled_cost_of_uneven_chunks_matches_their_messages(script):
     size = 150_001
     priced, left_priced = reduce_once(script, 3, size, [0.0] * 3, "shared", collectives="priced")
     messages, left = reduce_once(script, 3, size, [0.0] * 3, "shared", collectives="messages")
@@ -404,7 +406,7 @@ def test_chunks_of_uneven_size_are_priced_as_their_messages(script):
 
 @settings(max_examples=20)
 @given(st.integers(2, 6), st.integers(0, 100))
-def test_a_mean_over_blocks_has_the_bits_of_one_over_all(n, seed):
+def test_blockwise_mean_is_bitwise_identical_to_whole_vector_mean(n, seed):
     size = vectors.BLOCK + 3
     terms = list(torch.randn(n, size, generator=torch.Generator().manual_seed(seed)))
     out = torch.empty(size)
@@ -414,7 +416,7 @@ def test_a_mean_over_blocks_has_the_bits_of_one_over_all(n, seed):
 
 @dataclass(frozen=True, kw_only=True)
 class Scaling(AllReduceSGD):
-    """All-reduce SGD that writes to the mean, by a factor that differs from worker to worker."""
+    """All-reduce SGD that scales the mean in place, by a different factor on each worker."""
 
     async def step(self, node):
         gradient = await node.gradient()
@@ -426,7 +428,7 @@ class Scaling(AllReduceSGD):
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_the_mean_of_a_large_vector_is_each_member_s_own(workers, tmp_path):
+def test_each_worker_may_modify_the_mean_of_a_large_vector(workers, tmp_path):
     planned = small_experiment(
         Scaling(), workers=workers, steps=3, problem=Digits(hidden=8192), evaluator="serial"
     )
@@ -437,10 +439,10 @@ def test_the_mean_of_a_large_vector_is_each_member_s_own(workers, tmp_path):
     assert torch.equal(replay_run(planned, tmp_path / "journals").vector, run.vector)
 
 
-def test_a_ring_is_for_members_that_are_not_on_one_machine():
+def test_shared_algorithm_replaces_ring_only_on_one_machine():
     assert algorithm_for("ring", on_one_machine=True) is ALGORITHMS["shared"]
     assert algorithm_for("ring", on_one_machine=False) is ALGORITHMS["ring"]
-    # Simulated they are the same; only in real runs does a library carry the vectors.
+    # Gloo and NCCL are simulated as "shared". Only real runs use the libraries.
     assert dict.fromkeys(BACKENDS, ALGORITHMS["shared"]).items() <= ALGORITHMS.items()
     for name in ALGORITHMS:
         if name != "ring":
@@ -448,7 +450,7 @@ def test_a_ring_is_for_members_that_are_not_on_one_machine():
 
 
 @pytest.mark.parametrize(("machines", "chunks"), [([5, 5], 1), ([0, 7], 2)])
-def test_hosts_and_replays_choose_by_the_machines(machines, chunks, tmp_path):
+def test_hosts_and_replays_select_the_algorithm_by_machine_placement(machines, chunks, tmp_path):
     steps = 5
     planned = small_experiment(AllReduceSGD(), workers=2, steps=steps, evaluator="serial")
     setup = ExperimentSetup(planned)

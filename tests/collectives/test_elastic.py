@@ -60,7 +60,7 @@ def test_results_without_faults_are_bitwise_identical(name, collectives, evaluat
     assert fixed.metrics[-1].bytes == elastic.metrics[-1].bytes
 
 
-def test_conformance():
+def test_elastic_local_sgd_passes_conformance_checks():
     check_method(LocalSGD(min_workers=2))
 
 
@@ -157,13 +157,13 @@ def test_lasting_divergence_ends_the_run(ranks, error):
 
 
 @pytest.mark.parametrize("victim", range(3))
-def test_a_badly_connected_worker_is_the_one_to_leave(victim):
+def test_badly_connected_worker_is_expelled(victim):
     peers = tuple({0, 1, 2} - {victim})
     audit, _ = audited(AllReduceSGD(min_workers=2), cut=Cut(victim, peers, 0.055))
     assert audit.quorum.expelled == [victim]
 
 
-def test_a_lone_accuser_waits_and_a_majority_does_not():
+def test_one_report_of_broken_links_expels_no_worker_but_a_majority_does():
     def accuse(rank, *peers):
         replies = [r for p in peers for r in quorum.handle(rank, Request("suspect", peer=p))]
         polls.extend(verdict.epoch for _, verdict in replies if verdict.tag == PROBE)
@@ -223,7 +223,7 @@ def test_the_lost_worker_error_names_both_remedies():
         (DiLoCo(), "late joins; set min_workers"),
     ],
 )
-def test_invalid_settings(method, message):
+def test_invalid_elastic_settings_are_rejected(method, message):
     with pytest.raises(ValueError, match=message):
         Simulation(experiment(method, ("join", 1, 0.05)))
 

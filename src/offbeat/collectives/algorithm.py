@@ -82,7 +82,7 @@ def message_size(values: Tensor, count: int | None = None) -> int:
 
 
 def mean_in_order(values: Sequence[Tensor]) -> Tensor:
-    """((x_0 + x_1) + x_2) + ..., divided by n."""
+    """Return the mean, summed in order: (((x_0 + x_1) + x_2) + ...) / n."""
     total = values[0].detach().clone()
     for value in values[1:]:
         total += value

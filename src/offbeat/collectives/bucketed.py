@@ -1,4 +1,4 @@
-"""The buckets in which `distribute` all-reduces, which `plan` times too."""
+"""Bucket sizes for all-reduce under `distribute`. `plan` times the same buckets."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ BUCKET = 8 << 20
 """The smallest size of a full bucket in bytes, for up to eight members."""
 MAX_BUCKETS = 32
 MIN_GRADIENT_BUCKET = 1 << 20
-"""The size in bytes at which a gradient bucket is full. Small ones put the link to use early."""
+"""The minimum size of a gradient bucket in bytes. Small buckets start communication early."""
 MIN_BACKEND_BUCKET = 4 << 20
-"""The same for Gloo and NCCL."""
+"""The minimum size of a gradient bucket for Gloo and NCCL."""
 MAX_GRADIENT_BUCKETS = 64
 IN_FLIGHT = 8
 """The number of gradient buckets that are reduced at once, which hides their latency."""

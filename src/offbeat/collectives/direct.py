@@ -24,10 +24,11 @@ async def direct_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 def direct_price(
     lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
 ) -> Price:
-    """Exact where all enter at one instant, and every round's receivers differ.
+    """Model the timing of `direct_all_reduce`.
 
-    Otherwise messages of two rounds may be sent to one receiver at the same instant, in an order
-    that the seed decides.
+    The result is exact if all members start together, so that each round's receivers are distinct.
+    Otherwise, messages of two rounds may be sent to one receiver at the same instant, in an order
+    that depends on the seed.
     """
     n, size = len(hosts), message_size(values)
     finished = list(entered)

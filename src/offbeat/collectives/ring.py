@@ -25,7 +25,7 @@ def chunk_bounds(size: int, parts: int) -> list[int]:
 
 
 async def ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
-    """The mean of `x` (any shape) over a group: n-1 steps of reduce-scatter, n-1 of all-gather.
+    """Return the group mean of `x` (any shape): n-1 reduce-scatter, then n-1 all-gather steps.
 
     Each step passes d/n elements to the next member, so each member sends 2(n-1)/n times d
     (Patarasuk and Yuan 2009, "Bandwidth optimal all-reduce algorithms"). Chunk i is summed in ring
@@ -83,7 +83,8 @@ def ring_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], value
     header, itemsize = message_size(values, 0), values.element_size()
     sizes = [header + itemsize * (end - start) for start, end in pairwise(bounds)]
     finished = lines.ring(hosts, entered, sizes, rounds=2 * (n - 1))
-    # Member i passes on every chunk but i + 1 in the first half, every one but i + 2 in the second.
+    # Member i sends all chunks except i + 1 in the reduce-scatter, and except i + 2 in the
+    # all-gather.
     total = sum(sizes)
     sent = [2 * total - sizes[(i + 1) % n] - sizes[(i + 2) % n] for i in range(n)]
     following = [(i + 1) % n for i in range(n)]

@@ -19,7 +19,7 @@ from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean
 
 WHOLE = 2 << 20
-"""Bytes of the others' vectors up to which everyone reads them all: half as many waits."""
+"""Peers' vectors are all-gathered up to this total size in bytes, which halves the waits."""
 
 
 async def shared_all_reduce(
@@ -38,7 +38,7 @@ async def shared_all_reduce(
         mean = await _reduce_whole(node, x, group, tag)
     else:
         mean = await _reduce_by_chunks(node, x, group, tag, read_only)
-    # Views take torch as long as the sum of small vectors.
+    # Skip a needless view, which takes as long as summing small vectors.
     return mean if mean.shape == x.shape else mean.view(x.shape)
 
 
@@ -47,7 +47,7 @@ async def _reduce_whole(node: Node, x: Dense, group: Group, tag: Tag) -> Tensor:
     if values.dim() != 1 or values.requires_grad:
         values = values.detach().reshape(-1)
     vectors = [chunk.values for chunk in await exchange(node, Chunk(values, *tag), group, tag)]
-    if n == 2:  # Two terms have one sum, whichever comes first.
+    if n == 2:  # The sum of two terms does not depend on their order.
         return mean_of(vectors)
     mean = torch.empty_like(values)
     bounds = chunk_bounds(len(values), n)
@@ -59,7 +59,7 @@ async def _reduce_whole(node: Node, x: Dense, group: Group, tag: Tag) -> Tensor:
 async def _reduce_by_chunks(
     node: Node, x: Dense, group: Group, tag: Tag, read_only: bool
 ) -> Tensor:
-    """Of a vector in pieces only what the others read is joined."""
+    """Reduce-scatter, then all-gather. Only the chunks that are sent are concatenated."""
     n, here = len(group), group.index(node.rank)
     bounds = chunk_bounds(math.prod(x.shape), n)
     chunks = [parts_of(x, start, stop) for start, stop in pairwise(bounds)]
@@ -71,7 +71,7 @@ async def _reduce_by_chunks(
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
     others = [chunk.values for chunk in received[here + 1 :] + received[:here]]
     start, stop = bounds[here : here + 2]
-    # Memory that is read and written costs less than some that is read and other that is written.
+    # Reducing in place into a received buffer is faster than writing to a separate one.
     given = n == 2 and node.runtime.is_given(others[0])
     mean = others[0] if given else node.runtime.buffer(own[0], stop - start, at=start)
     done = 0
@@ -84,15 +84,15 @@ async def _reduce_by_chunks(
 
 
 def parts_of(x: Dense, start: int, stop: int) -> list[Tensor]:
-    """Flat views, one after the other, of what lies from `start` to `stop`."""
+    """Return consecutive flat views that cover the elements from `start` to `stop`."""
     return [x.detach().reshape(-1)[start:stop]] if isinstance(x, Tensor) else x.parts(start, stop)
 
 
 def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
-    """Flat tensors one after the other, to be sent to one member without a further copy.
+    """Concatenate flat tensors in a buffer that can be sent to one member without another copy.
 
-    That one may write to them, unless they were where they had to be before. `at` is where they
-    begin in the whole.
+    The receiver may write to a new buffer, but not to a single part that was already sendable and
+    is returned as is. `at` is the offset of the parts in the whole vector.
     """
     if len(parts) == 1 and node.runtime.is_ready(parts[0]):
         return parts[0]
@@ -109,13 +109,13 @@ def is_whole(n: int, nbytes: float) -> bool:
 def shared_price(
     lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
 ) -> Price:
-    """Exact where all enter at one instant, as that of the direct all-reduce is."""
+    """Model the timing of `shared_all_reduce`. Exact if all members start together."""
     n, size = len(hosts), message_size(values)
     finished = list(entered)
     sent = [0] * n
 
     def exchange(sizes: Sequence[Sequence[int]]) -> None:
-        """`sizes[i][j]`: of the message of member i to member j."""
+        """Time an all-to-all in which member i sends `sizes[i][j]` bytes to member j."""
         for s in range(1, n):
             ended = [0] * n
             for i in range(n):

@@ -12,7 +12,7 @@ from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
 
 
 def children(here: int, n: int) -> list[int]:
-    """Below member `here`: here + 1, here + 2, here + 4, ... up to its own lowest set bit."""
+    """Return a member's children: here + 1, + 2, + 4, ..., for steps below its lowest set bit."""
     below: list[int] = []
     bit = 1
     while here + bit < n and not here & bit:
@@ -22,12 +22,12 @@ def children(here: int, n: int) -> list[int]:
 
 
 def parent(here: int) -> int:
-    """Above a member other than the first: its number without the lowest set bit."""
+    """Return the parent of a non-root member: its index with the lowest set bit cleared."""
     return here & (here - 1)
 
 
 async def tree_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
-    """The mean of `x` (any shape) by a reduction to the first member and a broadcast from it.
+    """Return the group mean of `x` (any shape): reduce to the first member, then broadcast.
 
     Each member adds its children's sums to its vector, nearest child first, and sends the result to
     its parent. The broadcast serves the farthest child, which has the largest subtree, first.
@@ -55,7 +55,7 @@ def tree_mean(values: Sequence[Tensor]) -> Tensor:
     """Compute a result bitwise identical to `tree_all_reduce` from the inputs in group order."""
     n = len(values)
     sums = [value.detach().clone() for value in values]
-    # Children have higher numbers: from the last member on, everyone's are complete.
+    # Children have higher indices, so in reverse order their sums are already complete.
     for here in reversed(range(n)):
         for child in children(here, n):
             sums[here] += sums[child]
@@ -66,7 +66,7 @@ def tree_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], value
     n, size = len(hosts), message_size(values)
     ready = list(entered)
     for here in reversed(range(n)):
-        # Only its children send to a member, and in the order in which they are ready.
+        # A member receives only from its children, in the order in which they become ready.
         for child in sorted(children(here, n), key=lambda child: ready[child]):
             _, arrival = lines.transfer(hosts[child], hosts[here], size, ready[child])
             ready[here] = max(ready[here], arrival)

@@ -14,18 +14,18 @@ def _link(a: int, b: int) -> Link:
 
 @dataclass
 class Links:
-    """The broken connections among the workers, and whom each worker still hears.
+    """The broken connections among the workers, and the peers that each reports unreachable.
 
-    A lost connection looks the same from both ends, so neither is believed. All workers are asked
-    which peers they do not hear, and the end with the fewest working connections leaves.
+    A broken connection looks the same from both ends, so neither report is trusted. All workers are
+    polled for their unreachable peers, and the end with the fewest working connections leaves.
     """
 
     broken: set[Link] = field(default_factory=set[Link])
     asked: set[int] = field(default_factory=set[int])
     unheard: dict[int, tuple[int, ...]] = field(default_factory=dict[int, tuple[int, ...]])
-    """The answers so far."""
+    """The unreachable peers of each worker that has answered the current poll."""
     poll: int = 0
-    """The number of the question. Answers to earlier ones are ignored."""
+    """The number of the current poll. Answers to earlier ones are ignored."""
 
     def cut(self, rank: int, peer: int) -> None:
         """Note that `rank` has lost `peer`, and ask again if the answers may not reflect that."""
@@ -58,8 +58,8 @@ class Links:
         down = self.broken | {
             _link(rank, peer) for rank in answered for peer in self.asked & {*self.unheard[rank]}
         }
-        # A worker that has died never answers. Its answer cannot matter if at least half of the
-        # workers hear each other, and none of them hears it.
+        # A failed worker never answers. Its answer cannot matter if at least half of the workers
+        # can reach each other, and none of them can reach it.
         if silent and not (
             len(answered) >= len(silent)
             and answered & holders

@@ -26,9 +26,9 @@ _KEY_BITS = 32
 SLICE_BYTES = 4 << 20
 """The size of the messages in which real processes transfer their state."""
 WINDOW = 8
-"""The slices that may be in flight to one worker."""
+"""The maximum number of slices in flight to one worker."""
 MOST_DROPS = 5
-"""A worker gives up at this many non-finite contributions in a row."""
+"""The number of consecutive non-finite contributions at which a worker raises `Diverged`."""
 
 
 @message
@@ -98,7 +98,7 @@ class Participant(ABC):
 
     @abstractmethod
     def export_state(self) -> bytes | tuple[bytes, Sequence[Tensor]]:
-        """Serialize the training state, whole or like `encode_apart`. No task is running."""
+        """Serialize the training state, as bytes or like `encode_apart`. No task is running."""
 
     def allocate_state(self, data: bytes) -> tuple[Any, Sequence[Tensor]]:
         """Return a peer's state for `import_state`, and the tensors that must be filled first."""
@@ -117,7 +117,7 @@ class Participant(ABC):
         """Stop one of `tasks`. Does nothing if it has finished."""
 
     def on_any_shard(self, condition: bool) -> bool:
-        """Decide for all processes of a sharded worker, which must leave a round together."""
+        """Return whether `condition` holds on any shard, so that all leave a round together."""
         return condition
 
     async def work(self, step: Callable[[Node], Awaitable[None]]) -> None:
@@ -170,7 +170,7 @@ class Participant(ABC):
     async def _attempt(
         self, collective: Collective, tag: Tag, epoch: int, members: Group
     ) -> Tensor | None:
-        """Return None on failure. A task's exception would keep its tensors in a cycle."""
+        """Run one attempt. Return None on failure: an exception would keep tensors in a cycle."""
         if self.node.rank not in members:
             return None
         try:
