@@ -1,4 +1,4 @@
-"""Compressors: what they lose, what they cost, and that chance and bytes are as they say."""
+"""Compressors: their error, message sizes and use of randomness."""
 
 import math
 import random
@@ -16,7 +16,8 @@ from offbeat.core.messages import codec_of
 from offbeat.core.messages import unpack as unpack_message
 from offbeat.tensors.parameters import Layout
 
-# 1,003 numbers: no whole bytes of signs, no whole bucket; a tensor of one number, an empty one.
+# 1,003 elements fill no whole number of bytes or buckets. One tensor has one element and one is
+# empty.
 LAYOUT = Layout(("matrix", "one", "none", "vector"), ((30, 20), (1,), (0, 3), (402,)))
 D = LAYOUT.size
 COMPRESSORS = [
@@ -45,7 +46,7 @@ def vector(seed=0, dtype=torch.float64, size=D):
 
 
 def sent(compressor, x, seed=0, layout=LAYOUT):
-    """Q(x), which must not change x."""
+    """Return Q(x), and check that x is unchanged."""
     before = x.clone()
     compressed = compressor.compress(x, layout, random.Random(seed))
     result = compressor.decompress(compressed, layout)
@@ -54,18 +55,18 @@ def sent(compressor, x, seed=0, layout=LAYOUT):
 
 
 def mean_square_error(compressor, x, draws=200):
-    """E|Q(x) - x|^2 / |x|^2, and E Q(x) (d,)."""
+    """Estimate E|Q(x) - x|^2 / |x|^2 and E Q(x) (d,)."""
     values = torch.stack([sent(compressor, x, seed) for seed in range(draws)])
     error = (values - x).square().sum(dim=1).mean() / x.square().sum()
     return error.item(), values.mean(dim=0)
 
 
-# What holds of every one
+# Properties of every compressor
 
 
 @every_compressor
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
-def test_a_vector_comes_back_in_its_shape_and_type_and_is_new(compressor, dtype):
+def test_decompress_returns_new_vector_of_same_shape_and_dtype(compressor, dtype):
     x = vector(dtype=dtype)
     result = sent(compressor, x)
     assert (result.shape, result.dtype) == (x.shape, dtype)
@@ -77,7 +78,7 @@ def test_a_vector_comes_back_in_its_shape_and_type_and_is_new(compressor, dtype)
 
 
 @every_compressor
-def test_the_reader_of_the_wire_has_the_bits_of_the_sender(compressor):
+def test_receiver_decompresses_bitwise_identically_to_sender(compressor):
     compressed = compressor.compress(vector(), LAYOUT, random.Random(3))
     header, *tensors = codec_of(Compressed).parts(compressed)
     raw = [bytearray(t.contiguous().view(torch.uint8).numpy().tobytes()) for t in tensors]
@@ -92,10 +93,10 @@ def test_zero_stays_zero(compressor):
 
 
 @every_compressor
-def test_what_is_not_a_number_is_not_hidden(compressor):
+def test_nan_survives_compression(compressor):
     x = vector()
     x[700] = math.nan
-    # It draws one number of a hundred.
+    # RandomK may keep only one coordinate in a hundred.
     draws = 600 if isinstance(compressor, RandomK) else 5
     seen = [sent(compressor, x, seed).isnan().any() for seed in range(draws)]
     assert any(seen)
@@ -103,7 +104,7 @@ def test_what_is_not_a_number_is_not_hidden(compressor):
 
 
 @every_compressor
-def test_the_same_seed_is_the_same_draw(compressor):
+def test_result_depends_on_seed_only_for_random_compressors(compressor):
     x = vector()
     assert torch.equal(sent(compressor, x, 1), sent(compressor, x, 1))
     chance = isinstance(compressor, RandomK | QSGD)
@@ -111,7 +112,7 @@ def test_the_same_seed_is_the_same_draw(compressor):
 
 
 @every_compressor
-def test_what_says_that_it_contracts_does(compressor):
+def test_compressor_declared_contractive_has_relative_error_below_one(compressor):
     if compressor.contracts:
         for x in (torch.ones(D, dtype=torch.float64), vector()):
             assert mean_square_error(compressor, x, draws=50)[0] < 1.0
@@ -120,14 +121,14 @@ def test_what_says_that_it_contracts_does(compressor):
 @pytest.mark.parametrize(
     "compressor", [QSGD(bits=4, bucket=5000), RandomK(fraction=0.4, unbiased=True)], ids=str
 )
-def test_what_says_that_it_does_not_contract_does_not(compressor):
+def test_compressor_declared_noncontractive_has_relative_error_above_one(compressor):
     assert not compressor.contracts
     assert mean_square_error(compressor, vector(), draws=50)[0] > 1.0
 
 
 # Bytes
 
-TAKEN = {  # of 1,003 float32 numbers in 4 tensors
+TAKEN = {  # payload bytes for 1,003 float32 elements in 4 tensors
     Identity(): 4 * 1003,
     Half(): 2 * 1003,
     TopK(): 11 * (4 + 4),
@@ -142,7 +143,7 @@ TAKEN = {  # of 1,003 float32 numbers in 4 tensors
 
 
 @pytest.mark.parametrize("compressor", TAKEN, ids=str)
-def test_the_bytes_on_the_wire_are_those_of_the_table(compressor):
+def test_message_payload_has_the_expected_size(compressor):
     x = vector(dtype=torch.float32)
     codec = codec_of(Compressed)
     message = compressor.compress(x, LAYOUT, random.Random(0))
@@ -156,7 +157,7 @@ def len_of(tensor):
 
 @pytest.mark.parametrize("bits", WIDTHS)
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 9, 1000])
-def test_packed_numbers_come_back(bits, count):
+def test_pack_and_unpack_round_trip(bits, count):
     numbers = torch.randint(2**bits, (count,), generator=torch.Generator().manual_seed(1))
     packed = pack(numbers.to(torch.uint8), bits)
     assert packed.dtype == torch.uint8
@@ -164,17 +165,17 @@ def test_packed_numbers_come_back(bits, count):
     assert unpack(packed, bits, count).tolist() == numbers.tolist()
 
 
-def test_packed_bits_are_those_of_numpy():
+def test_bit_packing_matches_numpy_packbits():
     import numpy as np
 
     bits = torch.tensor([1, 0, 0, 1, 1, 1, 0, 1, 1, 1], dtype=torch.uint8)
     assert pack(bits, 1).tolist() == np.packbits(bits.numpy(), bitorder="little").tolist()
 
 
-# Each by its formula
+# The formula of each compressor
 
 
-def test_top_k_is_the_largest_coordinates_by_hand():
+def test_top_k_keeps_the_largest_magnitudes():
     layout = Layout(("a", "b"), ((3,), (2,)))
     x = torch.tensor([1.0, -5.0, 0.5, 3.0, -2.0])
     assert sent(TopK(fraction=0.4), x, layout=layout).tolist() == [0, -5, 0, 3, 0]
@@ -188,7 +189,7 @@ def test_top_k_contracts_by_one_minus_k_over_d(fraction):
     for x in (vector(1), torch.ones(D, dtype=torch.float64)):
         error = (sent(TopK(fraction=fraction), x) - x).square().sum()
         assert error <= (1 - k / D) * x.square().sum() * (1 + 1e-12)
-    # Nothing does worse than coordinates that are all alike, and there it is exact.
+    # Equal magnitudes are the worst case, for which the bound is exact.
     assert error == pytest.approx(D - k)
 
 
@@ -199,7 +200,7 @@ def test_whole_numbers_of_coordinates_are_not_rounded_up():
         assert sent(TopK(fraction=percent / 100), x + 1, layout=layout).count_nonzero() == percent
 
 
-def test_random_k_errs_by_one_minus_k_over_d_in_the_mean_and_unbiased_by_d_over_k_minus_one():
+def test_random_k_mean_and_error_match_their_formulas():
     x, k = vector(), 301
     error, mean = mean_square_error(RandomK(fraction=0.3), x, draws=800)
     assert error == pytest.approx(1 - k / D, rel=0.02)
@@ -209,13 +210,13 @@ def test_random_k_errs_by_one_minus_k_over_d_in_the_mean_and_unbiased_by_d_over_
     torch.testing.assert_close(mean, x, rtol=0.2, atol=1e-3)
 
 
-def test_sign_is_the_mean_modulus_of_each_tensor_by_hand():
+def test_sign_scales_each_tensor_by_its_mean_magnitude():
     layout = Layout(("a", "b"), ((2, 2), (3,)))
     x = torch.tensor([1.0, -2.0, 3.0, 0.0, -10.0, -20.0, 60.0])
     assert sent(Sign(), x, layout=layout).tolist() == [1.5, -1.5, 1.5, 1.5, -30, -30, 30]
 
 
-def test_sign_loses_what_its_formula_says():
+def test_sign_error_matches_its_formula():
     x = vector()
     x[3] = 0.0
     result = sent(Sign(), x)
@@ -226,14 +227,14 @@ def test_sign_loses_what_its_formula_says():
             assert left.square().sum().item() == pytest.approx(expected.item(), abs=1e-10)
 
 
-def test_e3m0_s_numbers_are_seven_powers_of_two_their_negatives_and_zero():
+def test_e3m0_represents_zero_and_seven_signed_powers_of_two_exactly():
     exact = torch.tensor([*LEVELS, *(-level for level in LEVELS[1:])])
     layout = Layout(("x",), ((15,),))
     assert exact.abs().unique().tolist() == [0, *(2.0**-k for k in range(6, -1, -1))]
     assert torch.equal(sent(E3M0(), 3.0 * exact, layout=layout), 3.0 * exact)
 
 
-def test_e3m0_s_numbers_are_two_to_a_byte_the_first_in_its_lower_half():
+def test_e3m0_packs_two_values_per_byte_low_half_first():
     x = torch.tensor([1.0, -0.5, 2.0])
     compressed = E3M0().compress(x, Layout(("x",), ((3,),)), random.Random(0))
     assert compressed.coded.tolist() == [6 | (5 + 8) << 4, 7]
@@ -241,7 +242,7 @@ def test_e3m0_s_numbers_are_two_to_a_byte_the_first_in_its_lower_half():
 
 
 @given(st.lists(st.floats(-1e6, 1e6, width=32), min_size=0, max_size=9))
-def test_e3m0_takes_the_nearest_of_its_numbers(values):
+def test_e3m0_rounds_to_the_nearest_level(values):
     x = torch.tensor(values, dtype=torch.float64)
     result = sent(E3M0(), x, layout=Layout(("x",), ((len(x),),)))
     numbers = torch.tensor([*LEVELS, *(-level for level in LEVELS)], dtype=torch.float64)
@@ -254,41 +255,41 @@ def test_qsgd_is_unbiased_and_within_its_bound(compressor):
     x, draws = vector(), 300
     error, mean = mean_square_error(compressor, x, draws)
     assert 0 < error <= compressor.variance
-    # The mean of so many draws is off by its standard deviation, sqrt(error / draws) |x|.
+    # The mean of the draws has a standard error of sqrt(error / draws) |x|.
     off = (mean - x).norm() / x.norm()
     assert off.item() == pytest.approx(math.sqrt(error / draws), rel=0.15)
 
 
-def test_qsgd_s_bound_is_that_of_its_lemma():
+def test_qsgd_variance_bound_matches_the_paper():
     assert QSGD(bits=2, bucket=100).variance == 10.0  # sqrt(n) / s
     assert QSGD(bits=8, bucket=127).variance == pytest.approx(1 / 127)  # n / s^2
     assert QSGD(bits=4, bucket=1).variance == pytest.approx(1 / 49)
 
 
-def test_qsgd_divided_is_the_same_draw_divided_and_contracts_as_said():
+def test_biased_qsgd_is_unbiased_qsgd_scaled_down_and_contracts():
     unbiased, divided = QSGD(bits=2, bucket=100), QSGD(bits=2, bucket=100, unbiased=False)
     x, w = vector(), 10.0
     torch.testing.assert_close(sent(divided, x) * (1 + w), sent(unbiased, x), rtol=0, atol=1e-10)
     assert mean_square_error(divided, x)[0] <= 1 - 1 / (1 + w)
 
 
-def test_quantized_levels_are_those_beside_by_hand():
-    x = torch.tensor([[3.0, -4.0, 0.0]])  # Of norm 5: at s = 7 levels 4.2, -5.6 and 0.
+def test_quantized_rounds_to_an_adjacent_level():
+    x = torch.tensor([[3.0, -4.0, 0.0]])  # Norm 5, so s = 7 gives levels 4.2, -5.6 and 0.
     for uniform, expected in ((0.1, [5, -6, 0]), (0.3, [4, -6, 0]), (0.7, [4, -5, 0])):
         levels = quantized(x, torch.tensor([[5.0]]), 7, torch.full((1, 3), uniform))
         assert levels.tolist() == [expected]
 
 
-def test_no_level_is_beyond_the_last():
-    # The reader of half precision has a norm of 8 bits, which may be below the only number.
+def test_quantized_never_exceeds_the_top_level():
+    # A bfloat16 norm has 8 significant bits, so it may round to less than the row's only element.
     x = torch.rand(1000, 1, generator=torch.Generator().manual_seed(0)) + 0.1
     norm = x.to(torch.bfloat16)
     assert (127 * x / norm).max() > 127
     assert quantized(x, norm, 127, torch.zeros_like(x)).max() == 127
 
 
-def test_qsgd_of_half_precision_draws_small_chances_too():
-    # A chance of 127e-5 for each of 511 numbers; one of 8 bits would be 256ths.
+def test_qsgd_in_half_precision_respects_small_rounding_probabilities():
+    # Each of 511 elements rounds up with probability 127e-5; 8 bits resolve only 1/256.
     x = torch.full((512,), 1e-5, dtype=torch.bfloat16)
     x[0] = 1.0
     layout = Layout(("x",), ((512,),))

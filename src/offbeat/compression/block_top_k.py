@@ -17,7 +17,7 @@ from .compressor import Compressed, Compressor
 from .packing import BitFields
 
 MAX_BLOCK = 1024
-"""With this side and 8-bit codes, an entry takes 28 bits, which `BitFields` can hold."""
+"""The largest block side. With 8-bit codes an entry then takes 28 bits, which fit `BitFields`."""
 
 
 def binned(values: Tensor, bins: int) -> tuple[Tensor, Tensor]:
@@ -119,7 +119,7 @@ class BlockTopK(Compressor):
             values = values.gather(1, entries.tensor << self.bits | numbers & (1 << self.bits) - 1)
             numbers >>= self.bits
         positions = numbers.add_(entries.block_start)
-        for own, sent in zip(positions, values, strict=True):  # In one order on every device.
+        for own, sent in zip(positions, values, strict=True):  # Same order on every device.
             total.index_add_(0, own, sent)
         if len(messages) > 1:
             flat = positions.view(-1)
@@ -132,7 +132,7 @@ class BlockTopK(Compressor):
 
 @dataclass(frozen=True)
 class _Entries:
-    """What the layout determines of each entry of a message."""
+    """The properties of a message's entries that depend only on the layout."""
 
     fields: BitFields
     block_start: Tensor

@@ -21,8 +21,8 @@ class Compressed:
     Send it as it is, or as a field of your own message. Only the compressor can read it.
     """
 
-    coded: Tensor  # what is sent of the coordinates
-    side: Tensor  # what it takes to read that: indices, scales, norms or a seed; else (0,)
+    coded: Tensor  # the transmitted values or their codes
+    side: Tensor  # data for decoding: indices, scales, norms or a seed; otherwise empty
 
 
 class Compressor(ABC):
@@ -63,8 +63,8 @@ class Compressor(ABC):
 
 
 def kept_of(size: int, fraction: float) -> int:
-    """k: so many of `size` coordinates, rounded up, so that something is sent of every vector."""
-    # What floating point adds to a whole number is no coordinate.
+    """Return k, the number of coordinates to keep. It is rounded up, so at least one is sent."""
+    # The epsilon prevents floating-point error from rounding a whole number up.
     return min(size, math.ceil(size * fraction - 1e-9))
 
 
@@ -75,5 +75,5 @@ def require_fraction(fraction: float) -> None:
 
 
 def generator_of(seed: int) -> torch.Generator:
-    """On the CPU whatever the device of the vector, so that the draws are the same everywhere."""
+    """Return a seeded CPU generator, so that random draws are the same for every device."""
     return torch.Generator().manual_seed(seed)

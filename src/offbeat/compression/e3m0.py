@@ -14,7 +14,7 @@ from .compressor import Compressed, Compressor
 from .packing import pack, unpack
 
 LEVELS = (0.0, *(2.0**exponent for exponent in range(-6, 1)))
-"""The magnitudes, as shares of the vector's largest."""
+"""The representable magnitudes, as fractions of the vector's largest magnitude."""
 
 
 @dataclass(frozen=True, kw_only=True)

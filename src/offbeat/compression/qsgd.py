@@ -17,13 +17,14 @@ from .packing import WIDTHS, pack, unpack
 
 
 def quantized(x: Tensor, norm: Tensor, levels: int, uniform: Tensor) -> Tensor:
-    """Signed levels l in [-s, s] with E l = s x / |x|: those beside s x / |x|, one of them drawn.
+    """Round s x / |x| stochastically to integer levels l in [-s, s], so that E l = s x / |x|.
 
-    x (b, n) in rows with norms (b, 1); s = `levels`; `uniform` (b, n) is drawn from [0, 1).
+    `x` (b, n) has one bucket per row, with norms (b, 1). s is `levels`, and `uniform` (b, n) is
+    sampled from [0, 1).
     """
     ratio = levels * x.abs() / norm.where(norm > 0, 1.0)
     below = ratio.floor()
-    # Where the norm was rounded down, the only coordinate of a row comes above s.
+    # If the norm was rounded down, a row's only nonzero coordinate can exceed s.
     return x.sign() * (below + (uniform < ratio - below)).clamp_(max=levels)
 
 
@@ -75,11 +76,11 @@ class QSGD(Compressor):
         return not self.unbiased or self.variance < 1
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
-        # Half precision has too few bits for 127 levels and a chance between two of them.
+        # Half precision has too few bits for 127 levels plus the probability of rounding up.
         rows = self._rows(x.to(torch.promote_types(x.dtype, torch.float32)))
         generator = generator_of(rng.getrandbits(63))
         uniform = torch.rand(rows.shape, generator=generator, dtype=rows.dtype).to(x.device)
-        norms = rows.norm(dim=1, keepdim=True).to(x.dtype)  # What the reader will have.
+        norms = rows.norm(dim=1, keepdim=True).to(x.dtype)  # Rounded as the receiver gets them.
         signed = quantized(rows, norms, self.levels, uniform)
         shifted = (signed + self.levels).to(torch.uint8).view(-1)[: len(x)]
         return Compressed(pack(shifted, self.bits), norms.view(-1))
@@ -92,5 +93,5 @@ class QSGD(Compressor):
         return (self._rows(signed) * (norms / scale)).view(-1)[: layout.size]
 
     def _rows(self, x: Tensor) -> Tensor:
-        """(buckets, n), the last filled up with zeros."""
+        """Reshape `x` to (buckets, n), padding the last bucket with zeros."""
         return F.pad(x, (0, -len(x) % self.bucket)).view(-1, self.bucket)

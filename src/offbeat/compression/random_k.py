@@ -51,6 +51,6 @@ class RandomK(Compressor):
         return values.new_zeros(layout.size).index_copy_(0, indices, values * scale)
 
     def _drawn(self, seed: Tensor, size: int) -> Tensor:
-        """(k,) int64, all different."""
+        """Return the k distinct int64 indices that `seed` selects."""
         order = torch.randperm(size, generator=generator_of(int(seed)))
         return order[: kept_of(size, self.fraction)]

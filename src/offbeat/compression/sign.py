@@ -40,5 +40,5 @@ class Sign(Compressor):
 
 
 def _tensors(layout: Layout) -> list[tuple[slice, int]]:
-    """Where each lies, and how many numbers it has."""
+    """Return each tensor's slice of the flat vector and its number of elements."""
     return list(zip(layout.spans, layout.sizes, strict=True))
