@@ -59,7 +59,7 @@ def take(cluster, rank, count, seed=0):
         (Stalling(seconds=0.02, sigma=0, probability=0.25, factor=5), 0.04 * np.sqrt(3 / 16)),
     ],
 )
-def test_compute_times_have_the_mean_that_they_name(compute, deviation):
+def test_compute_times_have_the_configured_mean_and_deviation(compute, deviation):
     times = take(Cluster(workers=1, compute=compute), 0, 20_000)
     assert (times > 0).all()
     assert times.mean() == pytest.approx(0.02, abs=4 * deviation / np.sqrt(20_000) + 1e-12)
@@ -69,7 +69,7 @@ def test_compute_times_have_the_mean_that_they_name(compute, deviation):
 @pytest.mark.parametrize(
     ("compute", "quantiles"),
     [
-        # Of the logarithm, as many deviations from the median as a normal one.
+        # The logarithm is normal, so its quantiles are those of a normal distribution.
         (Lognormal(seconds=0.02, sigma=0.5), 0.02 * np.exp(-0.125 + 0.5 * np.array([-1.2816, 0]))),
         (Normal(seconds=0.02, deviation=0.005), 0.02 + 0.005 * np.array([-1.2816, 0])),
         (Exponential(seconds=0.02), -0.02 * np.log([0.9, 0.5])),
@@ -90,11 +90,11 @@ def test_a_normal_time_is_never_less_than_a_hundredth_of_the_mean():
 def test_a_pareto_time_is_never_less_than_its_scale():
     times = take(Cluster(workers=1, compute=Pareto(seconds=0.02, shape=1.5)), 0, 20_000)
     assert times.min() == pytest.approx(0.02 * 0.5 / 1.5, rel=1e-3)
-    # The tail, whose mean has no variance to be tested with.
+    # Check the tail instead of the mean, because the variance is infinite.
     assert np.mean(times > 10 * times.min()) == pytest.approx(10**-1.5, rel=0.1)
 
 
-def test_recorded_times_come_in_their_order_from_a_place_that_the_seed_decides():
+def test_recorded_times_replay_in_order_from_a_random_offset():
     recorded = tuple(0.001 * (k + 1) for k in range(50))
     cluster = Cluster(workers=8, compute=Recorded(seconds=recorded))
     starts = set()
@@ -109,7 +109,7 @@ def test_recorded_times_come_in_their_order_from_a_place_that_the_seed_decides()
 @pytest.mark.parametrize(
     "text", ["\ufeffseconds\n0.012\n0.25", ",0\n0,0.012\n1,0.25", "step;seconds\n1;0,012\n2;0,25"]
 )
-def test_recorded_times_in_other_layouts(tmp_path, text):
+def test_recorded_times_are_read_from_other_table_layouts(tmp_path, text):
     (tmp_path / "times").write_text(text, encoding="utf-8")
     assert Recorded(seconds=str(tmp_path / "times")).times == (0.012, 0.25)
 
@@ -133,7 +133,7 @@ def test_recorded_times_are_read_from_a_file_once(tmp_path):
         ("0.1\nnan\n", r"line 2: expected a number in column 1, got 'nan'"),
     ],
 )
-def test_a_file_of_times_that_cannot_be_is_refused(text, told, tmp_path):
+def test_invalid_file_of_recorded_times_is_refused(text, told, tmp_path):
     path = tmp_path / "times.csv"
     if text is not None:
         path.write_text(text)
@@ -154,7 +154,7 @@ def test_compute_times_are_decided_by_seed_and_rank():
     assert (take(cluster, 0, 300) != take(cluster, 0, 300, seed=1)).all()
 
 
-def test_a_slow_worker_takes_that_many_times_longer():
+def test_slow_factor_multiplies_compute_times():
     plain, slowed = Cluster(workers=2), Cluster(workers=2, slow={1: 4.0})
     assert (take(slowed, 0, 9) == take(plain, 0, 9)).all()
     assert take(slowed, 1, 9) == pytest.approx(4 * take(plain, 1, 9))
@@ -196,7 +196,7 @@ def test_a_slow_worker_takes_that_many_times_longer():
         ),
     ],
 )
-def test_a_cluster_that_cannot_be_is_refused(wrong, text):
+def test_invalid_cluster_settings_are_refused(wrong, text):
     with pytest.raises(ValueError, match=text):
         Cluster(**wrong)
 
@@ -239,16 +239,16 @@ def test_a_cluster_that_cannot_be_is_refused(wrong, text):
         (lambda: Outage(isolated=(1,), at=1, until=float("inf")), "outage.until is inf s"),
     ],
 )
-def test_times_and_faults_that_cannot_be_are_refused(make, text):
+def test_invalid_compute_times_faults_and_links_are_refused(make, text):
     with pytest.raises(ValueError, match=text):
         make()
 
 
-def test_links_without_cost_are_allowed():
+def test_zero_latency_and_infinite_bandwidth_are_allowed():
     assert Cluster(latency=0.0, bandwidth=float("inf")).bandwidth == float("inf")
 
 
-# Nodes that an experiment has
+# References to the nodes of an experiment
 
 
 @pytest.mark.parametrize(
@@ -278,12 +278,12 @@ def test_links_without_cost_are_allowed():
         ),
     ],
 )
-def test_a_cluster_names_nodes_that_are_there(settings, told):
+def test_experiment_rejects_cluster_that_does_not_fit_its_nodes(settings, told):
     with pytest.raises(ValueError, match=told):
         small_experiment(AsyncSGD(), cluster=Cluster(workers=4, **settings))
 
 
-def test_servers_are_nodes_too():
+def test_access_link_may_refer_to_a_server():
     cluster = Cluster(workers=4, access={4: Access(up=1e6)})
     assert small_experiment(AsyncSGD(), cluster=cluster).cluster is cluster
     with pytest.raises(ValueError, match=r"cluster\.access refers to node 4"):
@@ -297,19 +297,19 @@ def test_links_that_differ_are_not_uniform(field):
     assert not Cluster(workers=4, **{field: EVERYTHING[field]}, **backbone).uniform
 
 
-def test_nodes_in_no_site_are_in_one_further_site():
+def test_unlisted_nodes_form_one_additional_site():
     cluster = Cluster(workers=6, sites=(EAST, WEST), backbone=WAN)
     assert [cluster.site_of(node) for node in range(7)] == [0, 0, 1, 1, 2, 2, 2]
 
 
-# Comings and goings
+# Departures and joins
 
 
 def plan(*faults):
     return tuple(Fault(kind=kind, rank=rank, at=at) for kind, rank, at in faults)
 
 
-def test_a_node_may_come_and_go_several_times():
+def test_node_may_leave_and_rejoin_several_times():
     faults = plan(
         ("join", 1, 3.0), ("leave", 1, 2.0), ("crash", 1, 5.0), ("join", 2, 1.0), ("join", 1, 6.0)
     )
@@ -334,7 +334,7 @@ def test_a_node_may_come_and_go_several_times():
         ),
     ],
 )
-def test_a_plan_of_faults_that_makes_no_sense_is_refused(faults, told):
+def test_inconsistent_fault_schedule_is_refused(faults, told):
     with pytest.raises(ValueError, match=told):
         Cluster(workers=3, faults=faults)
 
@@ -342,7 +342,7 @@ def test_a_plan_of_faults_that_makes_no_sense_is_refused(faults, told):
 # YAML
 
 
-def test_every_field_survives_the_way_through_yaml(tmp_path):
+def test_every_cluster_field_round_trips_through_yaml(tmp_path):
     experiment = small_experiment(AsyncSGD(), cluster=Cluster(**EVERYTHING))
     config = to_config(experiment)
     (tmp_path / "experiment.yaml").write_text(yaml.safe_dump(config))

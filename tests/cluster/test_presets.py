@@ -1,4 +1,4 @@
-"""Clusters that have a name: as data, on the command line, in config files, simulated."""
+"""Cluster presets: as data, in simulations, on the command line and in config files."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -40,12 +40,12 @@ def cluster_of(*options):
     return build(parser, parse(parser, ["--method", "ADPSGD", *options])).cluster
 
 
-def test_the_catalogue_is_complete():
+def test_preset_names_lists_every_preset():
     assert preset_names() == list(NAMES)
 
 
 @every_preset
-def test_a_preset_is_plain_data(name, here):
+def test_preset_round_trips_through_a_config_file(name, here):
     cluster = preset(name)
     Path("cluster.yaml").write_text(yaml.safe_dump({"cluster": to_config(cluster)}))
     assert cluster_of("--config", "cluster.yaml") == cluster
@@ -53,7 +53,7 @@ def test_a_preset_is_plain_data(name, here):
     assert "\n" not in about(name)
 
 
-def test_a_preset_says_what_its_file_says():
+def test_preset_has_the_values_in_its_file():
     assert preset("one-straggler") == Cluster(workers=8, slow={0: 4.0})
     assert preset("home-internet").access[7] == Access(up=1.34e6, down=26.54e6, latency=0.014)
     assert preset("spot-instances").faults[0] == Fault(kind="leave", rank=1, at=0.2)
@@ -72,7 +72,7 @@ def test_a_preset_fits_any_number_of_workers(name):
         assert cluster.faults == tuple(fault for fault in whole.faults if fault.rank < workers)
 
 
-def test_a_site_without_workers_is_left_out_with_its_backbone():
+def test_trimmed_preset_keeps_only_present_workers_in_its_site():
     one = preset("two-data-centres", workers=2)
     assert [site.nodes for site in one.sites] == [(0, 1)]
     assert one.backbone is not None
@@ -84,7 +84,7 @@ def test_a_site_without_workers_is_left_out_with_its_backbone():
     + [("two-data-centres", ADPSGD()), ("spot-instances", ADPSGD())],
     ids=str,
 )
-def test_a_preset_is_simulated_to_its_end(name, method):
+def test_simulation_on_each_preset_runs_to_completion(name, method):
     experiment = small_experiment(method, cluster=preset(name), budget=Budget(seconds=0.8), lr=0.01)
     run = Simulation(experiment).run()
     assert run.error is None
@@ -113,11 +113,11 @@ def test_two_data_centres_are_slower_for_a_collective_than_one():
         .max()
         for name in ("datacentre", "two-data-centres")
     ]
-    # Fourteen steps of a ring cross 30 ms each, of four rounds that end before the last gradient.
+    # Four rounds end before the last gradient, and each crosses the 30 ms backbone at least once.
     assert seconds[1] - seconds[0] > 4 * 0.03 * 1e9
 
 
-def test_spot_instances_come_and_go():
+def test_spot_instance_computes_only_while_present():
     experiment = small_experiment(
         AsyncSGD(), cluster=preset("spot-instances"), budget=Budget(seconds=2.0), lr=0.01
     )
@@ -131,7 +131,7 @@ def test_spot_instances_come_and_go():
 # On the command line and in files
 
 
-def test_a_name_on_the_command_line_with_single_settings_over_it():
+def test_command_line_options_override_a_named_preset():
     assert cluster_of("--cluster", "one-straggler") == preset("one-straggler")
     assert cluster_of("--cluster=one-straggler", "--cluster.workers", "3") == preset(
         "one-straggler", workers=3
@@ -151,7 +151,7 @@ def test_another_distribution_starts_from_its_own_defaults(here):
     assert cluster_of(*options, "Exponential").slow == {0: 4.0}
 
 
-def test_a_name_in_a_config_file_with_later_files_and_options_over_it(here):
+def test_later_files_and_options_override_a_preset_in_a_config_file(here):
     Path("a.yaml").write_text("cluster: home-internet\n")
     Path("b.yaml").write_text("cluster: {workers: 3, latency: 0.5}\n")
     Path("c.yaml").write_text("cluster: {preset: home-internet, workers: 3}\n")
@@ -160,18 +160,18 @@ def test_a_name_in_a_config_file_with_later_files_and_options_over_it(here):
     assert cluster_of("--config", "a.yaml", "--config=b.yaml") == replace(trimmed, latency=0.5)
     assert cluster_of("--config", "c.yaml") == trimmed
     assert cluster_of("--config", "c.yaml", "--cluster.workers=2").access.keys() == {0, 1}
-    # What names a cluster anew starts from that.
+    # Naming a preset discards the earlier cluster settings.
     assert cluster_of("--config", "b.yaml", "--config", "a.yaml") == preset("home-internet")
     assert cluster_of("--config", "b.yaml", "--cluster", "datacentre") == preset("datacentre")
 
 
-def test_a_cluster_may_still_be_a_mapping_or_a_file_of_one(here):
+def test_cluster_option_accepts_a_mapping_or_a_file(here):
     Path("mine.yaml").write_text("workers: 5\n")
     assert cluster_of("--cluster", "{workers: 3, latency: 0.5}") == Cluster(workers=3, latency=0.5)
     assert cluster_of("--cluster", "mine.yaml").workers == 5
 
 
-def test_only_what_the_preset_says_is_trimmed(here):
+def test_only_preset_settings_are_trimmed_to_the_worker_count(here):
     Path("a.yaml").write_text("cluster: {preset: one-straggler, workers: 2, slow: {3: 2.0}}\n")
     with pytest.raises(
         ValueError, match=r"cluster\.slow refers to worker 3, but cluster\.workers is 2"
@@ -206,7 +206,7 @@ def test_a_run_with_a_named_cluster_is_repeated_from_its_directory(here, capsys)
         ),
     ],
 )
-def test_bad_names_get_one_line_and_leave_nothing(options, told, here, capsys):
+def test_bad_preset_options_print_one_error_and_write_no_files(options, told, here, capsys):
     Path("a.yaml").write_text("cluster: two-datacentres\n")
     assert main(["simulate", "--method", "ADPSGD", *options]) == 2
     error = capsys.readouterr().err

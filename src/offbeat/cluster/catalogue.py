@@ -49,7 +49,7 @@ def preset_config(name: str, workers: int | None = None) -> Config:
 
 
 def _trimmed(config: Config, workers: int) -> Config:
-    """Without what names workers that are not there. Presets name no servers."""
+    """Drop the settings of ranks at or above `workers`. Presets never refer to servers."""
     for key in ("slow", "computes", "access"):
         if key in config:
             config[key] = {node: value for node, value in config[key].items() if node < workers}
