@@ -1,4 +1,4 @@
-"""Encoding: values come back as they were, and bytes that are no encoding are refused."""
+"""Encoded values round-trip exactly, and invalid data is rejected."""
 
 import enum
 import json
@@ -87,7 +87,7 @@ class Note:
 
 
 def same(a: Any, b: Any) -> bool:
-    """Equal in type and to the bit, all the way down."""
+    """Return whether two values have the same types and are bitwise identical, recursively."""
     if type(a) is not type(b):
         return False
     if isinstance(a, torch.Tensor):
@@ -119,7 +119,7 @@ scalars = (
     | st.integers()
     | st.integers(-(10**400), 10**400)
     | st.floats()
-    | st.text(st.characters())  # Lone halves of surrogate pairs among them.
+    | st.text(st.characters())  # Includes unpaired surrogates.
     | st.binary()
     | st.sampled_from([Colour.RED, Colour.GREEN, Level.LOW, Access.WRITE])
     | st.builds(lambda parts: Path("/".join(parts)), st.lists(st.text("abé", min_size=1)))
@@ -156,7 +156,7 @@ values = st.recursive(
 
 
 @given(values)
-def test_values_come_back_to_the_bit(value):
+def test_values_round_trip_bitwise(value):
     assert same(decode(encode(value)), value)
     assert same(decode(memoryview(encode(value))), value)
 
@@ -171,7 +171,7 @@ DTYPES = [
 
 @pytest.mark.parametrize("shape", [(), (0,), (3,), (2, 0, 3), (2, 3)])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_tensors_of_every_kind_and_shape(dtype, shape):
+def test_tensors_of_every_dtype_and_shape_round_trip(dtype, shape):
     count = math.prod(shape) * dtype.itemsize
     raw = torch.randint(0, 2, (count,), dtype=torch.uint8)
     tensor = raw.view(dtype).reshape(shape)
@@ -194,13 +194,13 @@ def test_large_tensors_travel_in_slices_without_a_copy():
         decode(data)
 
 
-def test_numbers_that_json_has_not():
+def test_numbers_that_json_cannot_represent_round_trip():
     payload = struct.unpack(">d", bytes.fromhex("7ff800000000beef"))[0]
     held = [math.nan, payload, -math.inf, -0.0, 5e-324, 1 << 53, -(1 << 5000), 1.0, 1]
     assert same(decode(encode(held)), held)
 
 
-def test_records_of_every_kind():
+def test_dataclasses_messages_and_named_tuples_round_trip():
     held = Momentum(torch.ones(3), {0: Note(torch.zeros(2), 4), 1: Point(1.5, "a")})
     back = decode(encode(held))
     assert type(back) is Momentum
@@ -219,7 +219,7 @@ def test_no_constructor_runs_and_caches_are_left_out():
     assert back.square == 9
 
 
-def test_what_a_dataclass_holds_beside_its_fields_is_kept():
+def test_dataclass_attributes_that_are_not_fields_are_kept():
     held = Momentum()
     held.extra = torch.ones(2)
     assert torch.equal(decode(encode(held)).extra, torch.ones(2))
@@ -228,7 +228,7 @@ def test_what_a_dataclass_holds_beside_its_fields_is_kept():
         encode(held)
 
 
-def test_a_tensor_that_occurs_twice_is_one_tensor_again():
+def test_repeated_tensor_decodes_to_one_tensor():
     shared, alike = torch.ones(1000), torch.ones(1000)
     data = encode({"a": shared, "b": [shared], "c": alike, "d": shared[:10], "e": shared[5:]})
     back = decode(data)
@@ -239,7 +239,7 @@ def test_a_tensor_that_occurs_twice_is_one_tensor_again():
     assert len(data) < 4 * 3200
 
 
-def test_tensors_that_share_memory_or_have_gaps():
+def test_overlapping_and_noncontiguous_tensors_round_trip():
     base = torch.arange(12.0).reshape(3, 4)
     held = [base, base.t(), base[:, 1], base[0], base.expand(2, 3, 4), torch.ones(2) * 1j]
     held[5] = held[5].conj()
@@ -253,7 +253,7 @@ def test_the_file_is_readable_without_this_package(tmp_path):
     assert torch.equal(stored["parameters"], torch.ones(2))
 
 
-def test_names_that_clash_stay_apart():
+def test_tensors_with_clashing_names_round_trip():
     held = {"a b": torch.zeros(1), "a_b": torch.ones(1), "__metadata__": torch.ones(2)}
     assert same(decode(encode(held)), held)
     assert same(decode(encode(torch.ones(2))), torch.ones(2))
@@ -273,7 +273,7 @@ def local_class():
     return Local
 
 
-def test_classes_from_inside_functions_are_given_in_types():
+def test_local_classes_decode_only_if_passed_in_types():
     local = local_class()
     data = encode(local(3))
     assert decode(data, types=[local]) == local(3)
@@ -316,13 +316,13 @@ def test_the_main_module_has_one_name_in_every_process():
         (Momentum, "builtins.type cannot be encoded"),
     ],
 )
-def test_what_has_no_encoding_is_refused_by_place(value, text):
+def test_error_for_unsupported_value_gives_its_path(value, text):
     with pytest.raises(EncodingError, match=text) as raised:
         encode(value)
     assert "\n" not in str(raised.value)
 
 
-def test_a_replacement_is_written_for_what_has_no_encoding():
+def test_replace_substitutes_unsupported_values():
     made = [object(), 1, {"a": object()}]
     data = encode(made, replace=lambda value: "stood in" if type(value) is object else value)
     assert decode(data) == ["stood in", 1, {"a": "stood in"}]
@@ -330,7 +330,7 @@ def test_a_replacement_is_written_for_what_has_no_encoding():
         encode([len, local_class], replace=lambda value: None if value is len else value)
 
 
-def test_a_tensor_of_a_device_that_is_not_here_comes_to_the_cpu(tmp_path):
+def test_tensor_from_unavailable_device_loads_on_cpu(tmp_path):
     for device in ("cuda:99", "cpu", "mps"):
         back = decode(written({"tensor": "t", "device": device}, tmp_path, t=torch.ones(2)))
         assert back.device.type == "cpu"
@@ -396,7 +396,7 @@ def written(tree: Any, tmp_path: Path, **stored: torch.Tensor) -> bytes:
         ({"float": "ff"}, "unpack"),
     ],
 )
-def test_trees_that_do_not_fit_are_refused(tree, text, tmp_path):
+def test_invalid_json_trees_are_refused(tree, text, tmp_path):
     data = written(tree, tmp_path, t=torch.ones(4))
     with pytest.raises(EncodingError, match=text.replace("|O8", r"\|O8")) as raised:
         decode(data)
@@ -412,7 +412,7 @@ def test_strings_beyond_unicode_are_refused(tag):
     assert decode(encode(np.array(["\U0010ffff"], ">U1"))) == "\U0010ffff"
 
 
-def test_nothing_is_imported_and_no_module_is_asked(tmp_path, monkeypatch):
+def test_decoding_neither_imports_modules_nor_calls_module_getattr(tmp_path, monkeypatch):
     asked: list[str] = []
     lazy = types.ModuleType("lazy")
     lazy.__getattr__ = asked.append  # type: ignore[method-assign]
@@ -434,7 +434,7 @@ EXAMPLE = encode(
 
 
 def refusal(data: bytes | bytearray) -> str:
-    """Why bytes are no encoding; empty if they are one."""
+    """Return the error message from decoding `data`, or "" if it is valid."""
     try:
         decode(data)
     except EncodingError as error:
@@ -443,13 +443,13 @@ def refusal(data: bytes | bytearray) -> str:
 
 
 @given(st.integers(0, len(EXAMPLE) - 1))
-def test_bytes_that_are_cut_short_are_refused(length):
+def test_truncated_data_is_refused(length):
     with pytest.raises(EncodingError):
         decode(EXAMPLE[:length])
 
 
 @given(st.lists(st.tuples(st.integers(0, len(EXAMPLE) - 1), st.integers(0, 255)), max_size=4))
-def test_damaged_bytes_raise_nothing_else(changes):
+def test_corrupted_data_raises_only_encoding_error(changes):
     data = bytearray(EXAMPLE)
     for position, octet in changes:
         data[position] = octet
@@ -481,6 +481,6 @@ json_trees = st.recursive(
 
 
 @given(json_trees)
-def test_arbitrary_trees_raise_nothing_else(tree):
+def test_arbitrary_json_trees_raise_only_encoding_error(tree):
     data = save({"t": torch.ones(4)}, {"offbeat": json.dumps(tree)})
     assert "\n" not in refusal(data)

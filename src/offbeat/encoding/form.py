@@ -24,11 +24,11 @@ AS_BYTES = {
     )
     if hasattr(torch, name)
 }
-"""Kinds of tensors that safetensors lacks, or lacked: kept as their bytes."""
+"""Dtypes that some or all versions of safetensors lack. They are stored as raw bytes."""
 ARRAY_TYPE = re.compile(r"[<>|][biufcSUmM]\d+(\[\w+\])?")
-"""Kinds of arrays, as `numpy.dtype.str` writes them: none that holds objects."""
+"""Matches the `numpy.dtype.str` of supported arrays. Object arrays are excluded."""
 _BUILT_IN = (int, float, str, bytes, tuple, list, dict, set, frozenset, deque, BaseException)
-"""What a dataclass could inherit contents from, besides its fields."""
+"""Base classes from which a dataclass could inherit contents other than its fields."""
 
 
 class EncodingError(ValueError):
@@ -37,7 +37,7 @@ class EncodingError(ValueError):
 
 def type_name(cls: type) -> str:
     """Return the name under which a class is stored: `module:qualname`."""
-    # What is __main__ here is __mp_main__ in a process that multiprocessing has started.
+    # In a process started by multiprocessing, __main__ is called __mp_main__.
     module = "__main__" if cls.__module__ == "__mp_main__" else cls.__module__
     return f"{module}:{cls.__qualname__}"
 
@@ -47,5 +47,5 @@ def is_named_tuple(cls: Any) -> bool:
 
 
 def is_plain_dataclass(cls: type) -> bool:
-    """Whether its instances hold nothing but attributes."""
+    """Return whether `cls` is a dataclass whose instances hold only attributes."""
     return dataclasses.is_dataclass(cls) and not issubclass(cls, (*_BUILT_IN, Tensor))

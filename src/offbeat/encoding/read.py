@@ -108,7 +108,7 @@ _IMPORTED_ON_USE = ("offbeat.methods.", "offbeat.collectives.", "offbeat.compres
 
 
 class _Decoder:
-    """Turns JSON's types into the value, with the tensors that belong to it."""
+    """Rebuilds a value from its JSON tree and the stored tensors."""
 
     def __init__(
         self,
@@ -248,7 +248,7 @@ class _Decoder:
                     importlib.import_module(module)
             found = sys.modules.get(module)
             for part in qualname.split("."):
-                # Not getattr, which a module may answer by importing.
+                # Avoid getattr, because a module's __getattr__ may import other modules.
                 found = vars(found).get(part) if hasattr(found, "__dict__") else None
         if not isinstance(found, type) or not _has_name(found, name) or not is_such(found):
             raise EncodingError(

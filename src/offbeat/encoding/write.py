@@ -39,7 +39,7 @@ from .form import (
 SPOOLED = 16 << 20
 """The size in bytes from which `encode_spooled` uses a file."""
 _EXACT = 1 << 53
-"""Integers below it are the same number to every reader of JSON."""
+"""Integers below this are exact in every JSON reader."""
 
 
 def encode(value: Any, replace: Callable[[Any], Any] = lambda value: value) -> bytes:
@@ -64,7 +64,8 @@ def encode_apart(
 ) -> tuple[bytes, list[Tensor]]:
     """Like `encode`, but store only about `inline` bytes of tensors and return the others.
 
-    These are contiguous and share the value's memory. Copy them into those of `decode_apart`.
+    The returned tensors are contiguous and share the value's memory. Copy them into the tensors
+    that `decode_apart` returns.
     """
     encoder = _Encoder(replace, inline)
     return save(*_split(value, encoder)), encoder.apart
@@ -95,7 +96,7 @@ def _split(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, 
 
 
 class _Encoder:
-    """Turns a value into JSON's types, and collects its tensors."""
+    """Converts a value to a JSON tree and collects its tensors."""
 
     def __init__(self, replace: Callable[[Any], Any], inline: float = math.inf) -> None:
         self._replace, self._inline = replace, inline
@@ -105,7 +106,7 @@ class _Encoder:
         self._names: dict[int, str] = {}
         self._storages: set[int] = set()
         self._kept: list[Any] = []
-        """Temporary objects, so that their ids are not used again."""
+        """Keeps temporary objects alive, so that their ids are not reused."""
 
     def tree(self, value: Any, at: str) -> Any:
         kind = type(value)
@@ -120,7 +121,7 @@ class _Encoder:
         if kind is tuple or kind is set or kind is frozenset:
             items = self._items(value, at)
             if kind is not tuple:
-                # Of strings the order would change with every process.
+                # The iteration order of a set of strings differs between processes.
                 items.sort(key=json.dumps)
             return {kind.__name__: items}
         if kind is deque:
@@ -142,7 +143,7 @@ class _Encoder:
         return self._record(value, kind, at)
 
     def _items(self, values: Iterable[Any], at: str) -> list[Any]:
-        # A generator's state has 625 integers, whose paths would take most of the time.
+        # Skip building paths for plain integers: a random generator's state has 625 of them.
         return [
             item if type(item) is int and abs(item) < _EXACT else self.tree(item, _below(at, i))
             for i, item in enumerate(values)
@@ -180,7 +181,7 @@ class _Encoder:
             raise EncodingError(f"{where}{error}") from None
         for name, held in getattr(value, "__dict__", {}).items():
             beside = getattr(kind, name, None)
-            # What a cached property holds follows from the fields.
+            # A cached property can be recomputed from the fields.
             if name in fields or isinstance(beside, cached_property):
                 continue
             if beside is not None:
@@ -234,7 +235,7 @@ class _Encoder:
         form = {"dtype": kind, "shape": list(array.shape)}
         try:
             held = torch.from_numpy(array)
-        except (TypeError, ValueError):  # Text, dates, another order of the bytes.
+        except (TypeError, ValueError):  # Strings, dates or a non-native byte order.
             held = None
         if held is None or held.dtype not in NATIVE:
             held = _octets(array.tobytes())
@@ -265,6 +266,6 @@ def _octets(data: bytes) -> Tensor:
 
 
 def _below(at: str, part: Any) -> str:
-    """The name of what lies in a value under `part`, of characters that do in every tool."""
+    """Append `part` to the path `at`, replacing characters that are not portable."""
     clean = re.sub(r"[^\w.-]", "_", str(part), flags=re.ASCII)
     return f"{at}.{clean}" if at else clean
