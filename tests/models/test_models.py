@@ -34,7 +34,7 @@ LENET5 = {
     3: (75 * 6 + 6) + (6 * 25 * 16 + 16) + (400 * 120 + 120) + (120 * 84 + 84),
 }
 COURSE = (64 * 25 * 64 + 64) + (1600 * 384 + 384) + (384 * 192 + 192)
-# First convolution, three stages of blocks of two convolutions; norms have two numbers a map.
+# First convolution, then three stages of two-convolution blocks. Norms have 2 values per channel.
 RESNET8 = 9 * (2 * 16 * 16 + (16 * 32 + 32 * 32) + (32 * 64 + 64 * 64)) + 2 * (
     3 * 16 + 2 * 32 + 2 * 64
 )
@@ -59,19 +59,19 @@ RESNET20 = 9 * (6 * 16 * 16 + (16 * 32 + 5 * 32 * 32) + (32 * 64 + 5 * 64 * 64))
         ("resnet20-bn", COLOUR, 10, 269_722),  # 0.27M in the paper's table 6
     ],
 )
-def test_networks_have_the_size_that_was_counted_by_hand(name, shape, classes, expected):
+def test_image_networks_have_the_expected_parameter_counts(name, shape, classes, expected):
     model = image_network(name, shape, classes)
     assert size(model) == expected
     assert model(torch.zeros(2, *shape)).shape == (2, classes)
 
 
-def test_every_network_is_named_and_only_batch_norm_keeps_statistics():
+def test_only_batch_norm_networks_have_buffers():
     for name in IMAGE_NETWORKS:
         model = image_network(name, COLOUR, 10)
         assert bool(list(model.buffers())) == name.endswith("-bn")
 
 
-def test_width_multiplies_the_maps_of_a_resnet():
+def test_width_scales_resnet_channels():
     model = image_network("resnet8-gn", COLOUR, 10, width=4)
     assert model.conv.out_channels == 4
     assert model.linear.in_features == 16
@@ -79,20 +79,20 @@ def test_width_multiplies_the_maps_of_a_resnet():
 
 
 @pytest.mark.parametrize("depth", [2, 9, 18])
-def test_resnets_have_certain_depths_only(depth):
+def test_resnet_rejects_invalid_depths(depth):
     with pytest.raises(ValueError, match=f"must be 8, 14, 20 and so on, not {depth}"):
         ResNet(depth, 3, 10)
 
 
-def test_a_resnets_convolutions_and_last_layer_are_as_many_as_its_name_says():
+def test_resnet_depth_counts_convolutions_and_the_linear_layer():
     for depth in (8, 20):
         layers = [m for m in ResNet(depth, 3, 10).modules() if isinstance(m, nn.Conv2d | nn.Linear)]
         assert len(layers) == depth
 
 
-def test_a_shortcut_leaves_out_pixels_and_appends_zeros():
+def test_resnet_shortcut_subsamples_and_zero_pads_channels():
     block = ResNet(8, 3, 10, width=2).blocks[1]
-    nn.init.zeros_(block.conv2.weight)  # what is left is the shortcut
+    nn.init.zeros_(block.conv2.weight)  # Leaves only the shortcut.
     maps = torch.rand(1, 2, 4, 4)
     expected = torch.zeros(1, 4, 2, 2)
     expected[:, :2] = maps[:, :, ::2, ::2]
@@ -105,7 +105,7 @@ def test_pixels_are_standardized_by_channel():
     torch.testing.assert_close(standard.flatten(), torch.tensor([-2.0, 1.0, 1.0]))
 
 
-def test_the_transformer_has_the_size_that_was_counted_by_hand():
+def test_transformer_has_the_expected_parameter_count():
     model = CharacterTransformer(65, length=32, width=16, layers=2)
     layer = 2 * 32 + (16 * 48 + 48) + (16 * 16 + 16) + (16 * 64 + 64) + (64 * 16 + 16)
     assert size(model) == 65 * 16 + 32 * 16 + 2 * layer + 32 + (16 * 65 + 65)
@@ -118,7 +118,7 @@ def test_the_transformer_has_the_size_that_was_counted_by_hand():
         CharacterGRU(5, width=8, layers=2),
     ],
 )
-def test_a_guess_depends_on_what_was_before_and_on_nothing_later(model):
+def test_sequence_model_predictions_are_causal(model):
     symbols = torch.tensor([[0, 1, 2, 3, 4, 0]])
     other = torch.tensor([[0, 1, 2, 0, 4, 0]])
     before, after = model(symbols), model(other)
@@ -127,11 +127,11 @@ def test_a_guess_depends_on_what_was_before_and_on_nothing_later(model):
     assert (before[..., 3:] - after[..., 3:]).abs().amax(1).min() > 1e-4
 
 
-def test_the_gru_has_the_size_that_was_counted_by_hand():
+def test_gru_has_the_expected_parameter_count():
     assert size(CharacterGRU(65, width=8, layers=2)) == 65 * 8 + 2 * 3 * (2 * 64 + 2 * 8) + 9 * 65
 
 
-def test_a_sparse_sample_is_weighted_at_its_indices_and_so_is_its_gradient():
+def test_sparse_linear_computes_scores_and_a_sparse_gradient():
     model = SparseLinear(6)
     weight = model.weights.weight
     assert not weight.any()

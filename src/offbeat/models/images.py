@@ -36,7 +36,7 @@ def image_network(
 
 
 def check_width(name: ImageNetwork, width: int | None) -> None:
-    """Raise ValueError unless that network can have that width."""
+    """Raise ValueError if the network does not support `width`."""
     if width is None:
         return
     if name in ("lenet5", "mlp", "tanh-mlp"):

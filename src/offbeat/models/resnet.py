@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 Norm = Literal["group", "batch"]
 GROUPS = 8
-"""Of a group norm, or as many as divide its channels."""
+"""The number of groups in a group norm: its greatest common divisor with the channel count."""
 
 
 class ResNet(nn.Module):

@@ -7,7 +7,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 HEADS = 4
-"""Of attention."""
+"""The number of attention heads."""
 
 
 class CharacterTransformer(nn.Module):
@@ -65,7 +65,7 @@ class CharacterGRU(nn.Module):
 
 
 def check_heads(width: int) -> None:
-    """Raise ValueError unless a Transformer's heads can share `width`."""
+    """Raise ValueError unless `width` is a multiple of the number of attention heads."""
     if width % HEADS:
         raise ValueError(f"width of a transformer must be a multiple of {HEADS}, not {width}")
 
@@ -85,7 +85,7 @@ class _Layer(nn.Module):
         return stream + self.down(F.gelu(self.up(self.norm2(stream))))
 
     def _attention(self, stream: Tensor) -> Tensor:
-        # By hand: F.scaled_dot_product_attention has no rule for batching its derivative.
+        # Written out, because the backward of F.scaled_dot_product_attention has no vmap rule.
         n, length, width = stream.shape
         heads = self.queries_keys_values(stream).view(n, length, 3, HEADS, width // HEADS)
         queries, keys, values = heads.permute(2, 0, 3, 1, 4).unbind()  # (n, heads, length, .)

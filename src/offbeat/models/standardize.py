@@ -14,7 +14,7 @@ class Standardize(nn.Module):
 
     def __init__(self, means: tuple[float, ...], deviations: tuple[float, ...]) -> None:
         super().__init__()
-        # Numbers and no buffers: they are the same on every device and in every run.
+        # Python numbers instead of buffers, since they are the same on every device and run.
         self.means = means
         self.deviations = deviations
 
