@@ -12,7 +12,7 @@ from offbeat.schedule import XuSchedule
 
 
 def iterates(count: int) -> torch.Tensor:
-    """(count, 2)"""
+    """Return `count` random points in two dimensions."""
     generator = torch.Generator().manual_seed(0)
     return torch.randn(count, 2, generator=generator, dtype=torch.float64)
 
@@ -30,15 +30,15 @@ def means(path: torch.Tensor, start: int) -> list[torch.Tensor]:
 
 
 @pytest.mark.parametrize("start", [0, 1, 2, 7])
-def test_it_is_the_mean_of_what_came_after_the_start(start: int):
+def test_polyak_averages_the_iterates_after_start(start: int):
     path = iterates(12)
     for t, mean in enumerate(means(path, start), start=1):
         expected = path[min(start, t - 1) : t].mean(dim=0)
         torch.testing.assert_close(mean, expected, rtol=0, atol=1e-12)
 
 
-def test_it_is_torch_s_own_mean_of_asgd():
-    # Its iterates are not those of SGD, but its mean of them is this one.
+def test_polyak_matches_the_average_of_torch_asgd():
+    # ASGD's iterates differ from SGD's, but it averages them in the same way.
     x = nn.Parameter(torch.ones(2, dtype=torch.float64))
     optimizer = torch.optim.ASGD([x], lr=0.1, t0=4)
     path, kept = [], []
@@ -47,14 +47,14 @@ def test_it_is_torch_s_own_mean_of_asgd():
         optimizer.step()
         path.append(x.detach().clone())
         kept.append(optimizer.state[x]["ax"].clone())
-    # It sets the weight of the next step's mean after the present one: one step later than here.
-    # It keeps that weight in single precision.
+    # ASGD computes each weight one step ahead, so it starts one step later than `polyak`. It stores
+    # that weight in single precision.
     for ours, theirs in zip(means(torch.stack(path), 5), kept, strict=True):
         torch.testing.assert_close(ours, theirs, rtol=0, atol=1e-7)
 
 
 def test_averaging_late_beats_the_last_iterate_and_averaging_from_the_first():
-    # A noisy quadratic, from far away: what the mean is for, and what t0 is for.
+    # On a noisy quadratic with a distant start, averaging removes the noise and t0 the bias.
     generator = torch.Generator().manual_seed(3)
     curvature = torch.tensor([1.0, 0.1], dtype=torch.float64)
     schedule = XuSchedule(decay=0.01, power=0.75)
@@ -75,22 +75,22 @@ def test_averaging_late_beats_the_last_iterate_and_averaging_from_the_first():
     assert excess(late) < 0.5 * excess(whole)
 
 
-def test_a_start_that_cannot_be_is_refused():
+def test_polyak_rejects_negative_start():
     with pytest.raises(ValueError, match="polyak: start is -1; it must not be negative"):
         polyak(-1)
 
 
-def test_rates_for_larger_batches():
+def test_learning_rate_scaling_rules_give_expected_values():
     assert linear_scaling(0.1, batch_size=8192, base_batch_size=256) == pytest.approx(3.2)
     assert square_root_scaling(0.1, batch_size=1024, base_batch_size=256) == pytest.approx(0.2)
     assert square_root_scaling(0.3, batch_size=64, base_batch_size=64) == 0.3
-    # The paper on LAMB, ResNet-50: 4 / (2^3 100) at 512 samples, 4 / 100 at 32K.
+    # The LAMB paper's ResNet-50 values: 4 / (2^3 100) at batch size 512, 4 / 100 at 32K.
     largest = square_root_scaling(4 / (2**3 * 100), batch_size=32768, base_batch_size=512)
     assert largest == pytest.approx(4 / 100)
     assert math.isclose(linear_scaling(1.0, batch_size=1, base_batch_size=4), 0.25)
 
 
 @pytest.mark.parametrize("rule", [linear_scaling, square_root_scaling])
-def test_batches_of_nothing_are_refused(rule):
+def test_scaling_rules_reject_zero_batch_size(rule):
     with pytest.raises(ValueError, match="batch sizes 0 and 64 must both be at least 1 sample"):
         rule(0.1, batch_size=0, base_batch_size=64)

@@ -1,4 +1,4 @@
-"""Delayed: which gradient is applied at which step, what waits, and what it shares."""
+"""`Delayed`: when each gradient is applied, its queue, and the state of the wrapped optimizer."""
 
 import functools
 import io
@@ -45,7 +45,7 @@ def same(one, other):
 
 
 class Spy(torch.optim.SGD):
-    """Notes the gradients that it is given."""
+    """An optimizer that records the gradients it receives."""
 
     def __init__(self, params):
         super().__init__(params, lr=1.0)
@@ -57,7 +57,7 @@ class Spy(torch.optim.SGD):
 
 
 def applied(delay, steps: int, seed: int = 0) -> list[list[float]]:
-    """The numbers of the gradients that each step applies."""
+    """Return the indices of the gradients that each step applies."""
     x = nn.Parameter(torch.zeros(()))
     spy = Spy([x])
     optimizer = Delayed(spy, delay, seed=seed)
@@ -71,7 +71,7 @@ def applied(delay, steps: int, seed: int = 0) -> list[list[float]]:
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_delay_zero_is_the_bare_optimizer_to_the_bit(name: str):
+def test_zero_delay_is_bitwise_identical_to_the_wrapped_optimizer(name: str):
     bare, wrapped = weights(0.5), weights(0.5)
     feed(OPTIMIZERS[name](bare), bare, 5)
     feed(optimizer := Delayed(OPTIMIZERS[name](wrapped), 0), wrapped, 5)
@@ -81,9 +81,9 @@ def test_delay_zero_is_the_bare_optimizer_to_the_bit(name: str):
 
 @pytest.mark.parametrize("delay", [1, 3])
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_a_constant_delay_is_the_bare_optimizer_some_steps_later(name: str, delay: int):
-    # What is fed does not depend on the parameters, so only the time differs: momentum, bias
-    # corrections and decay begin with the first gradient that is applied.
+def test_constant_delay_matches_the_wrapped_optimizer_shifted_in_time(name: str, delay: int):
+    # The gradients do not depend on the parameters, so only the timing differs. Momentum, bias
+    # correction and weight decay start with the first applied gradient.
     bare, wrapped = weights(0.5), weights(0.5)
     optimizer = Delayed(OPTIMIZERS[name](wrapped), delay)
     feed(optimizer, wrapped, delay)
@@ -100,13 +100,13 @@ def test_a_gradient_is_applied_exactly_its_delay_later():
     assert applied(3, 5) == [[], [], [], [0], [1]]
 
 
-def test_none_overtakes_another_and_several_may_be_due():
+def test_gradients_apply_in_order_and_several_may_apply_in_one_step():
     late = [2, 0, 0, 3, 1, 0, 0]
     # 1 and 2 wait for 0; 4 and 5 for 3, which is due at step 6.
     assert applied(lambda step, rng: late[step], 7) == [[], [], [0, 1, 2], [], [], [], [3, 4, 5, 6]]
 
 
-def test_it_is_late_gradient_descent_to_the_bit():
+def test_delayed_sgd_is_bitwise_identical_to_the_delayed_recurrence():
     lr, curvature, delay = 0.3, 1.7, 2
     x = nn.Parameter(torch.tensor([1.0, -2.0]))
     optimizer = Delayed(torch.optim.SGD([x], lr=lr), delay)
@@ -121,8 +121,8 @@ def test_it_is_late_gradient_descent_to_the_bit():
 
 
 @pytest.mark.parametrize("delay", [0, 1, 4, 8])
-def test_the_largest_stable_rate_is_the_known_one(delay: int):
-    # x_{k+1} = x_k - a x_{k-d} is stable just if a < 2 sin(pi / (4 d + 2)).
+def test_largest_stable_learning_rate_matches_theory(delay: int):
+    # x_{k+1} = x_k - a x_{k-d} is stable if and only if a < 2 sin(pi / (4 d + 2)).
     limit = 2 * math.sin(math.pi / (4 * delay + 2))
     for lr, stable in ((0.95 * limit, True), (1.05 * limit, False)):
         x = nn.Parameter(torch.ones((), dtype=torch.float64))
@@ -133,7 +133,7 @@ def test_the_largest_stable_rate_is_the_known_one(delay: int):
         assert (abs(x.item()) < 1) == stable
 
 
-def test_random_delays_are_those_of_the_seed():
+def test_random_delays_depend_only_on_the_seed():
     delay = NormalDelay(mean=4, std=2)
     assert applied(delay, 60, seed=1) == applied(delay, 60, seed=1)
     assert applied(delay, 60, seed=1) != applied(delay, 60, seed=2)
@@ -152,7 +152,7 @@ def test_normal_delays_are_normal_and_not_negative():
     assert applied(NormalDelay(mean=2, std=0), 5) == applied(2, 5)
 
 
-def test_flush_applies_what_waits():
+def test_flush_applies_all_queued_gradients():
     bare, wrapped = weights(), weights()
     optimizer = Delayed(OPTIMIZERS["SGD"](wrapped), 3)
     feed(optimizer, wrapped, 7)
@@ -162,12 +162,12 @@ def test_flush_applies_what_waits():
     assert (optimizer.pending, optimizer.flush()) == (0, 0)
 
 
-def test_gradients_are_kept_as_they_were_and_the_present_ones_left():
+def test_queued_gradients_are_copies_and_grad_is_restored():
     w = nn.Parameter(torch.zeros(2))
     optimizer = Delayed(torch.optim.SGD([w], lr=1.0), 1)
     w.grad = buffer = torch.ones(2)
     optimizer.step()
-    buffer.fill_(10)  # As a loop does that keeps the memory of its gradients.
+    buffer.fill_(10)  # Like a loop that reuses its gradient buffers.
     optimizer.step()
     assert w.eq(-1).all()
     assert w.grad is buffer
@@ -178,7 +178,7 @@ def test_gradients_are_kept_as_they_were_and_the_present_ones_left():
     assert w.grad is None
 
 
-def test_a_parameter_that_had_no_gradient_gets_none_late():
+def test_parameter_is_skipped_if_its_delayed_gradient_was_none():
     w, v = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.zeros(2))
     optimizer = Delayed(torch.optim.SGD([w, v], lr=1.0, momentum=0.9), 1)
     w.grad = torch.ones(2)
@@ -190,7 +190,7 @@ def test_a_parameter_that_had_no_gradient_gets_none_late():
     assert v not in optimizer.state
 
 
-def test_a_closure_is_called_once_a_step_and_its_gradient_comes_late():
+def test_closure_is_called_once_per_step_and_its_gradient_is_delayed():
     x, calls = nn.Parameter(torch.tensor(1.0)), []
     optimizer = Delayed(torch.optim.SGD([x], lr=0.5), 1)
 
@@ -202,11 +202,11 @@ def test_a_closure_is_called_once_a_step_and_its_gradient_comes_late():
         return loss
 
     assert [optimizer.step(closure).item() for _ in range(3)] == [1.0, 1.0, 0.0]
-    assert calls == [1.0, 1.0, 0.0]  # x - 0.5 * 2 * 1, then twice as far as it should.
+    assert calls == [1.0, 1.0, 0.0]  # Two stale steps of 0.5 * 2 * 1 overshoot the minimum.
     assert x.item() == -1.0
 
 
-def test_schedulers_and_new_groups_work_through_it():
+def test_delayed_supports_schedulers_and_new_parameter_groups():
     w, v = nn.Parameter(torch.zeros(2)), nn.Parameter(torch.zeros(2))
     optimizer = Delayed(torch.optim.SGD([w], lr=1.0), 1)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5**step)
@@ -216,7 +216,7 @@ def test_schedulers_and_new_groups_work_through_it():
     optimizer.add_param_group({"params": [v], "lr": 2.0})
     v.grad = torch.ones(2)
     optimizer.step()
-    # The rate is that of the step that applies.
+    # A gradient uses the learning rate of the step that applies it.
     assert w.eq(-0.5).all()
     assert v.eq(0).all()
     optimizer.step()
@@ -225,7 +225,7 @@ def test_schedulers_and_new_groups_work_through_it():
 
 
 @pytest.mark.parametrize("delay", [3, NormalDelay(mean=3, std=2)])
-def test_a_state_read_back_goes_on_to_the_bit(delay):
+def test_loaded_state_dict_resumes_bitwise_identically(delay):
     whole = weights()
     optimizer = Delayed(OPTIMIZERS["Adam"](whole), delay, seed=5)
     feed(optimizer, whole, 6)
@@ -243,7 +243,7 @@ def test_a_state_read_back_goes_on_to_the_bit(delay):
         assert optimizer.pending == other.pending
 
 
-def test_a_state_of_the_optimizer_inside_is_refused():
+def test_state_dict_of_the_wrapped_optimizer_is_refused():
     optimizer = Delayed(torch.optim.SGD(weights(), lr=0.1), 2)
     with pytest.raises(ValueError, match="state_dict was not saved by Delayed; it may belong"):
         optimizer.load_state_dict(optimizer.optimizer.state_dict())
@@ -257,26 +257,26 @@ def test_a_state_of_the_optimizer_inside_is_refused():
         (lambda step, rng: -2, "delay is -2; it must be a number of steps"),
     ],
 )
-def test_delays_that_cannot_be_are_refused(delay, text: str):
+def test_invalid_delays_are_refused(delay, text: str):
     with pytest.raises(ValueError, match=text):
         feed(Delayed(torch.optim.SGD(params := weights(), lr=0.1), delay), params, 1)
 
 
-def test_settings_that_cannot_be_are_refused():
+def test_invalid_constructor_arguments_are_refused():
     with pytest.raises(ValueError, match="Delayed wraps an optimizer"):
         Delayed(weights(), 3)  # pyright: ignore[reportArgumentType]
     with pytest.raises(ValueError, match="mean -1 and std 2 must not be negative"):
         NormalDelay(mean=-1, std=2)
 
 
-# In offbeat
+# Use in simulations and checkpoints
 
 
 def delayed_sgd(params, delay: int = 4):
     return Delayed(torch.optim.SGD(params, lr=0.02, momentum=0.5), delay)
 
 
-def test_in_a_simulation_delay_zero_is_the_bare_optimizer():
+def test_zero_delay_matches_the_wrapped_optimizer_in_a_simulation():
     bare = small_experiment(SGD(), workers=1, lr=0.02, momentum=0.5)
     none = small_experiment(SGD(), workers=1, optimizer=functools.partial(delayed_sgd, delay=0))
     late = small_experiment(SGD(), workers=1, optimizer=delayed_sgd)
@@ -284,7 +284,7 @@ def test_in_a_simulation_delay_zero_is_the_bare_optimizer():
     assert not torch.equal(simulated(bare).vector, simulated(late).vector)
 
 
-def test_captured_it_goes_on_to_the_bit():
+def test_restored_optimizer_state_resumes_bitwise_identically():
     def on(vector):
         layout = Layout(("w", "b"), ((3, 2), (2,)))
         return ParameterOptimizer(vector, layout, lambda named: delayed_sgd([p for _, p in named]))

@@ -1,4 +1,4 @@
-"""LARS and LAMB: the formulas, tensor by tensor, other libraries' steps, and what is refused."""
+"""LARS and LAMB: their formulas, agreement with timm, and invalid settings."""
 
 import functools
 import io
@@ -43,7 +43,7 @@ def take_steps(optimizer, params, steps, first=1, rates=None):
         optimizer.step()
 
 
-# Each formula as its paper has it, one tensor at a time.
+# Reference implementations of the papers' formulas, for one tensor at a time.
 
 
 def lars(w, g, state, *, lr, momentum, decay, eta, adapts):
@@ -113,9 +113,9 @@ CASES = {
 
 @pytest.mark.parametrize("adapt", ["matrices", "all", "none"])
 @pytest.mark.parametrize("name", CASES)
-def test_steps_are_the_formula_s(name: str, adapt: str):
+def test_steps_match_the_published_formulas(name: str, adapt: str):
     made, formula = CASES[name]
-    rates = [0.3, 0.3, 0.1, 0.02, 0.5]  # Where the learning rate stands shows when it changes.
+    rates = [0.3, 0.3, 0.1, 0.02, 0.5]  # Varying it reveals where lr enters the formula.
     params = parameters()
     take_steps(made(params, adapt=adapt), params, len(rates), rates=rates)
     for position, expected in enumerate(tensors(0)):
@@ -127,7 +127,7 @@ def test_steps_are_the_formula_s(name: str, adapt: str):
         torch.testing.assert_close(params[position].detach(), expected, rtol=0, atol=1e-10)
 
 
-def test_a_step_by_hand():
+def test_one_step_matches_values_computed_by_hand():
     w = nn.Parameter(torch.tensor([[3.0, 4.0]]))
     w.grad = torch.tensor([[0.0, 2.0]])
     optimizer = LARS([w], lr=1.0, momentum=0.5, weight_decay=0.6, trust_coefficient=0.1)
@@ -142,8 +142,8 @@ def test_a_step_by_hand():
 
 
 @pytest.mark.parametrize("made", [LARS, LAMB, NormalizedMomentumLARS])
-def test_the_length_of_a_step_is_the_tensor_s_own(made):
-    # The trust ratio is of each tensor, not of the model: a tensor's step knows of no other.
+def test_step_of_each_tensor_is_independent_of_other_tensors(made):
+    # The trust ratio is computed per tensor, not for the whole model.
     alone, together = parameters(), parameters()
     for position, parameter in enumerate(alone):
         optimizer = made([parameter])
@@ -156,7 +156,7 @@ def test_the_length_of_a_step_is_the_tensor_s_own(made):
 
 
 @pytest.mark.parametrize("made", [LARS, LAMB, NormalizedMomentumLARS])
-def test_large_and_small_tensors_of_two_types_step_as_each_alone(made):
+def test_mixed_sizes_and_dtypes_match_stepping_each_tensor_separately(made):
     shapes = ((700, 600), (3, 2), (5,), (400, 300), (30, 400), (2, 2))
     large = parameters(shapes=shapes, dtype=torch.float32)
     double = parameters(seed=9)
@@ -179,7 +179,7 @@ def test_large_and_small_tensors_of_two_types_step_as_each_alone(made):
         torch.testing.assert_close(one, other, rtol=1e-6, atol=0)
 
 
-def test_a_cpu_takes_few_bytes_at_a_time_and_loses_no_tensor():
+def test_chunks_limit_size_on_cpu_and_include_every_tensor():
     rows = [torch.zeros(n, dtype=torch.uint8) for n in (3, CHUNK, 5, 1, CHUNK - 6, 1, CHUNK + 1, 2)]
     found = list(chunks([*rows, torch.zeros(2), *rows[:1]]))
     sizes = [[len(tensor) for tensor in some] for some in found]
@@ -197,7 +197,7 @@ def test_a_cpu_takes_few_bytes_at_a_time_and_loses_no_tensor():
         LAMB,
     ],
 )
-def test_a_tensor_of_zeros_can_leave_it(made):
+def test_zero_tensor_is_updated_with_trust_ratio_one(made):
     w = nn.Parameter(torch.zeros(2, 3))
     w.grad = torch.ones(2, 3)
     optimizer = made([w], lr=0.1)
@@ -209,7 +209,7 @@ def test_a_tensor_of_zeros_can_leave_it(made):
 
 @pytest.mark.parametrize("made", [LARS, NormalizedMomentumLARS, LAMB])
 @pytest.mark.parametrize("value", [0.0, 1.0])
-def test_a_gradient_of_zeros_moves_nothing_and_makes_no_nan(made, value: float):
+def test_zero_gradient_leaves_parameters_unchanged(made, value: float):
     w = nn.Parameter(torch.full((2, 3), value))
     w.grad = torch.zeros(2, 3)
     made([w], lr=0.1, weight_decay=0.0).step()
@@ -224,13 +224,13 @@ def test_biases_and_gains_neither_decay_nor_adapt(made):
     made([vector, matrix], lr=0.1, weight_decay=0.5).step()
     assert vector.eq(100).all()
     assert matrix.lt(100).all()
-    # As long as they are, they would move far with a ratio.
+    # This vector's norm is large, so a trust ratio would move it far.
     vector.grad = torch.full((4,), 1e-3)
     made([vector], lr=0.1, weight_decay=0.5).step()
     assert vector.gt(99.8).all()
 
 
-def test_without_decay_leaves_out_what_it_is_told():
+def test_without_decay_excludes_the_selected_parameters():
     model = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 3), nn.LayerNorm(3))
     embedding, weight, bias, gain, shift = model.parameters()
     decayed, left_out = without_decay(model.named_parameters())
@@ -251,7 +251,7 @@ def test_without_decay_leaves_out_what_it_is_told():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_state_read_back_goes_on_to_the_bit(name: str):
+def test_loaded_state_dict_resumes_bitwise_identically(name: str):
     made, _ = CASES[name]
 
     def build():
@@ -275,7 +275,7 @@ def test_a_state_read_back_goes_on_to_the_bit(name: str):
         assert torch.equal(one, two)
 
 
-def test_a_parameter_without_a_gradient_stays_and_counts_its_own_steps():
+def test_parameter_without_gradient_is_skipped_and_keeps_its_own_step_count():
     w, v = parameters(shapes=((2, 2), (2, 3)))
     optimizer = LAMB([w, v])
     before = v.detach().clone()
@@ -323,7 +323,7 @@ def test_a_closure_is_called_once_with_gradients_enabled():
         (LAMB, {"adapt": "biases"}, "adapt is 'biases'; expected one of matrices, all, none"),
     ],
 )
-def test_settings_that_cannot_be_are_refused_of_all_and_of_a_group(made, settings, text):
+def test_invalid_settings_are_refused_as_defaults_and_in_groups(made, settings, text):
     with pytest.raises(ValueError, match=text):
         made(parameters(), **settings)
     with pytest.raises(ValueError, match=text):
@@ -331,7 +331,7 @@ def test_settings_that_cannot_be_are_refused_of_all_and_of_a_group(made, setting
 
 
 @pytest.mark.parametrize("made", [LARS, LAMB, NormalizedMomentumLARS])
-def test_what_it_cannot_do_is_refused_in_one_line(made):
+def test_differentiable_mode_and_sparse_gradients_are_refused(made):
     with pytest.raises(TypeError, match="unexpected keyword argument 'differentiable'"):
         made(parameters(), differentiable=True)
     with pytest.raises(ValueError, match=r"^\w+: differentiable=True is not supported"):
@@ -352,7 +352,7 @@ def timm_groups(params):
     ]
 
 
-def test_lars_is_timm_s_while_the_rate_stays(timm):
+def test_lars_matches_timm_at_a_constant_learning_rate(timm):
     ours, theirs = parameters(), parameters()
     settings = {"lr": 0.3, "momentum": 0.9, "weight_decay": 0.1}
     take_steps(LARS(ours, **settings), ours, 5)
@@ -361,8 +361,8 @@ def test_lars_is_timm_s_while_the_rate_stays(timm):
         torch.testing.assert_close(one, other, rtol=0, atol=1e-10)
 
 
-def test_lars_differs_from_timm_s_where_it_says_so(timm):
-    # A new rate: ours leaves the velocity as it is, timm's is as if the old steps had had it too.
+def test_lars_differs_from_timm_as_documented(timm):
+    # A new learning rate leaves our velocity unchanged, but also rescales timm's past gradients.
     ours, theirs = parameters(shapes=((2, 3),)), parameters(shapes=((2, 3),))
     settings = {"momentum": 0.5, "weight_decay": 0.1}
     optimizer = LARS(ours, lr=1.0, **settings)
@@ -376,20 +376,20 @@ def test_lars_differs_from_timm_s_where_it_says_so(timm):
         made.step()
     torch.testing.assert_close(ours[0].detach(), start - 0.5 * velocity, rtol=0, atol=1e-12)
     torch.testing.assert_close(theirs[0].detach(), start, rtol=0, atol=1e-12)
-    # What is added to the denominator: 0.1 * 2 / (4 + 0.5 * 2) against 0.2 / (5 + eps).
+    # timm adds eps to the denominator: 0.1 * 2 / (4 + 0.5 * 2) versus 0.2 / (5 + eps).
     for made, ratio in ((LARS, 0.04), (functools.partial(timm.Lars, eps=3.0), 0.025)):
         w = nn.Parameter(torch.ones(2, 2, dtype=torch.float64))
         w.grad = torch.full_like(w, 2.0)
         eta = {"trust_coefficient" if made is LARS else "trust_coeff": 0.1}
         made([w], lr=0.5, momentum=0.0, weight_decay=0.5, **eta).step()
         assert w[0, 0].item() == pytest.approx(1 - 0.5 * ratio * 2.5, abs=1e-12)
-    # A gradient of zeros: ratio eta / beta against 1.
+    # With a zero gradient, our ratio is eta / beta and timm's is 1.
     for made, ratio in ((LARS, 0.001 / 0.1), (timm.Lars, 1.0)):
         w = nn.Parameter(torch.ones(2, 2, dtype=torch.float64))
         w.grad = torch.zeros_like(w)
         made([w], lr=0.5, momentum=0.0, weight_decay=0.1).step()
         assert w[0, 0].item() == pytest.approx(1 - 0.5 * ratio * 0.1, abs=1e-9)
-    # No decay: a ratio against none.
+    # Without weight decay, timm skips the trust ratio.
     for made, ratio in ((LARS, 0.001), (timm.Lars, 1.0)):
         w = nn.Parameter(torch.ones(2, 2, dtype=torch.float64))
         w.grad = torch.ones_like(w)
@@ -398,7 +398,7 @@ def test_lars_differs_from_timm_s_where_it_says_so(timm):
 
 
 @pytest.mark.parametrize("bias_correction", [True, False])
-def test_lamb_is_timm_s_without_its_clipping(timm, bias_correction: bool):
+def test_lamb_matches_timm_without_gradient_clipping(timm, bias_correction: bool):
     ours, theirs = parameters(), parameters()
     settings = {"lr": 0.03, "weight_decay": 0.1, "eps": 1e-4, "bias_correction": bias_correction}
     take_steps(LAMB(ours, **settings), ours, 5)
@@ -408,8 +408,8 @@ def test_lamb_is_timm_s_without_its_clipping(timm, bias_correction: bool):
         torch.testing.assert_close(one, other, rtol=0, atol=1e-10)
 
 
-def test_lamb_differs_from_timm_s_where_it_says_so(timm):
-    # Clipping to norm 1 is all that timm's defaults do besides, with decay.
+def test_lamb_differs_from_timm_as_documented(timm):
+    # With weight decay, timm's defaults differ only in clipping the gradient to norm 1.
     ours, theirs = parameters(shapes=((2, 3),)), parameters(shapes=((2, 3),))
     optimizer, rival = LAMB(ours, lr=0.1, eps=1e-2), timm.Lamb(theirs, lr=0.1, eps=1e-2)
     for k in (1, 2):
@@ -418,7 +418,7 @@ def test_lamb_differs_from_timm_s_where_it_says_so(timm):
         ours[0].grad = ours[0].grad / ours[0].grad.norm()
         optimizer.step()
     torch.testing.assert_close(ours[0], theirs[0], rtol=0, atol=1e-10)
-    # No decay: a ratio against none.
+    # Without weight decay, timm skips the trust ratio.
     for made, ratio in ((LAMB, 2.0), (timm.Lamb, 1.0)):
         w = nn.Parameter(torch.full((2, 2), 2.0, dtype=torch.float64))
         w.grad = torch.ones_like(w)
@@ -426,10 +426,10 @@ def test_lamb_differs_from_timm_s_where_it_says_so(timm):
         assert w[0, 0].item() == pytest.approx(2 - 0.1 * ratio)
 
 
-# In offbeat
+# Use with the rest of offbeat
 
 
-def test_it_is_imported_without_the_runtimes():
+def test_optim_package_does_not_import_the_runtimes():
     code = (
         "import sys, offbeat.optim; "
         "print(sorted(m for m in sys.modules if m.startswith('offbeat') and 'optim' not in m))"
@@ -443,10 +443,10 @@ def test_it_is_imported_without_the_runtimes():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_on_a_flat_vector_it_steps_as_on_the_module(name: str):
+def test_stepping_a_flat_vector_matches_stepping_the_module(name: str):
     made, _ = CASES[name]
     torch.manual_seed(0)
-    # Large enough that the gradient is read where it lies.
+    # Large enough that the gradient is read in place instead of copied.
     module = nn.Sequential(nn.Linear(600, 500), nn.ReLU(), nn.Linear(500, 2))
     layout = Layout.of(module)
     vector = torch.cat([p.detach().reshape(-1) for p in module.parameters()])
@@ -476,7 +476,7 @@ def test_on_a_flat_vector_it_steps_as_on_the_module(name: str):
         functools.partial(LAMB, lr=0.01),
     ],
 )
-def test_it_learns_the_digits(optimizer):
+def test_layerwise_optimizers_learn_digits(optimizer):
     run = offbeat.simulate(
         SGD(),
         Digits(),

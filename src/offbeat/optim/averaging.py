@@ -1,7 +1,7 @@
 """Polyak-Ruppert averaging with a delayed start, for PyTorch's `AveragedModel`."""
 
 # pyright: reportPrivateImportUsage=false
-# torch exports its _foreach functions, which its own optimizers are made of, without naming them.
+# torch does not declare its _foreach functions as exports, although its own optimizers use them.
 
 from __future__ import annotations
 
@@ -78,6 +78,6 @@ class _Polyak:
         return found
 
     def __getstate__(self) -> dict[str, object]:
-        # The copy of a model has other addresses.
+        # A copied model's tensors have different addresses, so drop them from the keys.
         residuals = {(device, dtype, None): r for (device, dtype, _), r in self._residuals.items()}
         return {"start": self.start, "_residuals": residuals}

@@ -48,9 +48,9 @@ class NormalDelay:
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Waiting:
     due: int
-    """The step at which it may be applied."""
+    """The first step at which the gradients may be applied."""
     gradients: list[Tensor | None]
-    """Of each parameter, in the order of the groups."""
+    """One gradient per parameter, in the order of the parameter groups."""
 
 
 class Delayed(Wrapper):
@@ -138,7 +138,7 @@ class Delayed(Wrapper):
         if late == 0 and not self._queue:
             self._step_wrapped()
         else:
-            # A copy: the memory of `.grad` is used again.
+            # Clone, because the next backward pass may reuse the memory of `.grad`.
             gradients = [None if p.grad is None else p.grad.clone() for p in self._parameters()]
             self._queue.append(_Waiting(due=self._steps + late, gradients=gradients))
             while self._queue and self._queue[0].due <= self._steps:
@@ -188,7 +188,7 @@ class Delayed(Wrapper):
         return [p for group in self.param_groups for p in group["params"]]
 
     def _placed(self, gradients: Sequence[Tensor | None]) -> list[Tensor | None]:
-        """Copies beside the parameters."""
+        """Copy each gradient to the device and dtype of its parameter."""
         return [
             None if g is None else g.to(p.device, p.dtype, copy=True)
             for g, p in zip(gradients, self._parameters(), strict=False)
@@ -204,10 +204,10 @@ class Delayed(Wrapper):
         return self.optimizer.step()
 
     def _apply(self, waiting: _Waiting) -> None:
-        """One step of the wrapped optimizer; `.grad` is afterwards what it was."""
+        """Step the wrapped optimizer with queued gradients, then restore `.grad`."""
         parameters = self._parameters()
         present = [p.grad for p in parameters]
-        # What was not yet among the parameters then has no gradient.
+        # Parameters that were added after the gradients were queued get None.
         for parameter, gradient in zip_longest(parameters, waiting.gradients):
             parameter.grad = gradient
         try:

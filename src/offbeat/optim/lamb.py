@@ -1,7 +1,7 @@
 """The LAMB optimizer."""
 
 # pyright: reportPrivateImportUsage=false
-# torch exports its _foreach functions, which its own optimizers are made of, without naming them.
+# torch does not declare its _foreach functions as exports, although its own optimizers use them.
 
 from __future__ import annotations
 
@@ -101,10 +101,10 @@ class LAMB(Layerwise):
     def _moments(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> tuple[list[Tensor], list[Tensor], list[float]]:
-        """Of each tensor m, a denominator and a factor, such that r = factor m / denominator.
+        """Update the moments, and return each tensor's m, denominator and factor.
 
-        m' / (sqrt(v') + eps) = sqrt(c2) / c1 m / (sqrt(v) + sqrt(c2) eps), c = 1 - beta^t, saves
-        two passes over the tensors.
+        r = factor m / denominator. With c = 1 - beta^t, rewriting m' / (sqrt(v') + eps) as
+        (sqrt(c2) / c1) m / (sqrt(v) + sqrt(c2) eps) saves two passes over the tensors.
         """
         if parameters[0].is_complex():
             raise RuntimeError("LAMB does not support complex parameters; use torch.view_as_real")

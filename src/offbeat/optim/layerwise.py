@@ -1,7 +1,7 @@
 """Base class and helpers for layer-wise adaptive optimizers."""
 
 # pyright: reportPrivateImportUsage=false
-# torch exports its _foreach functions, which its own optimizers are made of, without naming them.
+# torch does not declare its _foreach functions as exports, although its own optimizers use them.
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 Adapt = Literal["matrices", "all", "none"]
-"""Which tensors have a trust ratio and decay: those of two dimensions or more, all, or none."""
+"""Which tensors use the trust ratio and weight decay: those with ndim >= 2, all, or none."""
 
 CHUNK = 1 << 20
-"""Bytes that a CPU steps at a time, so that what one pass writes the next finds in a cache."""
+"""Bytes of parameters updated at a time on the CPU, so that they stay in cache between passes."""
 
 
 class Layerwise(Optimizer, ABC):
@@ -102,16 +102,16 @@ class Layerwise(Optimizer, ABC):
     def _adapted(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
-        """The step with decay and trust ratios."""
+        """Update parameters that use weight decay and trust ratios."""
 
     @abstractmethod
     def _plain(
         self, parameters: list[Tensor], gradients: list[Tensor], group: Mapping[str, Any]
     ) -> None:
-        """The step without them."""
+        """Update parameters without weight decay or trust ratios."""
 
     def _buffers(self, name: str, parameters: Iterable[Tensor]) -> list[Tensor]:
-        """What is kept of each parameter under that name; zeros at first."""
+        """Return each parameter's state tensor called `name`, initialized to zeros."""
         found: list[Tensor] = []
         for parameter in parameters:
             state = self.state[parameter]
@@ -121,10 +121,7 @@ class Layerwise(Optimizer, ABC):
         return found
 
     def _require_usable(self, group: Mapping[str, Any]) -> None:
-        """
-        Raises:
-            ValueError: a hyper-parameter cannot be.
-        """
+        """Raise ValueError if a hyperparameter of the group is invalid."""
         name = type(self).__name__
         for setting in ("lr", "weight_decay", "eps", "trust_coefficient"):
             if not group.get(setting, 0.0) >= 0:
@@ -145,7 +142,7 @@ class Layerwise(Optimizer, ABC):
 
 
 def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
-    """Parameters of one device and type, in order; on a CPU few at a time, at least one."""
+    """Group parameters by device and dtype. CPU groups are split into about `CHUNK` bytes."""
     alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for parameter in parameters:
         alike.setdefault((parameter.device, parameter.dtype), []).append(parameter)
@@ -165,18 +162,18 @@ def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
 
 
 def norms(tensors: list[Tensor]) -> Tensor:
-    """Euclidean norms (k,) of k tensors, each as a whole."""
+    """Return the Euclidean norms (k,) of k flattened tensors."""
     return torch.stack(torch._foreach_norm(tensors))
 
 
 def trust_ratios(numerators: Tensor, denominators: Tensor) -> Tensor:
-    """(k,): their quotients, and 1 where either is 0, so that a tensor of zeros can leave it."""
+    """Return the quotients (k,), or 1 where either term is 0, so that a zero tensor can change."""
     usable = (numerators > 0) & (denominators > 0)
     return torch.where(usable, numerators / denominators, 1.0)
 
 
 def bounded(values: Tensor, bounds: tuple[float, float] | None) -> Tensor:
-    """phi(z) (k,): z, or min(max(z, lower), upper)."""
+    """Apply phi: clamp the values to `bounds`, if given."""
     return values if bounds is None else values.clamp(*bounds)
 
 

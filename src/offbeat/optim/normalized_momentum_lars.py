@@ -1,7 +1,7 @@
 """The LARS variant from the LAMB paper, with normalized momentum and no trust coefficient."""
 
 # pyright: reportPrivateImportUsage=false
-# torch exports its _foreach functions, which its own optimizers are made of, without naming them.
+# torch does not declare its _foreach functions as exports, although its own optimizers use them.
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import math
 
 
 def linear_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> float:
-    """lr * batch_size / base_batch_size: the rule for SGD with momentum, and for LARS.
+    """Return lr * batch_size / base_batch_size, the rule for SGD with momentum and for LARS.
 
     Reference: Goyal et al., "Accurate, large minibatch SGD: training ImageNet in 1 hour", 2017.
     """
@@ -14,7 +14,7 @@ def linear_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> float
 
 
 def square_root_scaling(lr: float, *, batch_size: int, base_batch_size: int) -> float:
-    """lr * sqrt(batch_size / base_batch_size): the rule for LAMB, and for Adam.
+    """Return lr * sqrt(batch_size / base_batch_size), the rule for LAMB and Adam.
 
     Reference: You et al., "Large batch optimization for deep learning: training BERT in 76
     minutes", ICLR 2020.
