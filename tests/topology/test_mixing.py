@@ -95,7 +95,7 @@ def test_the_second_eigenvalue_of_a_period_is_that_of_its_product(size):
 
 
 def test_matrices_of_a_period_apply_first_to_last():
-    # Columns on the simplex; any order of two, or turning three round, would give the same answer.
+    # Use three column-stochastic matrices: swapping two, or rotating three, keeps the eigenvalues.
     A, B, C = np.random.default_rng(3).dirichlet(np.full(5, 0.3), size=(3, 5)).transpose(0, 2, 1)
     expected = np.sort(np.abs(np.linalg.eigvals(C @ B @ A)))[-2]
     backwards = np.sort(np.abs(np.linalg.eigvals(A @ B @ C)))[-2]
@@ -141,7 +141,7 @@ def test_push_sum_reaches_the_mean_on_an_irregular_digraph():
     for _ in range(100):
         x, w = W @ x, W @ w
     np.testing.assert_allclose(x / w, 3.0)
-    assert np.ptp(w) > 0.1  # else x itself would have done
+    assert np.ptp(w) > 0.1  # Otherwise x would converge without the weights.
 
 
 def test_mixing_matrix_puts_senders_in_columns():
@@ -196,7 +196,7 @@ def test_metropolis_hastings_refuses_one_way_edges():
         (np.array([[1.0, np.inf], [0.0, 0.0]]), "column 1 .* sums to inf, not 1"),
     ],
 )
-def test_column_stochastic_errors(W, text):
+def test_matrix_that_is_not_column_stochastic_is_rejected(W, text):
     with pytest.raises(ValueError, match=text):
         require_column_stochastic(W)
     with pytest.raises(ValueError, match=text):
@@ -205,7 +205,7 @@ def test_column_stochastic_errors(W, text):
         second_eigenvalue([W])
 
 
-def test_doubly_stochastic_error():
+def test_matrix_whose_rows_do_not_sum_to_one_is_not_doubly_stochastic():
     require_doubly_stochastic(mixing_matrix(Ring(), 5))
     W = mixing_matrix(Star(), 3)
     require_column_stochastic(W)

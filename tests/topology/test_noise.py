@@ -26,7 +26,7 @@ STAR = graphs.MetropolisHastings(topology=graphs.Star())
         (graphs.Complete(), 16, 0.034625),
     ],
 )
-def test_the_values_of_vogels_et_al(topology, neighbors, rate):
+def test_effective_neighbors_and_rates_match_vogels_et_al(topology, neighbors, rate):
     assert effective_neighbors(topology, 16, 0.9) == pytest.approx(neighbors)
     assert quadratic_rate(topology, 16, 0.02, 200) == pytest.approx(rate)
 

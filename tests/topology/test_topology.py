@@ -61,7 +61,7 @@ def edge_list(size: int) -> EdgeList:
     return EdgeList(path=str(path))
 
 
-# Every class, at any size that `fit` gives.
+# A factory for every topology class, valid at any size that `fit` returns.
 FAMILIES = {
     "DirectedRing": lambda size: DirectedRing(),
     "Line": lambda size: Line(),
@@ -88,7 +88,7 @@ FAMILIES = {
 
 
 def fit(family: str, size: int) -> int:
-    """A size at which the family exists."""
+    """Adjust `size` to one that the family supports."""
     if family == "Hypercube":
         return 1 << (size.bit_length() - 1)
     return size + 4 if family in ("SmallWorld", "RandomRegular") else size
@@ -212,7 +212,7 @@ def test_star_centre_sends_to_all():
 
 
 @given(size=st.integers(2, 300), round=ROUNDS, data=st.data())
-def test_one_peer_exponential_hop_is_the_papers(size, round, data):
+def test_one_peer_exponential_hop_matches_the_paper(size, round, data):
     rank = data.draw(st.integers(0, size - 1))
     hop = 2 ** (round % (int(np.floor(np.log2(size - 1))) + 1))
     assert OnePeerExponential().out_neighbors(rank, size, round) == ((rank + hop) % size,)
@@ -256,7 +256,7 @@ def test_matching_depends_on_seed_and_round_only():
         topology = BipartiteMatching(seed=seed)
         return [topology.out_neighbors(rank, 7, round) for rank in range(7)]
 
-    # Written down: it must be the same in every process, whatever its hash seed or numpy.
+    # Fixed values: the matching must not depend on the process, hash seed or NumPy version.
     assert partners(0, 0) == [(), (6,), (5,), (4,), (3,), (2,), (1,)]
     assert partners(0, 3) == [(5,), (4,), (3,), (2,), (1,), (0,), ()]
     # Even sizes leave no one out, so only the shuffle can differ.
@@ -338,13 +338,13 @@ W_DISCONNECTED = [[1.0, 0.0], [0.0, 1.0]]
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_validate_says_what_is_wrong(topology, size, text):
+def test_validate_describes_each_invalid_topology(topology, size, text):
     with pytest.raises(ValueError, match=text) as caught:
         topology.validate(size)
     assert "\n" not in str(caught.value)
 
 
-def test_edges_of_different_rounds_connect_together():
+def test_connectivity_uses_the_union_of_all_rounds():
     Alternating(rounds=(((0, 1), (2, 3)), ((1, 2),))).validate(4)
 
 
@@ -387,15 +387,15 @@ def test_uniform_weights_are_one_over_degree_plus_one():
     assert alone == Neighbors(out={3: 0.5}, into=(3,), self_weight=0.5)
 
 
-def test_weighted_graph_gives_its_columns():
+def test_weighted_graph_takes_neighbor_weights_from_matrix_columns():
     topology = WeightedGraph(weights=[[0.2, 0.0, 1.0], [0.5, 0.6, 0.0], [0.3, 0.4, 0.0]])
     assert neighbors(topology, 3, 0, 0) == Neighbors({1: 0.5, 2: 0.3}, (2,), 0.2)
     assert neighbors(topology, 3, 2, 0) == Neighbors({0: 1.0}, (0, 1), 0.0)
-    # Nothing of its column is left: it keeps all.
+    # No live worker has weight in its column, so its self-weight becomes 1.
     assert neighbors(topology, 3, 2, 0, lambda rank: rank == 1) == Neighbors({}, (1,), 1.0)
 
 
-def test_a_departed_sender_leaves_the_weights_alone():
+def test_departed_sender_does_not_change_outgoing_weights():
     topology = OnePeerExponential()
     peers = neighbors(topology, 8, 3, 0, lambda rank: rank != 2)
     assert peers == Neighbors(out={4: 0.5}, into=(), self_weight=0.5)
@@ -433,12 +433,12 @@ def test_shared_neighbors_cannot_be_changed():
     ],
     ids=str,
 )
-def test_diameters(topology, size, diameter):
+def test_topologies_have_the_expected_diameters(topology, size, diameter):
     assert nx.diameter(topology.graph(size)) == diameter
 
 
 @pytest.mark.parametrize("size", [1, 2, 6, 12, 16, 31])
-def test_structured_graphs_are_networkx_s(size):
+def test_tree_and_torus_match_networkx(size):
     tree = nx.Graph(Tree(branching=3).graph(size).edges)
     assert tree.number_of_edges() == size - 1
     assert set(tree.edges) == {tuple(sorted(e)) for e in nx.full_rary_tree(3, size).edges}
@@ -449,7 +449,7 @@ def test_structured_graphs_are_networkx_s(size):
 
 
 @pytest.mark.parametrize(("size", "shape"), [(16, (4, 4)), (20, (4, 5)), (7, (1, 7))])
-def test_a_torus_is_as_square_as_can_be(size, shape):
+def test_default_torus_is_as_square_as_possible(size, shape):
     assert Torus().shape(size) == shape
 
 
@@ -462,7 +462,7 @@ def test_a_random_matching_pairs_all_but_one_at_most(size, round, seed):
         assert not partner or partners[partner[0]] == (rank,)
 
 
-def test_a_random_matching_leaves_no_pair_out():
+def test_random_matching_eventually_includes_every_pair():
     topology = RandomMatching()
     pairs = {(i, j) for k in range(300) for i in range(6) for j in topology.out_neighbors(i, 6, k)}
     assert len(pairs) == 30
@@ -476,12 +476,12 @@ def test_random_graphs_depend_on_their_seed_only():
     assert set(SmallWorld(rewiring=0).graph(9).edges) == set(
         nx.watts_strogatz_graph(9, 4, 0).to_directed().edges
     )
-    # Written down: the same in every process.
+    # Fixed values: the graphs must be the same in every process.
     assert RandomRegular().out_neighbors(0, 16, 0) == (1, 2, 7, 15)
     assert SmallWorld(rewiring=1.0).out_neighbors(0, 16, 0) == (6, 13)
 
 
-def test_time_varying_topologies_go_through_their_own_rounds():
+def test_time_varying_advances_each_topology_through_its_own_rounds():
     topology = TimeVarying(topologies=[Star(), OnePeerExponential()])
     assert topology.period(16) == 8
     hops = [topology.out_neighbors(3, 16, k) for k in range(8)]
@@ -497,7 +497,7 @@ def test_metropolis_hastings_weights():
     assert centre.self_weight == pytest.approx(0.2)
 
 
-def test_self_weights():
+def test_self_weight_accepts_one_value_or_one_per_worker():
     ring = neighbors(SelfWeight(topology=Ring(), weight=0.4), 5, 0, 0)
     assert ring == Neighbors({4: 0.3, 1: 0.3}, (4, 1), 0.4)
     each = SelfWeight(topology=DirectedRing(), weight=[0.0, 0.5, 0.25])
@@ -526,7 +526,7 @@ def test_self_weights():
     ],
     ids=str,
 )
-def test_sizes_that_do_not_exist(topology, size, text):
+def test_unsupported_sizes_are_refused(topology, size, text):
     with pytest.raises(ValueError, match=text) as caught:
         topology.validate(size)
     assert "\n" not in str(caught.value)
@@ -546,7 +546,7 @@ def test_sizes_that_do_not_exist(topology, size, text):
         (lambda: SelfWeight(topology=Ring(), weight=1.0), "weight is 1.0: expected a number >= 0"),
     ],
 )
-def test_settings_that_are_refused(make, text):
+def test_invalid_topology_settings_are_refused(make, text):
     with pytest.raises(ValueError, match=text):
         make()
 
@@ -561,7 +561,7 @@ def test_settings_that_are_refused(make, text):
         ("% path\n2\n0 1\n1 2\n", "line 4: rank 2 does not fit the node count 2"),
     ],
 )
-def test_edge_lists_that_cannot_be_read(tmp_path, content, text):
+def test_malformed_or_missing_edge_lists_are_refused(tmp_path, content, text):
     path = tmp_path / "edges.txt"
     path.write_text(content)
     with pytest.raises(ValueError, match=text):
@@ -588,7 +588,7 @@ def test_an_edge_list_names_its_file_in_errors(tmp_path):
         "% sym unweighted\n% 2 3 3\n0 1\n1 2\n",
     ],
 )
-def test_edge_list_layouts(tmp_path, text):
+def test_edge_list_is_read_from_various_layouts(tmp_path, text):
     (tmp_path / "edges").write_text(text, encoding="utf-8")
     assert EdgeList(path=str(tmp_path / "edges")).edges == ((0, 1), (1, 2))
 

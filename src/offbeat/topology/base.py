@@ -61,7 +61,7 @@ class Topology(ABC):
         def into(rank: int) -> Iterable[int]:
             return (peer for k in rounds for peer in self.in_neighbors(rank, size, k))
 
-        # Strongly connected: worker 0 reaches everyone, and everyone reaches worker 0.
+        # Check strong connectivity: every worker must be reachable from worker 0, and vice versa.
         if (lost := _first_unreached(size, out)) is not None:
             source, target = 0, lost
         elif (lost := _first_unreached(size, into)) is not None:
@@ -83,7 +83,7 @@ class Topology(ABC):
 
 
 def _first_unreached(size: int, step: Callable[[int], Iterable[int]]) -> int | None:
-    """Lowest rank that no walk from rank 0 along `step` visits; None if all are visited."""
+    """Return the lowest rank that is unreachable from rank 0 along `step`, or None."""
     seen = {0}
     frontier = [0]
     while frontier and len(seen) < size:

@@ -11,7 +11,7 @@ from ..textio.text import DataError, read_text
 
 def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     """Return the (source, target) ranks in a file, or raise DataError with the invalid line."""
-    text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # The attributes of networkx.
+    text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # Drop networkx attributes.
     text = without_comments(re.sub(r"(?m)^([ \t]*)%", r"\1#", text))
     count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
     if count:

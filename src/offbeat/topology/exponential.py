@@ -40,5 +40,5 @@ class OnePeerExponential(Topology):
 
 
 def _hops(size: int) -> int:
-    """How many powers of two are below `size`: floor(log2(n - 1)) + 1, and 0 for n = 1."""
+    """Count the powers of two below `size`: floor(log2(n - 1)) + 1, or 0 for n = 1."""
     return (size - 1).bit_length()

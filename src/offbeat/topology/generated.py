@@ -117,7 +117,7 @@ class SmallWorld(Generated):
             ) from None
 
 
-# `neighbors` asks at every step, and large graphs take seconds to draw.
+# Cached because `neighbors` is called at every step, and large graphs take seconds to generate.
 @lru_cache(maxsize=64)
 def _adjacency(topology: Generated, size: int) -> tuple[tuple[int, ...], ...]:
     graph = topology.generate(size)

@@ -22,11 +22,11 @@ class Listed(Topology):
 
     @abstractmethod
     def _key(self) -> object:
-        """All fields, hashable."""
+        """Return a hashable value that identifies the graph."""
 
     @abstractmethod
     def _directed_edges(self) -> Iterable[tuple[int, int]]:
-        """(sender, receiver); repeats and self-loops allowed."""
+        """Return (sender, receiver) pairs, which may include duplicates and self-loops."""
 
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         return self._adjacency[0].get(rank, ())
@@ -39,7 +39,7 @@ class Listed(Topology):
         edges = list(self._directed_edges())
         return _adjacent(edges), _adjacent((j, i) for i, j in edges)
 
-    # `neighbors` looks topologies up at every step, and tuples do not keep their hash.
+    # `neighbors` hashes the topology at every step, and tuples do not cache their hash.
     @cached_property
     def _hash(self) -> int:
         return hash(self._key())
@@ -100,7 +100,7 @@ class EdgeList(Listed):
     def __post_init__(self) -> None:
         path = Path(self.path).expanduser().absolute()
         object.__setattr__(self, "path", str(path))
-        # No field: an experiment's file names the edge list and does not repeat it.
+        # Not a dataclass field, so that a saved config has the path but not the edges.
         object.__setattr__(self, "_edges", read_edges(path))
 
     @property
@@ -210,7 +210,7 @@ def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -
 
 
 def _adjacent(edges: Iterable[tuple[int, int]]) -> dict[int, tuple[int, ...]]:
-    """{i: sorted j} over edges (i, j), without self-loops."""
+    """Map each i to the sorted targets j of its edges (i, j), ignoring self-loops."""
     targets: dict[int, set[int]] = {}
     for i, j in edges:
         if i != j:

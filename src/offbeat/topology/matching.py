@@ -94,6 +94,6 @@ def _any(seed: int, size: int, round: int) -> NDArray[np.int32]:
 
 
 def _shuffled(ranks: NDArray[np.int32], seed: int, round: int) -> NDArray[np.int32]:
-    # numpy promises the same raw bits in every version, which it does not for `permutation`.
+    # NumPy guarantees the same raw bits in every version, but not the same `permutation`.
     bits = np.asarray(np.random.PCG64([seed, round]).random_raw(len(ranks)))
     return ranks[np.argsort(bits, kind="stable")]

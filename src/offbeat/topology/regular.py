@@ -130,7 +130,7 @@ class Torus(Topology):
             row * columns + (column + 1) % columns,
             (row + 1) % rows * columns + column,
         )
-        # With two rows the one above is the one below.
+        # Remove duplicates: with two rows or columns, opposite neighbors are the same worker.
         return tuple(peer for peer in dict.fromkeys(peers) if peer != rank)
 
     in_neighbors = out_neighbors
@@ -163,7 +163,7 @@ class Hypercube(Topology):
             )
 
 
-# The n tuples of a complete graph then share their n integers.
+# Cached, so that the n neighbor tuples of a complete graph share their integer objects.
 @lru_cache(maxsize=16)
 def _ranks(size: int) -> tuple[int, ...]:
     return tuple(range(size))
@@ -171,5 +171,5 @@ def _ranks(size: int) -> tuple[int, ...]:
 
 @lru_cache(maxsize=64)
 def _squarest(size: int) -> int:
-    """The largest divisor of `size` that is at most its square root."""
+    """Return the largest divisor of `size` that is at most its square root."""
     return next(rows for rows in range(math.isqrt(size), 0, -1) if size % rows == 0)

@@ -17,9 +17,9 @@ from .mixing import Matrix, mixing_entries, require_column_stochastic
 
 Sparse = scipy.sparse.csr_array
 SCIPY: Any = linalg
-"""Whose published types are wrong."""
+"""`scipy.sparse.linalg` as `Any`, because its published type annotations are wrong."""
 DENSE = 512
-"""Above so many workers eigenvalues are found by iteration."""
+"""The most workers for which eigenvalues are computed densely instead of iteratively."""
 
 
 def sparse_mixing_matrix(topology: Topology, size: int, round: int = 0) -> Sparse:
@@ -98,10 +98,11 @@ def sampled_rounds(size: int) -> int:
 
 
 def _second(factors: Sequence[Sparse]) -> float:
-    """Largest modulus of the eigenvalues of the product, the last first, one 1 left out."""
+    """Return the second-largest eigenvalue modulus of the product, applied first to last."""
     size = _size(factors[0])
 
-    # 1^T is a left eigenvector, so taking J/n away turns that one eigenvalue 1 into 0 and no other.
+    # 1^T is a left eigenvector, so subtracting J/n turns its eigenvalue 1 into 0 and keeps the
+    # rest.
     def deflated(x: Matrix) -> Matrix:
         y = x
         for factor in factors:
@@ -111,7 +112,7 @@ def _second(factors: Sequence[Sparse]) -> float:
     if size > DENSE:
         start = _start(size)
         if np.linalg.norm(deflated(start)) < 1e-12 * np.linalg.norm(start):
-            return 0.0  # Exact averages leave the iteration nothing to go by.
+            return 0.0  # ARPACK cannot iterate on a zero operator.
         operator = SCIPY.LinearOperator((size, size), matvec=deflated, dtype=np.float64)
         symmetric = len(factors) == 1 and abs(factors[0] - factors[0].T).max() < 1e-15
         solve = SCIPY.eigsh if symmetric else SCIPY.eigs
@@ -125,10 +126,10 @@ def _second(factors: Sequence[Sparse]) -> float:
 
 
 def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
-    """Largest eigenvalue of E[W^T W], the 1 of the vector 1 left out, from two samples.
+    """Estimate the second-largest eigenvalue of E[W^T W] from two independent samples.
 
-    The greatest eigenvalue of one sample's mean is too large: its eigenvector follows the noise.
-    So that of either sample is valued by the mean of the other.
+    The top eigenvalue of one sample's mean is biased upwards, because its eigenvector fits the
+    noise. Each sample's eigenvector is therefore evaluated on the mean of the other.
     """
     size = _size(first[0])
     if size == 1:
@@ -158,5 +159,5 @@ def _size(W: Sparse) -> int:
 
 
 def _start(size: int) -> Matrix:
-    """(n,): the same start of every iteration, along no eigenvector in particular."""
+    """Return a fixed random start vector (n,), which is not aligned with any eigenvector."""
     return np.random.Generator(np.random.PCG64(0)).normal(size=size)

@@ -11,7 +11,7 @@ from .base import Topology
 
 @dataclass(frozen=True, kw_only=True)
 class _Reweighted(Topology):
-    """The edges of another topology."""
+    """Base class for topologies that use the edges of another topology with new weights."""
 
     topology: Topology
 
@@ -52,7 +52,7 @@ class MetropolisHastings(_Reweighted):
 
     def validate(self, size: int) -> None:
         super().validate(size)
-        # What is undirected at one random round is taken to be so at all.
+        # A random topology that is undirected in round 0 is assumed to be so in every round.
         for round in range(self.period(size) or 1):
             _degrees(self.topology, size, round)
 
@@ -99,10 +99,10 @@ class SelfWeight(_Reweighted):
             )
 
 
-# Asynchronous workers are at different rounds; those of random topologies never repeat.
+# Asynchronous workers are at different rounds at once, and random topologies never repeat one.
 @lru_cache(maxsize=256)
 def _degrees(topology: Topology, size: int, round: int) -> tuple[int, ...]:
-    """(n,): neighbours of each worker at that round; ValueError if an edge has none back."""
+    """Return each worker's degree in a round, or raise ValueError if an edge has no reverse."""
     degrees: list[int] = []
     for rank in range(size):
         out = topology.out_neighbors(rank, size, round)
