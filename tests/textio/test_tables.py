@@ -22,7 +22,7 @@ PLAIN = "name,size,n\nZoë,1.5,1\nBo,-2,2\n"
     ],
     ids=range(9),
 )
-def test_encodings_line_endings_and_compression(tmp_path, name, content):
+def test_read_text_handles_encodings_line_endings_and_compression(tmp_path, name, content):
     (tmp_path / name).write_bytes(content)
     assert read_text(tmp_path / name) == PLAIN
 
@@ -64,7 +64,7 @@ def test_lines_end_only_at_newlines(tmp_path):
         '"name" "size"\n"1" "Zoë" 1.5\n"2" "Bo" -2\n',
     ],
 )
-def test_layouts(text):
+def test_table_is_parsed_from_various_layouts(text):
     table = parse_table(text, "f")
     assert table.text("name") == ["Zoë", "Bo"]
     assert table.numbers("size").tolist() == [1.5, -2]

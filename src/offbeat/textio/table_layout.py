@@ -19,9 +19,9 @@ _SAMPLE_ROWS = 200
 class Row(NamedTuple):
     line: int
     cells: list[str]
-    """Without trailing empty cells."""
+    """The cell values, without trailing empty cells."""
     width: int
-    """With them."""
+    """The number of cells, including trailing empty ones."""
 
 
 class Layout(NamedTuple):
@@ -76,7 +76,7 @@ def numbered_repeats(names: Iterable[str]) -> Iterator[str]:
 
 
 def normalized(text: str) -> str:
-    """Give values that look the same one spelling, so that they are one category."""
+    """Normalize Unicode, so that values that look the same fall into one category."""
     return unicodedata.normalize("NFC", text).replace("\u00a0", " ")
 
 

@@ -26,7 +26,7 @@ from .text import DataError, read_text
 if TYPE_CHECKING:
     from pandas import DataFrame
 
-# The group is kept: quoted text, a column named "#", "C#" and spreadsheet errors such as #N/A.
+# Group 1 is not a comment: quoted text, a column named "#", "C#", or an error such as #N/A.
 _COMMENT = re.compile(r'(?m)^"# .*|("[^"\n]*"|^#[,;]|[A-Za-z]#|#N/A|#[A-Z/0]+[!?])|#.*')
 _MISSING_SPELLINGS = sorted({"NaN", *(f(t) for t in MISSING for f in (str, str.upper, str.title))})
 _PANDAS_WORDS = ("true", "false", "inf", "infinity")
@@ -88,7 +88,7 @@ class Table(ABC):
     delimiter = ","
     _extended = True
     _usual_decimal: Decimal | None = None
-    """For columns whose own numbers do not show the decimal separator."""
+    """The decimal separator for columns whose own numbers do not reveal it."""
 
     def __init__(self, source: str, names: Iterable[str], decimal: Decimal | None) -> None:
         self.source, self.names = source, tuple(names)

@@ -15,13 +15,13 @@ _NUMBER = re.compile(
     r"[-+]?[0-9][0-9_]*(\.[0-9_]*)?[eE][-+]?[0-9]+$|\.[0-9][0-9_]*([eE][-+][0-9]+)?$"
 )
 _NO_NUMBER = re.compile(r"\._[0-9_]*$")
-"""jsonargparse takes it for one, and then fails."""
+"""Matches strings that jsonargparse mistakes for numbers and then fails to parse."""
 
 
 MAX_DEPTH = 64
 """The deepest nesting of mappings and lists."""
 MAX_ALIASED = 100_000
-"""The most values that the aliases of a document may expand to."""
+"""The maximum number of values that the aliases of a document may expand to."""
 
 
 class Rejected(yaml.MarkedYAMLError):
@@ -89,7 +89,7 @@ def _error(problem: str, mark: yaml.Mark) -> yaml.YAMLError:
 
 
 class _Dumper(yaml.SafeDumper):
-    """It quotes what the loader would take for something else."""
+    """Quotes strings that `_Loader` or jsonargparse would read as numbers."""
 
 
 _FLOAT, _BEGINNINGS = "tag:yaml.org,2002:float", list("-+.0123456789")
@@ -115,7 +115,7 @@ def load(text: str | bytes) -> Any:
 
 
 def dump(described: Any, **layout: Any) -> str:
-    """The inverse of `load`, in the order that mappings have; `layout` is `yaml.dump`'s."""
+    """Serialize a value for `load`, keeping the key order. `layout` is passed to `yaml.dump`."""
     if not layout:
         with suppress(UnicodeEncodeError):  # libyaml rejects file names that are not valid UTF-8.
             return yaml.dump(described, Dumper=_FastDumper, sort_keys=False)
