@@ -38,7 +38,7 @@ def test_a_newer_format_is_refused(name, content, read, tmp_path):
         read(tmp_path)
 
 
-def test_versions_are_written_and_optional(tmp_path):
+def test_format_versions_are_written_but_optional_on_reading(tmp_path):
     small = {"cluster": offbeat.Cluster(workers=1), "budget": offbeat.Budget(samples=64)}
     run = offbeat.simulate(SGD(), LeastSquares(), directory=tmp_path / "run", **small)
     summary = json.loads((path := tmp_path / "run" / "run.json").read_text())

@@ -47,7 +47,7 @@ def test_users_of_one_hook_share_a_patch_until_the_last_one_leaves(kind):
     assert kind().call() == "original"
 
 
-def test_a_patch_of_another_library_stays_and_ours_passes_through(kind):
+def test_removing_our_patch_keeps_a_later_patch_of_another_library(kind):
     hook = adding("a")
     with wrap(kind, "call", hook, "test"):
         ours = kind.call

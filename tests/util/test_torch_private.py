@@ -42,14 +42,14 @@ def test_a_declared_name_is_found_on_the_class_or_its_instances():
             fail()
 
 
-def test_a_name_whose_loss_would_be_silent_stops_the_feature_at_its_start(monkeypatch):
+def test_distribute_fails_at_start_if_a_required_private_name_is_missing(monkeypatch):
     model = nn.Linear(1, 1)
     monkeypatch.setitem(vars(torch_private.UNSCALES), "name", "_renamed")
     with pytest.raises(MissingName, match=r"GradScaler\._renamed"):
         offbeat.distribute(model, torch.optim.SGD(model.parameters()), method=LocalSGD())
 
 
-def test_without_a_name_the_regular_path_runs_or_the_error_is_clear(monkeypatch):
+def test_missing_private_name_disables_fast_path_or_raises_clear_error(monkeypatch):
     optimizer = torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)
     assert not torch_private.has_step_hooks(optimizer)
     assert _are_plain(torch.ones(1))

@@ -1,4 +1,4 @@
-"""Classes and problems in users' own files: named, saved, and found again."""
+"""Referencing, saving and reloading classes and problems from users' own files."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def seen(
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    """A user's file, in a folder whose name has a space and more."""
+    """A user's file, in a folder whose name has spaces and punctuation."""
     folder = tmp_path / "my project, lr=0.1"
     folder.mkdir()
     monkeypatch.chdir(folder)
@@ -138,7 +138,7 @@ def experiment_of(*options: str) -> Experiment:
                 "init_args": {
                     "look": {"source": "here", "shade": "DARK"},
                     "classes": ["a", "b"],
-                    "name": "1.2e5",  # And neither a number nor the tensor and the device.
+                    "name": "1.2e5",  # Stays a string. The tensor and device are omitted.
                     "day": "2024-02-30",
                     "limits": [1.0],
                 },
@@ -147,15 +147,17 @@ def experiment_of(*options: str) -> Experiment:
     ],
     ids=["function", "partial", "instance", "values"],
 )
-def test_a_problem_is_known_by_what_made_it(options: list[str], said: object, file: Path):
-    """So it is in checkpoints, and in what the processes of a run compare."""
+def test_problem_config_records_its_factory_and_arguments(
+    options: list[str], said: object, file: Path
+):
+    """Checkpoints store this config, and the processes of a run compare it."""
     config = to_config(experiment_of("--problem", f"own_things.py:{options[0]}", *options[1:]))
     assert json.loads(json.dumps(config["problem"]).replace(f"{file}:", "")) == said
     Path("experiment.yaml").write_text(yaml12.dump(config))
     assert to_config(load_experiment(Path("experiment.yaml"))) == config
 
 
-def test_a_problem_made_in_python_is_said_to_be_lost(file: Path):
+def test_loading_a_problem_built_in_python_raises_a_clear_error(file: Path):
     experiment = experiment_of("--problem", "own_things.py:made")
     own = dataclasses.replace(experiment, problem=dataclasses.replace(experiment.problem))
     Path("experiment.yaml").write_text(yaml12.dump(to_config(own)))
@@ -163,7 +165,7 @@ def test_a_problem_made_in_python_is_said_to_be_lost(file: Path):
         load_experiment(Path("experiment.yaml"))
 
 
-def test_functions_are_written_by_their_names(file: Path):
+def test_functions_are_serialized_by_name(file: Path):
     problem = experiment_of("--problem", "own_things.py:Own").problem
     written = to_config(problem)["init_args"]
     assert written["named"] == "torch.nn.functional.mse_loss"
@@ -179,7 +181,7 @@ def test_functions_are_written_by_their_names(file: Path):
     assert to_config(bound)["init_args"] == {"input": "tensor(1.)", "inplace": True}
 
 
-def test_numbers_of_numpy_are_numbers(tmp_path: Path):
+def test_numpy_scalars_are_saved_as_plain_numbers(tmp_path: Path):
     planned = Experiment(
         method=SGD(),
         problem=LeastSquares(noise=np.float32(0.5)),
@@ -196,13 +198,13 @@ def test_numbers_of_numpy_are_numbers(tmp_path: Path):
     assert again.optimizer.keywords == {"lr": 0.25}
 
 
-def test_what_is_no_number_is_like_itself():
+def test_nan_settings_compare_equal():
     one, other = ({"problem": {"limits": [float("nan"), last]}} for last in (1.0, 2.0))
     assert differing(settings(one), settings(json.loads(json.dumps(one)))) == []
     assert differing(settings(one), settings(other)) == ["problem.limits"]
 
 
-def test_a_path_may_hold_spaces(file: Path):
+def test_file_reference_may_contain_spaces(file: Path):
     assert import_path(f"{file}:Mine") == "own_things.Mine"
     assert expanded("method", f"{file}:Mine") == "own_things.Mine"
     call = {"class_path": "own_things.Mine", "init_args": {"x": 1}}
@@ -210,7 +212,7 @@ def test_a_path_may_hold_spaces(file: Path):
     assert not is_reference("own_things.Mine")
 
 
-def test_only_what_was_saved_is_looked_for_elsewhere(
+def test_only_saved_references_fall_back_to_the_working_directory(
     file: Path, capsys: pytest.CaptureFixture[str]
 ):
     gone = f"/nowhere/{file.name}"
@@ -220,8 +222,8 @@ def test_only_what_was_saved_is_looked_for_elsewhere(
     assert capsys.readouterr().err == f"offbeat: {gone} does not exist; using {file} instead\n"
 
 
-def test_files_of_one_name_are_told_apart_unless_one_has_moved(tmp_path: Path):
-    """Between the machines of a run their folders make no difference."""
+def test_files_with_the_same_name_differ_unless_one_has_moved(tmp_path: Path):
+    """Folders are ignored when the machines of a run compare their configs."""
     flat: list[dict[str, object]] = []
     for version in ("v1", "v2"):
         (tmp_path / version).mkdir()

@@ -11,7 +11,8 @@ def apportion(
     total: int, speeds: Sequence[float], least: int = 1, most: float = math.inf
 ) -> list[int]:
     """Return the sizes, from `least` to `most`, with which the last worker finishes earliest."""
-    # Start below the proportional sizes, and give each other sample to its earliest finisher.
+    # Start below the proportional sizes, then give each remaining sample to the worker that would
+    # finish it first.
     seconds = (total - least * len(speeds)) / sum(speeds)
     sizes = [int(min(max(least, seconds * speed), most)) for speed in speeds]
     finishes = [((size + 1) / speeds[k], k) for k, size in enumerate(sizes) if size < most]

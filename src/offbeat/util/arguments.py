@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 _LONGEST = 60
-"""Characters of a value that is shown as it is."""
+"""The maximum length of a value's repr in an error message."""
 
 
 def require_made(name: str, value: Any, kind: type, example: str) -> None:
-    """Raise ValueError, with an example, unless the argument of that name is such an object."""
+    """Raise ValueError, with an example, unless argument `name` is an instance of `kind`."""
     if isinstance(value, kind):
         return
     if isinstance(value, type) and issubclass(value, kind):

@@ -24,10 +24,10 @@ def is_call(text: str) -> bool:
 
 
 def config_of(text: str) -> dict[str, Any]:
-    """What a name or a call means, in the form that config files have.
+    """Convert a name or a call to the dictionary that a config file would contain.
 
     Raises:
-        ValueError: in one line, for what cannot be read.
+        ValueError: if the text cannot be parsed.
     """
     name, bracket, settings = (text, "", "") if is_reference(text) else text.partition("(")
     dotted = import_path(name) if is_reference(name) else name
@@ -41,7 +41,7 @@ def config_of(text: str) -> dict[str, Any]:
 
 
 def _spec(node: ast.expr) -> Any:
-    """jsonargparse's form of a call with keywords, of a name, of a list or of a literal."""
+    """Convert a keyword-only call, a name, a list or a literal to jsonargparse's format."""
     if isinstance(node, ast.Call):
         if node.args or any(keyword.arg is None for keyword in node.keywords):
             raise ValueError("only keyword arguments are supported")

@@ -1,4 +1,4 @@
-"""Tell who is calling: offbeat marks its own calls, and libraries are matched by their modules."""
+"""Identify the caller: offbeat by context variables, and other libraries by the call stack."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def is_called_from(module: str | tuple[str, ...], through: str = "") -> bool:
     """Return whether a module whose name starts with `module` is on the call stack.
 
     Args:
-        through: If given, the module must have called this one directly.
+        through: If given, `module` must have directly called a module with this name prefix.
     """
     callee = ""
     for frame, _ in traceback.walk_stack(inspect.currentframe()):

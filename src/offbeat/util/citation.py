@@ -19,7 +19,7 @@ class Citation:
         authors: such as "Lian et al." or "Xiao, Boyd, Lall".
         title: without quotation marks.
         where: venue and year, and where in the paper: "ICML 2018, algorithm 1".
-        year: of publication.
+        year: the year of publication.
     """
 
     authors: str
@@ -37,14 +37,14 @@ class Citation:
 
     @property
     def key(self) -> str:
-        """The first author, the year, the title's first word: "lian2018asynchronous"."""
+        """The BibTeX key of first author, year and first title word: "lian2018asynchronous"."""
         author = re.split(r",| and | et al", self.authors)[0].split()[-1]
         words = re.findall(r"\w+", self.title.lower())
         word = next((word for word in words if word not in _SMALL_WORDS), "")
         return re.sub(r"\W", "", f"{author.lower()}{self.year}{word}")
 
     def bibtex(self) -> str:
-        """A BibTeX entry. Whoever "et al." stands for is `others`, as in the docstring."""
+        """Return a BibTeX entry, with "et al." written as `and others`."""
         named = re.sub(r"\s+et al\.?$", " and others", self.authors)
         authors = re.sub(r",\s+", " and ", named)
         note = re.sub(rf"^{self.year}(, )?", "", self.where)
@@ -57,9 +57,9 @@ class Citation:
 
 
 def citations(described: type) -> list[Citation]:
-    """The papers after "Reference:" or "Source:" in a class's own docstring, in their order.
+    """Return the papers listed after "Reference:" or "Source:" in a class's own docstring.
 
-    Each is written as `authors, "title", venue and year, where in it`; semicolons separate them.
+    Each is written as `authors, "title", venue and year, section`, and semicolons separate them.
     """
     text = inspect.cleandoc(described.__doc__ or "")
     found: list[Citation] = []

@@ -19,7 +19,7 @@ _NOT_THE_USERS = tuple(
         str(Path(__file__).parents[1]),
     )
 )
-"""Where the code of Python's library, of packages and of this one is."""
+"""The directories of the standard library, installed packages and offbeat itself."""
 
 
 class RunError(Exception):
@@ -56,7 +56,7 @@ def is_failure(error: BaseException | None) -> bool:
 
 
 def place_of(error: BaseException) -> str:
-    """Where the user's own code was when it was raised, such as " (net.py:12)", if anywhere."""
+    """Return the innermost traceback location in user code, such as " (net.py:12)", or ""."""
     frames = traceback.extract_tb(error.__traceback__)
     own = [f for f in frames if not f.filename.startswith((*_NOT_THE_USERS, "<"))]
     # Packages may also be installed for the user, or in the environment that this one extends.

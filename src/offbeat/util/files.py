@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 PART = ".part-"
-"""How the names of files and directories begin that are not complete yet."""
+"""Name prefix of files and directories that are still being written."""
 _OLD = f"{PART}old-"
 """Name prefix of a directory that is being replaced."""
 _BLOCK = 16 << 20
@@ -23,7 +23,7 @@ Content = bytes | memoryview
 
 @contextmanager
 def whole(path: Path) -> Generator[Path]:
-    """Where to write a file that takes the name `path` when the block has ended well."""
+    """Yield a temporary path that atomically replaces `path` if the `with` block succeeds."""
     part = path.with_name(f"{PART}{path.name}")
     try:
         yield part
@@ -37,10 +37,10 @@ def whole(path: Path) -> Generator[Path]:
 
 
 def hold(file: int) -> bool:
-    """Lock a file until it is closed, or this process ends; False if another process holds it.
+    """Lock a file until it is closed or the process ends. Return False if it is already locked.
 
     Args:
-        file: open for writing, without which there is no such lock over NFS.
+        file: a file descriptor. It must be open for writing to be locked over NFS.
     """
     try:
         _lock(file)
@@ -74,12 +74,13 @@ else:
 
 
 def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
-    """Write a directory of files, in their order; one that is there already is replaced.
+    """Write a directory of files in the given order, replacing any existing directory.
 
-    Whenever this is killed, `put_back` finds the old one or the new one whole.
+    If the process is killed at any point, `put_back` leaves either the old or the new directory
+    complete.
 
     Raises:
-        OSError: it cannot be written; nothing is left of it.
+        OSError: if the directory cannot be written. The partial copy is removed.
     """
     folder = path.parent
     draft = folder / f"{PART}{path.name}"
@@ -91,7 +92,7 @@ def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
             _write(draft / name, content)
         _sync(draft)
         if path.exists():
-            # There is no single step for this.
+            # A nonempty directory cannot be replaced in one atomic step.
             old = folder / f"{_OLD}{path.name}"
             os.rename(path, old)
             os.rename(draft, path)
@@ -122,7 +123,7 @@ def _blocks(content: Content) -> Iterator[memoryview]:
 
 
 def put_back(folder: Path) -> None:
-    """Undo a replacement in that folder that was cut short between its two steps."""
+    """Restore directories in `folder` whose replacement was interrupted between its renames."""
     for old in folder.glob(f"{_OLD}*"):
         path = folder / old.name.removeprefix(_OLD)
         if not path.exists():
@@ -130,14 +131,14 @@ def put_back(folder: Path) -> None:
 
 
 def _tidy(folder: Path) -> None:
-    """Remove what writers that were killed have left."""
+    """Remove the partial directories that killed writers left behind."""
     put_back(folder)
     for left in folder.glob(f"{PART}*"):
         shutil.rmtree(left, ignore_errors=True)
 
 
 def _write(path: Path, content: Content) -> None:
-    """Write a file, and wait until it is on the disk."""
+    """Write a file and sync it to disk."""
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_BINARY", 0), 0o644)
     try:
         for rest in _blocks(content):

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 
 def label(value: Any) -> str:
-    """`Name(setting=value)` with the settings that differ from their defaults; else plain text."""
+    """Format a value as `Name(setting=value)` with its non-default settings, or as plain text."""
     if isinstance(value, functools.partial):
         settings: Mapping[str, Any] = value.keywords
         return _call(optimizer_class(value).__name__, dict(settings))
@@ -25,7 +25,7 @@ def label(value: Any) -> str:
     if isinstance(value, list | tuple):
         return f"[{', '.join(map(label, value))}]"
     if isinstance(value, set | frozenset):
-        # In an order that each process has too.
+        # Sorted, because set order differs between processes.
         return f"{{{', '.join(sorted(map(label, value)))}}}"
     if isinstance(value, Mapping):
         return f"{{{', '.join(f'{key}: {label(held)}' for key, held in value.items())}}}"
@@ -42,7 +42,7 @@ def changed_settings(value: Any) -> dict[str, Any]:
 
 
 def file_name(label: str) -> str:
-    """The name of a label's file or directory: what a shell takes without quotes."""
+    """Convert a label to a file or directory name that needs no quoting in a shell."""
     return re.sub(r"[^\w.=,-]+", "-", label).strip("-")
 
 
@@ -56,7 +56,7 @@ def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
     try:
         return bool(value == _default(field))
     except (RuntimeError, ValueError):
-        return False  # Arrays are equal in some places.
+        return False  # Comparing arrays gives no single truth value.
 
 
 def _default(field: dataclasses.Field[Any]) -> Any:
@@ -66,7 +66,7 @@ def _default(field: dataclasses.Field[Any]) -> Any:
 
 
 def optimizer_class(optimizer: Callable[..., Optimizer]) -> Any:
-    """The class that an optimizer with bound settings makes."""
+    """Return the optimizer class, unwrapping any `functools.partial`."""
     while isinstance(optimizer, functools.partial):
         optimizer = optimizer.func
     return optimizer

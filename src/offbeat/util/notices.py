@@ -9,13 +9,13 @@ from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager, suppress
 
 NOTICE = 10.0
-"""Seconds of waiting after which it says what it waits for, and between two such lines."""
+"""Seconds before the first reminder during a wait, and between reminders."""
 
 
 def say(text: str) -> None:
-    """One line for the user, who may have closed the terminal."""
+    """Print a status line to standard error, ignoring a closed terminal."""
     with suppress(OSError):
-        # In one write, so that the lines of several ranks do not run into each other.
+        # Use a single write, so that the output of several ranks does not interleave.
         print(f"offbeat: {text}\n", end="", file=sys.stderr, flush=True)
 
 
@@ -26,7 +26,7 @@ def named(unit: str, numbers: Collection[int]) -> str:
 
 @contextmanager
 def noticed(waits: str | Callable[[], str]) -> Generator[None]:
-    """Say every `NOTICE` seconds that somebody `waits`, and for how long, until the block ends."""
+    """Print `waits` and the elapsed time every `NOTICE` seconds until the `with` block ends."""
     over = threading.Event()
 
     def repeat() -> None:

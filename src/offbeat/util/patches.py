@@ -16,7 +16,7 @@ from typing import Any, Self
 _MISSING: Any = object()
 _LOCK = threading.RLock()
 _ACTIVE = weakref.WeakKeyDictionary["Patch", None]()
-"""In the order of application."""
+"""The active patches, in the order in which they were applied."""
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release

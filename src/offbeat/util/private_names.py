@@ -70,7 +70,7 @@ class PrivateName:
 
 
 def require(*names: PrivateName) -> None:
-    """Raise `MissingName` unless all exist. Call it when a feature starts that would not notice."""
+    """Raise `MissingName` unless all names exist. Use it where a missing one would go unnoticed."""
     for name in names:
         if not name.exists():
             raise name.error()

@@ -16,12 +16,12 @@ LOG_SECONDS = 5.0
 _FORMAT = "{desc}: {percentage:3.0f}%|{bar}| {elapsed} elapsed, {remaining} remaining{postfix}"
 
 Show = Callable[[float, str], None]
-"""Takes the fraction that is done and a status."""
+"""A callback that takes the completed fraction and a status text."""
 
 
 @functools.cache
 def _bar_class() -> Any:
-    """tqdm without its monitor thread and process lock, which would hinder forking."""
+    """Return a tqdm subclass without the monitor thread and process lock, which hinder forking."""
     from tqdm import tqdm
 
     made: Any = type("Bar", (tqdm,), {"monitor_interval": 0})
@@ -31,7 +31,7 @@ def _bar_class() -> Any:
 
 @contextmanager
 def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | None]:
-    """Show a bar. A transient one is erased at the end, and is None unless on a terminal."""
+    """Yield a `Show` callback for a bar. A transient bar is erased, and None without a terminal."""
     if transient and not (sys.stderr and sys.stderr.isatty()):
         yield None
         return
@@ -54,7 +54,10 @@ def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | Non
 def counting(
     label: str, total: int, unit: str = "run", *, transient: bool = True, log: bool = False
 ) -> Generator[Callable[[str], None]]:
-    """Yield a callback for the name of each finished unit. Without a bar, `log` prints some."""
+    """Yield a callback that takes the name of each finished unit and advances a progress bar.
+
+    If no bar is shown and `log` is set, a line is printed at most every `LOG_SECONDS`.
+    """
     counter, logged = itertools.count(1), time.monotonic()
     with progress_bar(label, transient=transient) as show:
 

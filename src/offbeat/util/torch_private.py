@@ -34,7 +34,7 @@ DDP_INTERNALS = TORCH.declare(
     *("_register_accum_grad_hook", "_use_python_reducer", "_accum_grad_hooks", "modules_buffers"),
     *("_pre_forward", "_post_forward"),
 )
-"""What disabling a wrapper depends on. Without one of these, DDP would go on averaging."""
+"""The names needed to disable a DDP wrapper. If one were missing, DDP would keep averaging."""
 REGISTER_REDUCER_HOOKS, PYTHON_REDUCER, REDUCER_HOOKS, MODULES_BUFFERS, *_ = DDP_INTERNALS
 (SYNC_BUFFERS,) = TORCH.declare(_DDP, "_sync_buffers")
 COMM_HOOKS, DIVIDES_BY_WORLD = TORCH.declare(_DDP, "_comm_hooks", "_divide_by_initial_world_size")
@@ -98,7 +98,7 @@ OPTIMIZER_HOOKS = tuple(
     for when in ("pre", "post")
 )
 (_WRAP_STEP, *_) = TORCH.declare("torch.optim:Optimizer", "_patch_step_function", *OPTIMIZER_HOOKS)
-# What cannot be inspected counts as hooked or intercepted, which selects the regular path.
+# If a name is missing, assume that hooks or interceptors are active, which disables fast paths.
 _GLOBAL_MODULE = [_find(f"torch.nn.modules.module:_global{name}", True) for name in _MODULE_HOOKS]
 _GLOBAL_PRE = _find("torch.optim.optimizer:_global_optimizer_pre_hooks", True)
 _GLOBAL_POST = _find("torch.optim.optimizer:_global_optimizer_post_hooks", True)

@@ -1,7 +1,7 @@
 """Import classes and functions from references such as `my_file.py:MyMethod`.
 
-The file is imported under its stem, with its folder on `sys.path`, so that what is pickled to a
-spawned process is found there under the same name.
+The file is imported under its stem, with its folder on `sys.path`, so that a spawned process can
+unpickle its classes under the same names.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from .user_code import user_sources
 _REFERENCE = re.compile(r"(?P<file>.+\.py):(?P<name>[A-Za-z_]\w*)")
 
 _IMPORTED: dict[tuple[str, str], dict[str, int]] = {}
-"""By module name and file, the checksums that its sources had when a reference imported it."""
+"""The checksums of each imported module's sources at import time, keyed by module name and file."""
 
 
 def is_reference(text: str) -> bool:
@@ -34,12 +34,12 @@ def is_reference(text: str) -> bool:
 
 
 def within_its_folder(name: str) -> str:
-    """`my_file.py:MyMethod` for one with its folder, which differs from machine to machine."""
+    """Strip the folder, which differs between machines, from a file reference."""
     return re.split(r"[/\\]", name)[-1] if is_reference(name) else name
 
 
 def is_moved(one: str, other: str) -> bool:
-    """Whether two references may be to one file, which has been moved: it is not in both places."""
+    """Return whether two references differ only in folder, and at least one file is missing."""
     if _is_absolute(one) and _is_absolute(other) and is_reference(one) and is_reference(other):
         gone = any(not Path(name.rpartition(":")[0]).exists() for name in (one, other))
         return gone and within_its_folder(one) == within_its_folder(other)
@@ -52,10 +52,10 @@ def _is_absolute(path: str) -> bool:
 
 
 def found_again(reference: str) -> str:
-    """`import_path` of what a run has saved, which names the file with its whole path.
+    """Like `import_path`, for a reference that a run saved with an absolute path.
 
-    Where that is not, on another machine or since the project was moved, the file of this name in
-    the present folder is taken. The user is told.
+    If the file does not exist, as on another machine or after the project has moved, use the file
+    of the same name in the working directory and print a notice.
     """
     file, _, name = reference.rpartition(":")
     local = Path(PureWindowsPath(file).name)
@@ -67,10 +67,10 @@ def found_again(reference: str) -> str:
 
 
 def import_path(reference: str) -> str:
-    """Import the file of `my_file.py:MyMethod`; the dotted name `my_file.MyMethod`.
+    """Import the file of `my_file.py:MyMethod` and return the dotted name `my_file.MyMethod`.
 
     Raises:
-        ValueError: in one line, if there is no such file or name, or the file fails.
+        ValueError: if the file or the name does not exist, or importing the file fails.
     """
     match = _REFERENCE.fullmatch(reference)
     if match is None:
@@ -86,7 +86,7 @@ def import_path(reference: str) -> str:
         raise ValueError(f"{match['file']} does not define {match['name']}{has}")
     found = getattr(module, match["name"])
     if isinstance(found, functools.partial) and not hasattr(found, "__name__"):
-        # By these jsonargparse, and `reference`, know a function.
+        # jsonargparse and `reference` identify a function by these attributes.
         vars(found).update(__name__=match["name"], __module__=path.stem)
     return f"{path.stem}.{match['name']}"
 
@@ -101,7 +101,8 @@ def forget_edited() -> None:
                 del sys.modules[name]
                 package, _, attribute = name.rpartition(".")
                 getattr(sys.modules.get(package), "__dict__", {}).pop(attribute, None)
-                # Python reuses bytecode if the size and the second of the last edit are equal.
+                # Python reuses cached bytecode if the file's size and mtime, in seconds, are
+                # unchanged.
                 with suppress(OSError, TypeError):
                     os.unlink(vars(module).get("__cached__", ""))
             importlib.invalidate_caches()
@@ -119,22 +120,22 @@ def imported_in(config: Any) -> Any:
 
 
 def reference(made: Any) -> str:
-    """The name under which a class or function can be found again: the inverse of `import_path`.
+    """Return the importable name of a class or function. This is the inverse of `import_path`.
 
-    `package.module.Name` for what is installed, `/folder/my_file.py:Name` for what is not.
+    It is `package.module.Name` for installed code, and `/folder/my_file.py:Name` otherwise.
     """
-    # The whole name of `torch.relu` has a class that there is not.
+    # Prefer `__name__`: the `__qualname__` of `torch.relu` names a class that does not exist.
     return reference_to(made.__module__, made.__name__ if is_named(made) else made.__qualname__)
 
 
 def is_named(made: Any) -> bool:
-    """Whether a module has it under its own name: no lambda, no local function and no method."""
+    """Return whether its module has it under its own name, unlike a lambda or a method."""
     name = getattr(made, "__name__", "")
     return getattr(sys.modules.get(getattr(made, "__module__", "")), name, None) is made
 
 
 def reference_to(module_name: str, name: str) -> str:
-    """`reference`, of what has that name in a module that has been imported."""
+    """Return the `reference` to attribute `name` of a module that has been imported."""
     module = sys.modules.get(module_name)
     spec = getattr(module, "__spec__", None)
     if module_name == "__main__" and spec is not None:
@@ -154,7 +155,7 @@ def _import(path: Path) -> ModuleType:
         raise ValueError(f"cannot import {path}: invalid module name; rename it to {name}.py")
     folder = str(path.parent)
     if folder not in sys.path:
-        # At the end, so that the user's files hide no installed module.
+        # Append it, so that the user's files cannot shadow an installed module.
         sys.path.append(folder)
     try:
         module = importlib.import_module(path.stem)
