@@ -1,4 +1,4 @@
-"""Processes that kill themselves at a chosen await: what watches, what is drawn, what must hold."""
+"""Fault injection: kill points, runs with killed or paused processes, and their checks."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ SURVIVORS = [
 ]
 TORCHRUN = Path(torch.distributed.run.__file__)
 LONG = 0.02
-"""Seconds of a gradient, where a run is to last and few gradients are enough."""
+"""Seconds per gradient for runs that must last long but need few gradients."""
 
 
 def experiment(name: str, samples: int = 3200, gradient: float = 0.002) -> Experiment:
-    """Each gradient takes some time, so that on a busy machine too all workers take part."""
+    """Return an experiment with slow gradients, so all workers take part even on a busy machine."""
     return small_experiment(
         METHODS[name](),
         problem=Digits(),
@@ -67,11 +67,11 @@ def experiment(name: str, samples: int = 3200, gradient: float = 0.002) -> Exper
     )
 
 
-# Who kills, and where
+# Kill points
 
 
 @pytest.mark.parametrize("kind", list(Await))
-def test_where_to_kill_is_read_and_written_alike(kind: Await):
+def test_kill_point_round_trips_through_text(kind: Await):
     text = f"2:{kind}:40"
     saboteur = Saboteur.parse(text)
     assert (saboteur.rank, saboteur.kind, saboteur.number) == (2, kind, 40)
@@ -81,7 +81,7 @@ def test_where_to_kill_is_read_and_written_alike(kind: Await):
 @pytest.mark.parametrize(
     "text", ["", "2", "2:recv", "recv:2:40", "-1:recv:4", "2:recv:x", "1:2:3:4"]
 )
-def test_what_says_no_place_is_refused(text: str):
+def test_malformed_kill_point_is_refused(text: str):
     with pytest.raises(ValueError, match=r"OFFBEAT_CHAOS is .* must be rank:kind:number, such as"):
         Saboteur.parse(text)
 
@@ -96,7 +96,7 @@ def test_an_unknown_kind_and_a_number_below_one_are_refused():
 
 
 class Sabotaged(Simulation):
-    """A simulation in which a saboteur watches, as on a real host."""
+    """A simulation whose coroutines a fault injector watches, as on a real host."""
 
     saboteur: Saboteur
 
@@ -105,7 +105,7 @@ class Sabotaged(Simulation):
 
 
 @pytest.mark.parametrize("kind", ["gradient", "recv", "round", "task"])
-def test_it_strikes_once_at_the_chosen_await_of_its_node(kind: str):
+def test_injector_fires_once_at_the_chosen_await(kind: str):
     struck: list[str] = []
     simulation = Sabotaged(small_experiment(ADPSGD(), workers=3, steps=10))
     rounds = iter(range(1, 1000))
@@ -118,7 +118,7 @@ def test_it_strikes_once_at_the_chosen_await_of_its_node(kind: str):
     run = simulation.run()
     assert run.error is None
     assert len(struck) == 1
-    # One gradient and one averaging a round; a round and an offer of each of two roles.
+    # Each round has one gradient and one averaging task. Both roles await rounds and messages.
     if kind in ("gradient", "task"):
         assert struck == ["round 6 1"]
     assert simulation.saboteur.seen == count_awaits(simulation.experiment)[1][Await(kind)]
@@ -134,7 +134,7 @@ def run_to_the_kill(survived: Path) -> None:
     survived.touch()
 
 
-def test_a_process_is_ended_by_sigkill(tmp_path: Path):
+def test_injector_kills_its_process_with_sigkill(tmp_path: Path):
     process = forks.start_fork_server().Process(
         target=run_to_the_kill, args=(tmp_path / "survived",)
     )
@@ -144,7 +144,7 @@ def test_a_process_is_ended_by_sigkill(tmp_path: Path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_watched_coroutine_is_the_coroutine_it_watches():
+def test_watched_coroutine_forwards_send_throw_and_close():
     log: list[object] = []
 
     async def role():
@@ -173,7 +173,7 @@ class Echo:
         return (yield self)
 
 
-# What is drawn
+# Sampling kill points
 
 
 def test_awaits_are_counted_by_node_and_kind():
@@ -186,7 +186,7 @@ def test_awaits_are_counted_by_node_and_kind():
     assert counted[0] == Counter(each | {Await.COLLECTIVE: 5 * 4})
 
 
-def test_kills_repeat_by_their_seed_and_go_through_the_kinds_in_turn():
+def test_kill_points_are_seeded_and_cycle_through_await_kinds():
     planned, ranks = experiment("ADPSGD", 800), range(4)
     drawn = [str(kill) for kill in draw_kills(planned, ranks, 8, seed=1)]
     assert drawn == [str(kill) for kill in draw_kills(planned, ranks, 8, seed=1)]
@@ -208,7 +208,7 @@ def before(fork_server: None) -> Resources:
 
 @pytest.fixture(scope="module")
 def fork_server() -> None:
-    """What stays when a run has ended is there before anything is counted."""
+    """Start the fork server, which outlives a run, before resources are counted."""
     run_processes(experiment("ADPSGD", 64))
 
 
@@ -224,7 +224,7 @@ def test_the_others_finish_when_a_worker_dies_at_an_await(
     assert before.leaks() == []
 
 
-def test_a_server_that_dies_at_an_await_is_named(before: Resources, tmp_path: Path):
+def test_error_names_the_server_that_was_killed(before: Resources, tmp_path: Path):
     (where,) = draw_kills(experiment("AsyncSGD", 800), range(4, 5), 1, seed=0)
     killed = run_killed(experiment("AsyncSGD", 160_000), where, tmp_path)
     assert killed.run.error is not None
@@ -233,10 +233,8 @@ def test_a_server_that_dies_at_an_await_is_named(before: Resources, tmp_path: Pa
     assert before.leaks() == []
 
 
-def test_a_server_that_dies_after_the_last_gradient_takes_the_model_along(
-    before: Resources, tmp_path: Path
-):
-    # Its 41st round begins when it has applied and answered the 40th gradient, the last.
+def test_server_killed_after_the_last_gradient_fails_the_run(before: Resources, tmp_path: Path):
+    # Round 41 begins once the server has applied and answered the 40th and last gradient.
     where = Saboteur.parse("4:round:41")
     killed = run_killed(experiment("AsyncSGD", 640), where, tmp_path)
     assert killed.struck
@@ -245,7 +243,7 @@ def test_a_server_that_dies_after_the_last_gradient_takes_the_model_along(
     assert before.leaks() == []
 
 
-def test_a_worker_that_a_method_cannot_spare_is_named(before: Resources, tmp_path: Path):
+def test_error_names_the_killed_worker_if_the_method_needs_it(before: Resources, tmp_path: Path):
     killed = run_killed(experiment("AllReduceSGD"), Saboteur.parse("2:collective:9"), tmp_path)
     assert killed.run.error is not None
     assert "node 2 (worker) was killed by SIGKILL" in killed.run.error
@@ -255,12 +253,12 @@ def test_a_worker_that_a_method_cannot_spare_is_named(before: Resources, tmp_pat
 
 @pytest.fixture(scope="module")
 def whole(tmp_path_factory: pytest.TempPathFactory) -> KilledRun:
-    """A run that came to no kill."""
+    """A run that finished without reaching its kill point."""
     folder = tmp_path_factory.mktemp("whole")
     return run_killed(experiment("AsyncSGD", 640), Saboteur.parse("1:recv:100000"), folder)
 
 
-def test_a_run_without_its_kill_has_to_be_whole(whole: KilledRun):
+def test_run_that_never_reaches_its_kill_point_passes_all_checks(whole: KilledRun):
     assert not whole.struck
     assert whole.wrong() == []
 
@@ -277,7 +275,9 @@ def test_a_run_without_its_kill_has_to_be_whole(whole: KilledRun):
         ({"experiment": experiment("SyncSGD", 64)}, ["of 1 gradients", "the replay failed: "]),
     ],
 )
-def test_what_is_wrong_with_a_result_is_said(whole: KilledRun, changed: dict, wrong: list[str]):
+def test_checks_report_each_defect_of_a_finished_run(
+    whole: KilledRun, changed: dict, wrong: list[str]
+):
     if "metrics" in changed:
         changed = {"metrics": whole.run.metrics[::-1]}
     spoilt = dataclasses.replace(whole, run=dataclasses.replace(whole.run, **changed))
@@ -286,7 +286,7 @@ def test_what_is_wrong_with_a_result_is_said(whole: KilledRun, changed: dict, wr
         assert part in text
 
 
-def test_what_is_wrong_with_an_end_is_said(whole: KilledRun):
+def test_checks_report_each_defect_of_a_failed_run(whole: KilledRun):
     where = Saboteur.parse("4:recv:1")
     died = dataclasses.replace(whole.run, notes=["node 4 (server) was killed by SIGKILL at 1 s"])
     assert "reported no error" in wrong_of(whole, where, died)
@@ -302,11 +302,11 @@ def wrong_of(killed: KilledRun, where: Saboteur, run, seconds: float = 1.0) -> s
     return "; ".join(dataclasses.replace(killed, where=where, run=run, seconds=seconds).wrong())
 
 
-# Who comes back
+# Recovery and rejoining
 
 
 @pytest.mark.parametrize(("name", "server"), [("LocalSGD", False), ("SyncSGD", True)])
-def test_a_run_with_checkpoints_goes_on_whoever_is_killed(
+def test_checkpointed_run_recovers_from_a_killed_worker_or_server(
     name: str, server: bool, before: Resources, tmp_path: Path
 ):
     planned = experiment(name, 6400)
@@ -330,9 +330,7 @@ def test_a_worker_that_was_killed_joins_again(name: str, before: Resources, tmp_
 
 
 @pytest.mark.parametrize("name", ["AllReduceSGD", "ADPSGD"])
-def test_a_run_goes_on_whoever_is_killed_while_others_come(
-    name: str, before: Resources, tmp_path: Path
-):
+def test_run_finishes_despite_several_random_kills(name: str, before: Resources, tmp_path: Path):
     planned = experiment(name, 9600)
     whole = run_processes(planned).vector if name == "AllReduceSGD" else None
     stormy = run_stormy(planned, tmp_path, "0", whole)
@@ -341,7 +339,7 @@ def test_a_run_goes_on_whoever_is_killed_while_others_come(
     assert before.leaks() == []
 
 
-def test_what_is_wrong_with_a_recovery_is_said(whole: KilledRun):
+def test_checks_report_each_defect_of_a_recovered_or_rejoined_run(whole: KilledRun):
     fields = {field.name: getattr(whole, field.name) for field in dataclasses.fields(whole)}
     other = RecoveredRun(**fields, whole=torch.zeros(2410))
     assert other.wrong() == ["the model differs from the fault-free run"]
@@ -361,11 +359,11 @@ def test_what_is_wrong_with_a_recovery_is_said(whole: KilledRun):
     )
 
 
-# Who is stopped for moments
+# Paused processes
 
 
 @pytest.mark.parametrize(("name", "join"), [("ADPSGD", 0.3), ("LocalSGD", None), ("Hogwild", None)])
-def test_nothing_of_a_result_shows_that_processes_were_paused(
+def test_pausing_processes_does_not_affect_the_result(
     name: str, join: float | None, before: Resources, tmp_path: Path
 ):
     planned = experiment(name, 9600, LONG) if join else experiment(name, 6400)
@@ -377,7 +375,7 @@ def test_nothing_of_a_result_shows_that_processes_were_paused(
     assert before.leaks() == []
 
 
-def test_what_is_wrong_with_a_paused_run_is_said(whole: KilledRun):
+def test_checks_report_each_defect_of_a_paused_run(whole: KilledRun):
     run = whole.run
     paused = PausedRun(run=run, seconds=1.0, journals=whole.journals, pauses=3, whole=run.vector)
     assert paused.wrong() == []
@@ -393,7 +391,7 @@ def is_stopped(pid: int) -> bool:
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
 
-def test_it_is_the_processes_started_since_that_are_paused():
+def test_pauser_stops_only_processes_started_after_it():
     earlier, later = (subprocess.Popen(["sleep", "60"]) for _ in range(2))
     try:
         later.kill()
@@ -435,7 +433,7 @@ def test_torchrun_restarts_a_killed_rank_and_the_result_is_bitwise_identical(
     assert before.leaks(timeout=5.0) == []
 
 
-def test_where_a_run_resumed_from_is_read(monkeypatch: pytest.MonkeyPatch):
+def test_wrong_origin_checks_which_checkpoint_a_run_resumed_from(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
     from faults.jobs import wrong_origin
 
@@ -445,7 +443,7 @@ def test_where_a_run_resumed_from_is_read(monkeypatch: pytest.MonkeyPatch):
     assert wrong_origin("saved in run\n", 0) == ["the output does not report resuming"]
 
 
-def test_a_run_that_hangs_is_ended(before: Resources, tmp_path: Path):
+def test_hung_run_is_terminated_at_its_deadline(before: Resources, tmp_path: Path):
     endless = experiment("AsyncSGD", 100_000_000)
     with pytest.raises(TimeoutError, match=r"0:sleep:1: timed out after 2 s"):
         run_killed(endless, Saboteur.parse("0:sleep:1"), tmp_path, deadline=2.0)
@@ -453,10 +451,10 @@ def test_a_run_that_hangs_is_ended(before: Resources, tmp_path: Path):
     assert "OFFBEAT_CHAOS" not in os.environ
 
 
-# What is left
+# Leak detection
 
 
-def test_all_that_remains_is_named():
+def test_leak_check_lists_every_kind_of_leaked_resource():
     before = Resources.now()
     assert before.leaks(timeout=0) == []
     memory = os.memfd_create("of a test")
@@ -465,7 +463,7 @@ def test_all_that_remains_is_named():
     elsewhere = Path(f"/dev/shm/1-{named.name}")
     folder.mkdir()
     named.touch()
-    # Process 1 lives: what is named after it is not of this test.
+    # Process 1 is alive, so an entry named after it does not belong to this test.
     elsewhere.touch()
     try:
         with subprocess.Popen(["sleep", "1000"]) as sleeper:

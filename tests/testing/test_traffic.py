@@ -1,4 +1,4 @@
-"""What methods send, against what their papers say."""
+"""The communication volume of each method, compared with its paper."""
 
 import pytest
 
@@ -25,10 +25,10 @@ from offbeat.testing.traffic import models_sent
         (AllReduceSGD(), 2, 1.0),
         (AllReduceSGD(), 8, 1.75),
         (LocalSGD(local_steps=8), 4, 1.5 / 8),
-        # Once it is local.
+        # After the switch to local steps.
         (PostLocalSGD(local_steps=16, switch=50), 4, 1.5 / 16),
         (DiLoCo(local_steps=16), 4, 1.5 / 16),
-        # As much as DiLoCo, at other times.
+        # The same volume as DiLoCo, spread over time.
         (StreamingDiLoCo(local_steps=16, fragments=2), 4, 1.5 / 16),
         # A push and a pull.
         (AsyncSGD(), 4, 2.0),
@@ -37,14 +37,14 @@ from offbeat.testing.traffic import models_sent
     ],
     ids=str,
 )
-def test_what_is_sent_is_what_the_papers_count(method, workers, models):
-    # Headers and counters come on top.
+def test_communication_volume_matches_the_papers(method, workers, models):
+    # The 2% allows for headers and counters.
     assert models <= models_sent(method, workers, side=64) <= 1.02 * models
 
 
 def test_power_sgd_sends_two_thin_factors_of_each_matrix():
     side, rank = 64, 4
-    # P and Q, (side, rank) each, of the matrix; all-reduced, which is 1.5 of each with 4 workers.
+    # Each matrix sends P and Q of shape (side, rank). A 4-worker all-reduce sends 1.5 times that.
     expected = 1.5 * 2 * rank / side
     found = models_sent(PowerSGD(rank=rank), 4, side=side)
     assert expected <= found <= 1.1 * expected

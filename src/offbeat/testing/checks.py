@@ -206,7 +206,7 @@ def check_solves_quadratic(method: Method, *, workers: int = 4, lr: float = 0.1)
     """
     before = after = 0.0
     problem = Quadratic(condition=2.0)
-    for steps, decays in ((50, False), (100, False), (200, False), (200, True)):  # Few need all.
+    for steps, decays in ((50, False), (100, False), (200, False), (200, True)):  # Most stop early.
         experiment = _unevaluated(method, workers=workers, steps=steps, lr=lr, problem=problem)
         if decays:
             total = steps * workers * problem.batch_size
@@ -284,7 +284,7 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
 
 
 def _unread(simulation: Simulation) -> Counter[tuple[int, int, str]]:
-    """Messages left at the end, by sender, receiver and kind."""
+    """Count the unread messages by sender, receiver and type."""
     return Counter((source, to, type(left).__name__) for source, to, left in simulation.in_flight)
 
 

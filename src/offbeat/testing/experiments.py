@@ -38,7 +38,7 @@ class Quadratic(LeastSquares):
 
 
 class _LinearInParts(nn.Module):
-    """Inputs (N, d) times the concatenation (d,) of all parameters: outputs (N,)."""
+    """Computes outputs (N,) as inputs (N, d) times the concatenated parameters (d,)."""
 
     def __init__(self, dimension: int, tensors: int, double: bool) -> None:
         super().__init__()

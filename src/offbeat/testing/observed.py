@@ -119,7 +119,7 @@ def wrong_with_samples(run: Run, *, lost: int) -> list[str]:
         found.append("the sample count decreased")
     if experiment.budget.samples is None:
         return found
-    # A lost worker takes its unreported gradients with it, or its whole quota if it has one.
+    # A lost worker's unreported gradients are not counted, nor is its quota, if it has one.
     owed = lost * (experiment.quota or UNREPORTED_GRADIENTS)
     if not (experiment.gradients - owed) * batch <= counted[-1] <= experiment.gradients * batch:
         found.append(f"{counted[-1]} of {experiment.gradients * batch:g} samples were computed")

@@ -61,7 +61,7 @@ def check_replicas(
 
 
 def assert_replicas_match(experiments: Sequence[Experiment]) -> list[Run]:
-    """Simulate float64 experiments as replicas, compare with single runs and return the former."""
+    """Simulate float64 experiments as replicas, compare with single runs, and return the runs."""
     runs = ReplicaSimulation(experiments).run_all()
     for run, experiment in zip(runs, experiments, strict=True):
         assert_same_run(run, Simulation(experiment).run())
@@ -82,7 +82,7 @@ def assert_same_run(run: Run, expected: Run) -> None:
     for name in expected.metrics[0].as_dict():
         found, wanted = (np.array([row[name] for row in each.metrics]) for each in (run, expected))
         if name == "consensus" and expected.error is not None:
-            continue  # Among equal workers it is the rounding error of their huge parameters.
+            continue  # After divergence, it is only the rounding error of huge parameters.
         assert _is_close(found, wanted), f"the metric {name} differs"
     for name, wanted in expected.state_dict.items():
         found = run.state_dict[name].numpy(force=True)

@@ -37,7 +37,7 @@ class _Matrices(LeastSquares):
 
 
 class _Linear(nn.Module):
-    """Inputs (N, d) times all parameters (d,): outputs (N,)."""
+    """Computes outputs (N,) as inputs (N, d) times the concatenated parameters (d,)."""
 
     def __init__(self, side: int) -> None:
         super().__init__()
