@@ -49,11 +49,11 @@ def test_optimizers_on_shards_with_a_schedule(name):
 
 @pytest.mark.parametrize("optimizer", [optim.Adam, LAMB])
 @pytest.mark.parametrize("method", [methods.SlowMo(period=2), methods.SoftsyncSGD(splitting=4)])
-def test_methods_that_reset_or_scale_the_optimizer(method, optimizer):
+def test_replicas_match_for_methods_that_reset_or_scale_the_optimizer(method, optimizer):
     assert_replicas_match(cells(method, (0.05, 0.0, 0.01), optimizer))
 
 
-def test_delayed_optimizer():
+def test_replicas_match_with_delayed_gradients():
     assert_replicas_match(cells(delay=2, delay_std=1.0))
 
 
@@ -68,7 +68,7 @@ class WithBarrier(methods.LocalSGD):
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_collectives(algorithm, collectives):
+def test_replicas_match_for_each_all_reduce_algorithm(algorithm, collectives):
     cluster = Cluster(workers=4, bandwidth=1e5, all_reduce=algorithm, collectives=collectives)
     assert_replicas_match(cells(WithBarrier(local_steps=2), cluster=cluster, steps=4))
 
@@ -76,7 +76,7 @@ def test_collectives(algorithm, collectives):
 @pytest.mark.parametrize(
     "method", [methods.AsyncSGD(), methods.StochasticGradientPush(overlap=2), methods.Hogwild()]
 )
-def test_faults_and_a_time_limit(method):
+def test_replicas_match_with_faults_and_a_time_limit(method):
     faults = (
         Fault(kind="crash", rank=1, at=0.025),
         Fault(kind="leave", rank=2, at=0.04),
@@ -97,7 +97,7 @@ def test_faults_and_a_time_limit(method):
         methods.StreamingDiLoCo(compressor=Half(), local_steps=3, pattern="strided"),
     ],
 )
-def test_elementwise_compression(method):
+def test_replicas_match_with_elementwise_compression(method):
     assert_replicas_match(cells(method))
 
 
@@ -148,7 +148,7 @@ VMAPPED = {
 
 
 @pytest.mark.parametrize("name", STACKED | VMAPPED)
-def test_models(name):
+def test_replicas_match_for_stacked_and_vmapped_models(name):
     task = (STACKED | VMAPPED)[name]
     layers = stackable_layers(task.model(), task.data().train.inputs.ndim)
     assert (layers is not None) == (name in STACKED)
@@ -231,6 +231,6 @@ WORK = {
         methods.CompressedAllReduceSGD(compressor=Half()),
     ],
 )
-def test_timing_model(method, timing):
+def test_replicas_match_under_the_timing_model(method, timing):
     cluster = Cluster(workers=4, bandwidth=1e7, backward=0.6, **WORK, **timing)
     assert_replicas_match(cells(method, (0.1, 0.05, 0.02), cluster=cluster, steps=4))

@@ -83,7 +83,7 @@ def test_unsupported_experiments_are_not_grouped(name):
     assert group_experiments(groupable(**SINGLE[name])) == [[0], [1]]
 
 
-def test_built_in_methods_without_replicas():
+def test_exactly_the_listed_methods_lack_replica_support():
     supported = grouping.method_supports_replicas
     assert {name for name, kind in methods.METHODS.items() if not supported(kind())} == {
         "RingAllReduceSGD",

@@ -27,11 +27,11 @@ VARYING = ("lr", "momentum", "betas", "weight_decay")
 """The optimizer settings in which replicas may differ."""
 MAX_REPLICAS = 32
 MAX_VECTOR_BYTES = 2 << 20
-"""The size of a stacked vector. Larger ones are limited by memory bandwidth, not by overhead."""
+"""The largest stacked vector. Beyond this, memory bandwidth is the limit instead of overhead."""
 MAX_WORKING_BYTES = 32 << 20
-"""The parameters and activations of one stacked gradient."""
+"""The limit on the parameters and activations of one stacked gradient."""
 MAX_CLUSTER_BYTES = 64 << 20
-"""The stacked vectors of all workers."""
+"""The limit on the total size of all workers' stacked vectors."""
 
 _log = logging.getLogger(__name__)
 
@@ -75,7 +75,7 @@ def method_supports_replicas(method: Method) -> bool:
 
 
 def optimizer_supports_replicas(optimizer: OptimizerClass) -> bool:
-    """Return whether it is from `torch.optim` or declares support itself, not by inheritance."""
+    """Return whether an optimizer is from `torch.optim` or its own class declares support."""
     kind = optimizer_class(optimizer)
     is_torchs = getattr(torch.optim, getattr(kind, "__name__", ""), None) is kind
     return is_torchs or bool(getattr(kind, "__dict__", {}).get("supports_replicas"))
@@ -102,7 +102,7 @@ def _shared_settings(experiment: Experiment) -> Hashable:
 def _key(value: Any) -> Hashable:
     """Return a key that is equal only for equal values. Tensors and arrays compare by identity."""
     if isinstance(value, Problem) and value.made_by is not None:
-        return _key(value.made_by)  # Each cell has called the same function for its own copy.
+        return _key(value.made_by)  # Each sweep cell builds its own copy with the same function.
     if isinstance(value, Mapping):
         return frozenset((name, _key(item)) for name, item in value.items())
     if isinstance(value, list | tuple):

@@ -24,7 +24,7 @@ from ..util.torch_private import Convolution, tree_leaves
 from .layers import forward, stackable_layers
 
 BATCH_BYTES = 4 << 20
-"""The parameters and activations to compute in one call, so that they stay in the cache."""
+"""The size of the parameters and activations per call, chosen to fit in the CPU cache."""
 
 
 class StackedModel:

@@ -44,8 +44,8 @@ class _AllEnded(Exception):
 class ReplicaSimulation(Simulation):
     """Simulates experiments that differ only in their optimizer's settings.
 
-    A replica that diverges or is stopped gets its run at that moment. Its coordinates stay in the
-    stacked vectors, where elementwise methods never mix them with those of other replicas.
+    The run of a replica that diverges or is stopped ends at that moment. Its coordinates stay in
+    the stacked vectors, where elementwise methods never mix them with those of other replicas.
     """
 
     def __init__(
