@@ -1,8 +1,8 @@
-"""Scripts: methods of a test's own, whose roles are plain coroutine functions; and a web site."""
+"""Shared fixtures: scripted methods whose roles are plain coroutines, and a local web server."""
 
 import os
 
-# Tests run side by side, and threads of torch and NumPy that wait for each other keep a core busy.
+# Tests run in parallel, and torch's and NumPy's threads busy-wait, which wastes cores.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import contextlib
@@ -31,10 +31,10 @@ from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
 from tests.support.releases import unpack
 
-# A shell that starts the tests in the background has them ignore interrupts, and all they start.
+# A shell makes background jobs and their children ignore SIGINT, so restore the handler.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# The same examples at every run, however slow the machine is.
+# Use the same examples in every run, with no deadline for slow machines.
 hypothesis.settings.register_profile(
     "offbeat", derandomize=True, deadline=None, database=None, max_examples=50
 )
@@ -43,7 +43,7 @@ hypothesis.settings.load_profile("offbeat")
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    """Imports create little garbage, so do not search them for it, now or later."""
+    """Skip garbage collection while importing, and exclude those objects from later passes."""
     gc.disable()
     try:
         return (yield)
@@ -63,7 +63,8 @@ def pytest_make_collect_report(collector):
         return (yield)
 
 
-# What processes import that tests start: each takes seconds for it unless it is forked with it.
+# The fork server preloads these. Otherwise, each process that a test starts would spend seconds
+# importing them.
 IMPORTED = (
     "offbeat.distributed",
     "offbeat.testing",
@@ -89,7 +90,7 @@ def import_path():
 
 @dataclass(frozen=True, kw_only=True)
 class Script(Method):
-    """Every worker runs `worker(node)` once, and beside it each of `beside`, by name."""
+    """Every worker runs `worker(node)` once, concurrently with each role in `others`."""
 
     worker: Callable[[Node], Coroutine[Any, Any, None]]
     others: tuple[Callable[[Node], Coroutine[Any, Any, None]], ...] = ()
@@ -103,7 +104,7 @@ class Script(Method):
 
 
 def run_script(worker, *others, workers=2, **settings):
-    """Run coroutine functions as the roles of simulated workers: a Simulation that has ended."""
+    """Run coroutine functions as the roles of simulated workers, and return the simulation."""
     settings.setdefault("budget", Budget(seconds=1000))
     method = Script(worker=worker, others=others)
     simulation = Simulation(small_experiment(method, workers=workers, **settings))
@@ -131,7 +132,7 @@ def no_figure_layout(monkeypatch):
 
 @pytest.fixture
 def home(tmp_path, monkeypatch):
-    """A home folder of its own, and no folder named by the environment."""
+    """A temporary home directory, with OFFBEAT_DATA unset."""
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.delenv("OFFBEAT_DATA", raising=False)
@@ -140,7 +141,7 @@ def home(tmp_path, monkeypatch):
 
 @pytest.fixture
 def port() -> int:
-    """One at which nobody listens."""
+    """A loopback port that is not in use."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return probe.getsockname()[1]
@@ -167,7 +168,7 @@ def site(tmp_path, home):
 
 @pytest.fixture
 def timm(monkeypatch: pytest.MonkeyPatch):
-    """timm's Lars and Lamb, the oracles of ours."""
+    """timm's Lars and Lamb, as reference implementations."""
     monkeypatch.syspath_prepend(Path(__file__).parents[1] / "benchmarks")
     try:
         return importlib.import_module("baselines.timm_optimizers")

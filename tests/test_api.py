@@ -1,4 +1,4 @@
-"""The interface from Python: what is given in the wrong form is refused in one line."""
+"""The Python API: argument errors and the default dtype."""
 
 from __future__ import annotations
 
@@ -33,18 +33,18 @@ from offbeat.problems import Digits, Split, Supervised
         ),
     ],
 )
-def test_what_people_give_in_place_of_a_part(given, told: str):
+def test_argument_of_the_wrong_type_raises_a_helpful_error(given, told: str):
     with pytest.raises(ValueError, match=re.escape(told)) as raised:
         offbeat.simulate(**{"method": AsyncSGD(), **given})
     assert "\n" not in str(raised.value)
 
 
 def linear() -> nn.Module:
-    """Of torch's default type, whatever that is."""
+    """Return a model in torch's current default dtype."""
     return nn.Linear(2, 2)
 
 
-def test_torch_s_default_type_is_that_of_the_processes_too():
+def test_worker_processes_inherit_the_default_dtype():
     split = Split(torch.randn(400, 2).double(), torch.randn(400, 2).double())
     problem = Supervised(
         model_factory=linear,

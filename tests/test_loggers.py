@@ -1,4 +1,4 @@
-"""Loggers: what they wrote is read back."""
+"""Tests that read back what the loggers wrote."""
 
 import sys
 from unittest.mock import Mock
@@ -34,7 +34,7 @@ def test_tensorboard_has_every_evaluation_against_samples_and_virtual_seconds(tm
         ]
 
 
-def test_what_is_no_number_is_not_logged(tmp_path):
+def test_nan_metrics_are_not_logged(tmp_path):
     with TensorBoard(tmp_path) as progress:
         simulate(SGD(), LeastSquares(), progress=progress, **SMALL)
     assert set(events_of(tmp_path).Tags()["scalars"]) == {
@@ -92,7 +92,7 @@ def test_wandb_offline_writes_its_file_and_leaves_the_active_run_alone(tmp_path,
 
 
 @pytest.mark.parametrize("package", ["tensorboard", "wandb"])
-def test_a_missing_package_is_one_line(package, tmp_path, monkeypatch, capsys):
+def test_missing_logger_package_prints_one_error(package, tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.chdir(tmp_path)
     argv = ["simulate", "--method", "SGD", "--problem", "LeastSquares", "--log", package]

@@ -14,11 +14,11 @@ from tests.support.experiments import small_experiment
 
 
 @pytest.mark.parametrize("samples", [0, 1, 10**9])
-def test_constant_is_one(samples):
+def test_constant_schedule_is_always_one(samples):
     assert Constant().factor(samples) == 1
 
 
-def test_cosine_warms_up_in_a_line_and_falls_by_half_a_cosine():
+def test_cosine_warms_up_linearly_then_decays():
     schedule = Cosine(total=110, warmup=10)
     assert [schedule.factor(s) for s in (0, 5, 10)] == [0, 0.5, 1]
     assert schedule.factor(60) == pytest.approx(0.5)
@@ -41,7 +41,7 @@ def test_a_warm_up_that_does_not_fit_is_refused(made, warmup, total):
         made(total=total, warmup=warmup)
 
 
-def test_polynomial_warms_up_in_a_line_and_falls_by_a_power():
+def test_polynomial_warms_up_linearly_then_decays():
     schedule = Polynomial(total=110, warmup=10)
     factors = [schedule.factor(s) for s in (0, 5, 10, 60, 85, 110, 10**6)]
     assert factors == [0, 0.5, 1, 0.5, 0.25, 0, 0]
@@ -51,7 +51,7 @@ def test_polynomial_warms_up_in_a_line_and_falls_by_a_power():
 
 @pytest.mark.parametrize("power", [1.0, 2.0])
 @pytest.mark.filterwarnings("ignore:The epoch parameter")  # SequentialLR in PyTorch 2.6.
-def test_polynomial_is_torch_s_own_in_a_plain_loop(power):
+def test_polynomial_matches_torch_schedulers(power):
     steps, warmup, batch = 20, 5, 32
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1.0)
     lr_scheduler = torch.optim.lr_scheduler
@@ -66,7 +66,7 @@ def test_polynomial_is_torch_s_own_in_a_plain_loop(power):
         scheduler.step()
 
 
-def test_xu_s_schedule_is_its_formula():
+def test_xu_schedule_matches_its_formula():
     rate, a, c = 0.2, 0.05, 0.75  # gamma_t = gamma_0 (1 + a gamma_0 t)^-c
     schedule = XuSchedule(decay=a * rate, power=c)
     for t in (0, 1, 10, 10**6):
@@ -82,7 +82,7 @@ def test_xu_s_schedule_is_its_formula():
         (XuSchedule, {"decay": 1, "power": -0.5}, "power is -0.5; it must not be negative"),
     ],
 )
-def test_settings_that_cannot_be_are_refused(made, settings, text):
+def test_invalid_schedule_settings_are_refused(made, settings, text):
     with pytest.raises(ValueError, match=text):
         made(**settings)
 
@@ -93,7 +93,7 @@ def test_steps_multiply_at_each_milestone():
 
 
 class Recording(Schedule):
-    """Notes the positions at which it is asked."""
+    """A schedule that records the sample counts it is called with."""
 
     def __init__(self):
         self.asked = []
@@ -104,8 +104,8 @@ class Recording(Schedule):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_comes_to_the_same_position(name):
-    # Samples applied, whether a server applies them one by one or peers all at once.
+def test_every_method_reaches_the_same_schedule_position(name):
+    # The position counts applied samples, whether gradients are applied singly or averaged.
     schedule = Recording()
     method = METHODS[name]()
     simulated(small_experiment(method, workers=4, steps=10, schedule=schedule))
@@ -119,7 +119,7 @@ def test_every_method_comes_to_the_same_position(name):
         "MaleniaSGD",
         "RingleaderASGD",
     ):
-        # A step is of three or four gradients; some of the last wait for others or are dropped.
+        # A step uses three or four gradients, so the last few may be pending or dropped.
         low, high = low - 9 * batch, high - 2 * batch
     if name == "MaleniaSGD":  # A step also follows up to four dropped gradients.
         low -= 8 * batch
@@ -136,7 +136,7 @@ def test_workers_of_unequal_speed_are_at_the_same_place_in_the_schedule(method):
     )
     batch = Quadratic().batch_size
     assert (run.trace.gradients["node"] == 0).mean() > 0.7
-    # Each gradient has its own place: that of all gradients at which it was begun.
+    # Each gradient has its own position: the number of gradients started before it.
     assert set(schedule.asked) == {number * batch for number in range(200)}
     late = [before - after for before, after in itertools.pairwise(schedule.asked)]
     assert max(late) < 20 * batch

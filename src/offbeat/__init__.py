@@ -56,7 +56,8 @@ if TYPE_CHECKING:
 
 _moved.install()
 
-# Imported when first used: torch takes seconds, and `offbeat --help` does without.
+# Names are imported on first use, because torch takes seconds and `offbeat --help` does not need
+# it.
 _HOME = {
     "Budget": "experiments.experiment",
     "Cluster": "cluster",
@@ -154,7 +155,7 @@ __all__ = [
 
 
 def _unavailable(name: str, *args: Any, **kwargs: Any) -> None:
-    """Stands in for what requires Linux: it can be imported, but calling it fails."""
+    """Replaces a Linux-only function on other systems, so that only calling it fails."""
     from .system.platforms import require_linux
 
     require_linux(f"offbeat.{name}")

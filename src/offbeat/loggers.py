@@ -74,7 +74,7 @@ class TensorBoard(Logger):
 
     @cached_property
     def _writer(self) -> Any:
-        """Made at the first row, so that a run that never begins leaves no files."""
+        """The `SummaryWriter`, created lazily so that a run that never starts leaves no files."""
         from torch.utils.tensorboard import SummaryWriter
 
         writer: Any = SummaryWriter(str(self._directory))
@@ -91,7 +91,7 @@ class TensorBoard(Logger):
             self._writer.add_scalar(name, value, row.samples, walltime=row.seconds)
 
     def _log_hyperparameters(self, experiment: Experiment, row: Metrics) -> None:
-        """Log them in this run. `SummaryWriter.add_hparams` would create a second one."""
+        """Log the settings in this run. `SummaryWriter.add_hparams` would create a second run."""
         from torch.utils.tensorboard.summary import hparams
 
         values = {
@@ -136,7 +136,7 @@ class WeightsAndBiases(Logger):
             reinit="create_new",
             dir=None if directory is None else str(directory),
             config={} if experiment is None else settings(experiment),
-            # The system's load says nothing of virtual time, and output is the user's.
+            # System metrics are unrelated to virtual time, and the console belongs to the user.
             settings=wandb.Settings(silent=True, console="off", x_disable_stats=True),
         )
         self._run.define_metric("samples")

@@ -112,7 +112,7 @@ def _exhibits(
     if isinstance(results, Rows):
         refuse(for_runs)
         return results.exhibits(metrics)
-    # Studies are slow to import, and a result of one exists only after that.
+    # `offbeat.studies` is slow to import, and a `StudyResult` can exist only if it already is.
     if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
         from .studies.report.panels import study_charts
 

@@ -1,4 +1,4 @@
-"""What offbeat 0.2.0 and 0.3.0 saved keeps its split and encoding."""
+"""Runs saved by offbeat 0.2.0 and 0.3.0 keep their data split and encoding."""
 
 import json
 import shutil

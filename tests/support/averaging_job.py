@@ -1,5 +1,4 @@
-"""What a rank of plain PyTorch runs: DistributedDataParallel whose gradients stay local after some
-steps, and parameters that torch.distributed's own averagers average."""
+"""A plain PyTorch rank: DDP with post-local SGD and PyTorch's own parameter averagers."""
 
 from __future__ import annotations
 
@@ -23,18 +22,18 @@ from torch.nn.parallel import DistributedDataParallel
 
 @dataclass(frozen=True)
 class Plan:
-    """Who averages when: by period, the workers of the groups that average parameters then."""
+    """An averaging schedule. `periods` maps each period to the size of the groups that average."""
 
     periods: dict[int, int]
     switch: int = 0
-    """Steps before, in which gradients are averaged over all."""
+    """The number of initial steps in which gradients are averaged over all workers."""
     momentum: float = 0.0
     first: int = 1
-    """What the averager counts the first step as; PyTorch's own is 0."""
+    """The averager's index for the first step. PyTorch's default is 0."""
 
 
 def main(out: Path, inputs: torch.Tensor, targets: torch.Tensor, plans: list[Plan]):
-    """Least squares of minibatches (workers, steps, b, d) and (workers, steps, b), for each plan.
+    """Train each plan on least squares, with data (workers, steps, b, d) and (workers, steps, b).
 
     Saves the parameters (plans, steps, d) after each step.
     """
@@ -46,7 +45,7 @@ def main(out: Path, inputs: torch.Tensor, targets: torch.Tensor, plans: list[Pla
 
 
 def trained(plan: Plan, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-    # Its package warns of torch.jit, which is an error in the tests that import this file.
+    # Importing it warns about torch.jit, which is an error in the tests that import this file.
     from torch.distributed.optim import PostLocalSGDOptimizer
 
     model = nn.Linear(inputs.shape[-1], 1, bias=False, dtype=inputs.dtype)

@@ -63,7 +63,7 @@ class Clock:
 
 @contextlib.contextmanager
 def balanced(method=None, *, cost=None, **settings):
-    """Launch with `--balance-batches`. Without a method, DDP stays in charge."""
+    """Launch with `--balance-batches`. Without a method, DDP still averages the gradients."""
     clocks = mock.MagicMock()
     clocks.__getitem__.return_value = lambda device: Clock(cost)
     balance = Balance(**settings, is_launched=True)

@@ -1,6 +1,6 @@
-"""Commands: `offbeat ...` in a process of its own, forked from one that has imported torch already.
+"""Run `offbeat ...` in a process forked from a server that has already imported torch.
 
-A new interpreter takes seconds of a core for that. Tests of how one begins start one all the same.
+A new interpreter needs seconds to import torch, so only tests of startup itself launch one.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from tests.support.namespaces import NetworkHost
 
 
 class Command:
-    """`offbeat` with these arguments, in a session of its own.
+    """Runs `offbeat` with the given arguments in a new session.
 
     Args:
-        cwd: the folder it works in; by default this process's.
-        env: its whole environment; by default this process's.
+        cwd: The working directory. Defaults to this process's.
+        env: The complete environment. Defaults to this process's.
         host: The network namespace to run in.
         script: A Python file to run as `__main__` instead of `offbeat`.
     """
@@ -57,11 +57,11 @@ class Command:
 
     @property
     def code(self) -> int | None:
-        """Its exit code, or the negative number of the signal that has ended it."""
+        """The exit code, the negated number of the signal that ended it, or None while running."""
         return self._process.exitcode
 
     def come_to(self, pattern: str) -> None:
-        """Wait until there is such a file in the folder it works in; it must not end before."""
+        """Wait until a file matches `pattern` in the working directory. Fail on an earlier exit."""
         while not list(self._folder.glob(pattern)):
             assert self.code is None, self.finish()
             time.sleep(0.01)
@@ -76,7 +76,7 @@ class Command:
         raise AssertionError(f"no {wanted!r} in {lines[-5:]}: {self.finish()}")
 
     def finish(self, timeout: float | None = 240) -> tuple[int, str, str]:
-        """Its exit code, output and errors, once all who hold these streams have ended."""
+        """Wait until both output pipes are closed, and return the exit code, stdout and stderr."""
         pool = ThreadPoolExecutor(2)
         try:
             texts = [pool.submit(stream.read) for stream in self._said]
@@ -91,7 +91,7 @@ class Command:
                 stream.close()
 
     def send(self, number: signal.Signals) -> None:
-        """Send a signal to it and all that it has started, as a terminal does."""
+        """Send a signal to the command's process group, as a terminal does."""
         with suppress(ProcessLookupError):
             os.killpg(self.pid, number)
 
@@ -104,7 +104,7 @@ def _carry_out(
     script: Path | None,
     streams: Sequence[Connection],
 ) -> None:
-    """Be as a new interpreter would be."""
+    """Reset the forked process to the state of a new interpreter, then run the command."""
     os.setsid()
     for number, stream in enumerate(streams, start=1):
         os.dup2(stream.fileno(), number)
@@ -116,7 +116,7 @@ def _carry_out(
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     forks.clear_server_environment()
-    # Its own server of forks is to import this anew.
+    # The command's own fork server must import this module again.
     sys.modules.pop("offbeat.system.fork_server", None)
     sys.argv = ["offbeat", *arguments]
     with host.entered() if host else nullcontext():

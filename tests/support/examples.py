@@ -10,7 +10,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
 def run(out: Path, name: str, *arguments: str) -> None:
-    """An example as `python examples/NAME ARGUMENTS`, in this process."""
+    """Run an example like `python examples/NAME ARGUMENTS`, but in this process."""
     sys.argv = [name, *arguments]
     runpy.run_path(str(EXAMPLES / name), run_name="__main__")
 

@@ -14,7 +14,7 @@ from offbeat.transport.wire.handshake import dial
 
 SECRET = b"the run's secret"
 PATIENCE = 30.0
-"""Seconds after which a test that waits fails."""
+"""The timeout in seconds for every wait in a test."""
 STRIPED = "three streams"
 
 
@@ -149,7 +149,7 @@ class Clock:
 
 
 def held(*hosts: Host) -> threading.Event:
-    """Keep the hosts' threads from anything else until the event is set."""
+    """Block the hosts' transport threads until the returned event is set."""
     gate = threading.Event()
     for host in hosts:
         begun = threading.Event()
@@ -159,7 +159,7 @@ def held(*hosts: Host) -> threading.Event:
 
 
 def join_all(jobs: list[Callable[[], object]]) -> None:
-    """Run the jobs at once; fail as the first that fails."""
+    """Run the jobs concurrently, and raise the first error."""
     errors: list[BaseException] = []
 
     def run(job: Callable[[], object]) -> None:

@@ -16,12 +16,12 @@ from offbeat.methods import AllReduceSGD
 from offbeat.problems import Data, Problem, Split
 
 WIDTH = 850
-"""Of a hidden layer: 2.9 MB of parameters, which no two parts of a ring cut at a multiple of 64."""
+"""The hidden width. It gives 2.9 MB of parameters, whose ring chunks are not multiples of 64."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Large(Problem):
-    """Random inputs for a network whose parameters are worth sharing."""
+    """Random inputs for a network that is large enough to use shared memory."""
 
     batch_size: int = 8
     width: int = WIDTH

@@ -32,7 +32,7 @@ def job(method, **settings):
 def start(**settings):
     select(AllReduceSGD(), **settings)
     hooks.install()
-    gc.freeze()  # Each block starts with a collection.
+    gc.freeze()  # Speeds up the garbage collection before each search for optimizers.
 
 
 def connect():

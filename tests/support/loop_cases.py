@@ -24,7 +24,7 @@ class Cases(list):
         return case
 
     def as_test(self, size):
-        """Return one test that runs all cases. OFFBEAT_CASE selects those whose names have it."""
+        """Return one test that runs all cases. OFFBEAT_CASE selects cases by a substring."""
 
         def test(tmp_path):
             chosen = [case for case in self if os.environ.get("OFFBEAT_CASE", "") in case.__name__]

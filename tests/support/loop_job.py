@@ -30,7 +30,7 @@ def normalised() -> nn.Module:
 
 
 def optimizer_of(module: nn.Module) -> torch.optim.Optimizer:
-    """Two groups, so that it shows whether they survive."""
+    """Return an optimizer with two parameter groups, to check that groups are preserved."""
     decayed = [p for p in module.parameters() if p.dim() > 1]
     plain = [p for p in module.parameters() if p.dim() == 1]
     groups = [{"params": decayed, "weight_decay": 1e-3}, {"params": plain}]
@@ -42,7 +42,7 @@ def flat(module: nn.Module) -> torch.Tensor:
 
 
 def main(out: Path, runs: dict[str, dict]) -> None:
-    """One run after the other; what the method cannot bear is written down."""
+    """Train each run in turn. For a run that `may_fail`, write its error to a file."""
     for name, settings in runs.items():
         (out / name).mkdir(exist_ok=True)
         try:
@@ -76,7 +76,7 @@ def train(out: Path, settings: dict) -> None:
         scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=20, gamma=0.5)
         for step in range(steps):
             if step == settings.get("dies", [None] * size)[rank]:
-                time.sleep(1.0)  # Until the others wait for it.
+                time.sleep(1.0)  # Let the others start waiting for this rank.
                 os.kill(os.getpid(), signal.SIGKILL)
             batch = batches.indices(step)
             loss = F.cross_entropy(model(data.train.inputs[batch]), data.train.targets[batch])

@@ -26,11 +26,11 @@ class Ended:
 
     returncode: int
     output: str
-    """What it printed and, if it failed, the traceback."""
+    """The rank's output, including the traceback if it failed."""
 
 
 def run_ranks(job: Callable[..., None], size: int, out: Path, *args: object) -> list[Ended]:
-    """Run `job(out, *args)`, a function of some module, on every rank, and wait."""
+    """Run the module-level function `job(out, *args)` on every rank, and wait for all."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = str(probe.getsockname()[1])
@@ -65,17 +65,17 @@ def _rank(
         os.dup2(fd, stream)
     import torch
 
-    # The server of forks blocks interrupts, and whoever started it may have ignored them.
+    # The fork server blocks SIGINT, and its parent may have ignored it.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
-    # What a rank starts itself is forked, as in any other program.
+    # Processes that a rank starts use fork, as in an ordinary script.
     multiprocessing.set_start_method("fork", force=True)
     torch.set_num_threads(1)
     exclude_imports_from_wrapper_search()
     try:
         job(*args)
     except RunError as error:
-        # multiprocessing prints the traceback of others.
+        # multiprocessing prints the traceback of any other exception.
         print(f"RunError: {error}", flush=True)
         sys.exit(1)
 
@@ -83,7 +83,8 @@ def _rank(
 def exclude_imports_from_wrapper_search() -> None:
     """Freeze the heap, and make `distribute` look for DDP wrappers only among newer objects.
 
-    Searching all of PyTorch takes much longer than a test's block, and jobs open hundreds of them.
+    Searching all of PyTorch's objects takes much longer than a test's `with` block, and jobs enter
+    hundreds of them.
     """
     gc.freeze()
     ddp.gc = SimpleNamespace(**vars(gc) | {"get_freeze_count": lambda: 0, "unfreeze": lambda: None})

@@ -21,10 +21,10 @@ PORT = 29400
 
 
 class Machines:
-    """`offbeat run --join`, on all hosts at once; the first coordinates.
+    """Runs `offbeat run --join` on all hosts at once. The first host is the coordinator.
 
     Raises:
-        RuntimeError: a run ended badly on one of them; with what it said.
+        RuntimeError: if the run fails on any host. The message is that host's stderr.
     """
 
     def __init__(self, hosts: Sequence[NetworkHost]) -> None:
@@ -48,7 +48,7 @@ class Machines:
     def begin(self, options: Sequence[str], out: Path, script: Path | None = None) -> None:
         """Start a run on all machines, with `script` in place of the `offbeat` command if given."""
         self._runs += 1
-        # A port of its own: connections of the last run may linger at the other.
+        # Use a new port, because connections of the previous run may linger on the old one.
         join = ["--join", f"{self._hosts[0].address}:{PORT + self._runs}", "--out", str(out)]
         environment = os.environ | {"OFFBEAT_SECRET": "a secret of these machines"}
         self._commands = [
@@ -57,7 +57,7 @@ class Machines:
         ]
 
     def finish(self) -> None:
-        """Wait until it has ended on all machines."""
+        """Wait until the run has ended on all machines."""
         while self._commands:
             code, _, errors = self._commands.pop(0).finish(timeout=None)
             if code != 0:

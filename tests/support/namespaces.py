@@ -1,16 +1,16 @@
-"""Hosts of a test: network namespaces joined by a switch, with lines as slow as one likes.
+"""Test hosts: network namespaces joined by a switch, with configurable bandwidth and delay.
 
     with Network(hosts=2, rate="100mbit") as network:
         one, other = network.hosts
         server = one.start([sys.executable, "server.py", one.address])
         other.run([sys.executable, "client.py", one.address])
-        one.down()  # The cable is pulled ...
-        one.up()  # ... and put back.
+        one.down()  # Disconnect the host.
+        one.up()  # Reconnect it.
 
-Every host has a namespace with a loopback and `eth0`; the switch is a bridge in a namespace of its
-own. Whatever runs in them is killed, and all of it removed, when the block is left; if the test
-itself was killed, when the next network is made. Files, Unix sockets in files and processes are
-those of the machine: only the network is apart. Needs root, `ip` and `tc` (iproute2).
+Each host is a namespace with a loopback and `eth0`, and the switch is a bridge in its own
+namespace. Leaving the block kills their processes and removes them. If the test itself is killed,
+the next network removes them. Only the network is isolated: files, file-based Unix sockets and
+processes are shared with the machine. Requires root, `ip` and `tc` (iproute2).
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ from typing import Any, Self
 
 SUBNET = "10.231.0"
 CLONE_NEWNET = 0x4000_0000
-"""Of <sched.h>."""
+"""From <sched.h>."""
 _NAME = re.compile(r"offbeat-(\d+)-(\d+)-\d+-\w+")
 _NUMBERS = count()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class NetworkHost:
-    """A network namespace with one line to the switch.
+    """A network namespace with one link to the switch.
 
     Args:
         namespace: its name, for `ip netns exec`.
         switch: the namespace of the switch.
-        port: the switch's end of the line.
-        address: IPv4.
+        port: the switch's end of the link.
+        address: the host's IPv4 address.
     """
 
     namespace: str
@@ -55,19 +55,19 @@ class NetworkHost:
     address: str
 
     def command(self, command: Sequence[str]) -> list[str]:
-        """The command line that runs `command` here; it becomes that command, by exec."""
+        """Return the command line that execs `command` in this namespace."""
         return ["ip", "netns", "exec", self.namespace, *command]
 
     def run(self, command: Sequence[str], **settings: Any) -> subprocess.CompletedProcess[str]:
-        """Run a command to its end; its output is captured. A failure raises."""
+        """Run a command, capture its output, and raise if it fails."""
         defaults = {"check": True, "capture_output": True, "text": True, "timeout": 120}
         return subprocess.run(self.command(command), **(defaults | settings))
 
     def start(self, command: Sequence[str], **settings: Any) -> subprocess.Popen[str]:
         """Start a command; its output can be read from pipes, as text.
 
-        It is in the namespace when this returns, or has ended: who leaves the network right away
-        finds it there.
+        Returns once the process has entered the namespace or exited, so that closing the network
+        immediately afterwards still finds and kills it.
         """
         pipe = subprocess.PIPE
         defaults = {"stdout": pipe, "stderr": pipe, "text": True}
@@ -79,7 +79,7 @@ class NetworkHost:
 
     @contextlib.contextmanager
     def entered(self) -> Generator[None]:
-        """The calling thread is in the namespace; sockets that it makes there remain of it."""
+        """Move the calling thread into the namespace. Sockets created there stay in it."""
         with open("/proc/thread-self/ns/net", "rb") as before:
             with open(f"/run/netns/{self.namespace}", "rb") as here:
                 _enter(here.fileno())
@@ -89,7 +89,7 @@ class NetworkHost:
                 _enter(before.fileno())
 
     def down(self) -> None:
-        """Pull the cable at the switch: nothing gets through, and no connection ends by it."""
+        """Disconnect the host at the switch. Packets are dropped, but connections stay open."""
         ip("-n", self.switch, "link", "set", self.port, "down")
 
     def up(self) -> None:
@@ -100,9 +100,9 @@ class Network:
     """Hosts on one switch, as a context manager.
 
     Args:
-        hosts: how many.
-        rate: of each line in each direction, in `tc`'s words, such as "100mbit"; unlimited if None.
-        delay: one way, such as "5ms", half of it on each line passed; needs `netem` in the kernel.
+        hosts: the number of hosts.
+        rate: each link's bandwidth per direction, such as "100mbit", or None for no limit.
+        delay: one-way delay, such as "5ms", split between the two links. Requires `netem`.
         burst: The size of the token bucket. A large one hides the rate from short tests. At 64kb
             or less the kernel handles each packet separately, which costs CPU time at high rates.
     """
@@ -179,7 +179,7 @@ class Network:
 def _slow_down(
     namespace: str, device: str, rate: str | None, delay: str | None, burst: str
 ) -> None:
-    """Bound what the device sends."""
+    """Limit the bandwidth of the device's outgoing traffic, and delay it."""
     if delay is not None:
         amount = re.fullmatch(r"([\d.]+)([a-z]+)", delay)
         assert amount is not None, delay
@@ -200,14 +200,14 @@ def remove_leftovers() -> None:
 
 
 def left_over() -> list[str]:
-    """Namespaces that this process has made and not removed."""
+    """Return the namespaces that this process has created and not removed."""
     own = f"offbeat-{os.getpid()}-"
     return [path.name for path in _named() if path.name.startswith(own)]
 
 
 @functools.cache
 def skip_reason(*, delay: bool = False) -> str | None:
-    """Why there can be no such networks here; None if there can be."""
+    """Return the reason why such networks cannot be created here, or None if they can."""
     if os.geteuid() != 0:
         return "network namespaces need root"
     for program in ("ip", "tc"):
@@ -242,10 +242,10 @@ def _named() -> list[Path]:
 
 
 def _remove(namespace: str) -> None:
-    """Kill what runs in a namespace, and remove it with its devices; nothing if it is gone."""
+    """Kill a namespace's processes, and remove it with its devices, if it exists."""
     with contextlib.suppress(subprocess.CalledProcessError):
-        # A namespace lives as long as a process in it does; what forks while it is killed is
-        # found the next time.
+        # A namespace exists as long as any process in it does. The loop repeats to catch children
+        # that were forked during the kills.
         while pids := ip("netns", "pids", namespace).split():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
@@ -255,13 +255,13 @@ def _remove(namespace: str) -> None:
 
 
 def _reap(pid: int) -> None:
-    """Wait for a killed process; a child of this one stays for whoever holds it to wait for."""
+    """Wait until a killed process has exited, leaving a zombie for its owner to reap."""
     while (state := _state(pid)) is not None and state != "Z":
         time.sleep(0.002)
 
 
 def _stat(pid: int) -> list[str]:
-    """The fields of /proc/PID/stat from the third on; none if there is no such process."""
+    """Return the fields of /proc/PID/stat from the third on, or [] if the process is gone."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
@@ -274,6 +274,6 @@ def _state(pid: int) -> str | None:
 
 
 def _started(pid: int) -> int | None:
-    """When a process began, in clock ticks since boot: a number given again has another."""
+    """Return a process's start time in clock ticks, which distinguishes reuses of a PID."""
     fields = _stat(pid)
     return int(fields[19]) if fields else None

@@ -8,7 +8,7 @@ from offbeat.runtime.engine.node_state import capture, read_state, restore
 
 
 class Held(Simulation):
-    """A simulation whose workers stop before a round; it runs until nothing is left to happen."""
+    """A simulation whose workers stop before round `at_round`, and that runs until idle."""
 
     def __init__(self, experiment: Experiment, at_round: int, saved: Mapping[int, bytes] = {}):
         super().__init__(experiment)

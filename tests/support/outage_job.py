@@ -1,4 +1,4 @@
-"""A rank of a job in the user's own loop, on a machine of its own, that says how far it is.
+"""One rank of a `distribute` job on its own host, which prints its progress.
 
 Its argument is the name of the method.
 """
@@ -36,7 +36,7 @@ def carry_out(name: str) -> None:
             longest = max(longest, time.monotonic() - began)
             optimizer.zero_grad()
             print(f"step {step}", flush=True)
-            time.sleep(0.005)  # So that the outage comes before the end.
+            time.sleep(0.005)  # Keeps the job running until the outage.
     print(f"longest {longest}", flush=True)
     print(f"loss {loss_of(everything).item()}", flush=True)
     print("ended", flush=True)

@@ -1,6 +1,6 @@
-"""One rank of PyTorch's own PowerSGD: DistributedDataParallel with its hook, over gloo.
+"""One rank of PyTorch's PowerSGD: DistributedDataParallel with its hook, over Gloo.
 
-tests/methods/test_compressed_all_reduce.py compares what it saves with PowerSGD of ours.
+tests/methods/test_compressed_all_reduce.py compares the saved results with offbeat's PowerSGD.
 """
 
 import functools
@@ -23,7 +23,7 @@ WORKERS, STEPS = 2, 12
 
 
 def network() -> nn.Module:
-    """With a matrix that is compressed, one of four dimensions, and some that are not."""
+    """Return a model with a compressed matrix, a 4-D kernel and some uncompressed tensors."""
     return nn.Sequential(
         nn.Conv2d(2, 12, 3), nn.Tanh(), nn.Flatten(), nn.Linear(48, 16), nn.Tanh(), nn.Linear(16, 3)
     ).double()
@@ -53,7 +53,7 @@ def experiment(rank: int, steps: int = STEPS) -> Experiment:
 
 
 def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Parameters (steps, d) after each step, and errors (d,) after the last."""
+    """Return the parameters (steps, d) after each step, and the errors (d,) after the last."""
     planned = experiment(power_rank)
     setup = ExperimentSetup(planned)
     module = setup.models.make()
@@ -73,7 +73,7 @@ def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
 
     def hook(state, bucket):
         if state.iter == 2 and not state.q_memory_dict:
-            # Begins at our Q instead of one that it draws.
+            # Start from offbeat's initial Q instead of a random one.
             ordered = [names[p] for p in bucket.parameters()]
             in_bucket.extend(ordered)
             Qs = [factor_of[name] for name in ordered if name in factor_of]
@@ -93,7 +93,7 @@ def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
         optimizer.zero_grad()
         loss = nn.functional.mse_loss(parallel(train.inputs[rows]), train.targets[rows])
         loss.backward()
-        if state.iter > 2:  # The hook leaves the first two as they are, while buckets are rebuilt.
+        if state.iter > 2:  # The hook skips two steps while DDP rebuilds its buckets.
             optimizer.step()
             after.append(layout.flatten([p.detach() for p in module.parameters()]))
     sizes = [layout.sizes[layout.names.index(name)] for name in in_bucket]
@@ -102,7 +102,7 @@ def trained(rank: int, power_rank: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 def main(out: Path) -> None:
-    """Saves, by rank of PowerSGD, the parameters after every step, and the errors at the end."""
+    """For each approximation rank, save the parameters after every step and the final errors."""
     dist.init_process_group("gloo")
     rank = dist.get_rank()
     torch.save({r: trained(rank, r) for r in (1, 2, 3)}, out / f"{rank}.pt")

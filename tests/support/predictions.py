@@ -19,7 +19,7 @@ RING_BYTES = 2 * (N - 1) / N * SIZE
 
 @dataclass(frozen=True, kw_only=True)
 class Periodic(Method):
-    """Its period is not a setting, so it has to be observed."""
+    """A method whose averaging period is not a setting, so that it has to be observed."""
 
     synchronous = True
 

@@ -18,9 +18,9 @@ from offbeat.problems import Digits
 from tests.support.leaks import folders_of
 
 ARITHMETIC_VARIANTS = ("DelayAdaptiveSGD", "RingmasterSGD", "SoftsyncSGD", "DelayCompensatedSGD")
-"""They run the same roles as RennalaSGD or AdaptiveDelayCompensatedSGD, with other coefficients.
+"""Methods that run the same roles as RennalaSGD or AdaptiveDelayCompensatedSGD.
 
-Tests of transports and kills leave them to those two.
+Only their coefficients differ, so the tests of transports and kills skip them.
 """
 
 
@@ -48,13 +48,13 @@ def assert_replays(run: Run, directory: Path) -> Run:
 def nothing_left_behind():
     yield
     assert not folders_of(os.getpid())
-    # Only the server that children are forked from stays, and it has none left.
+    # Only the fork server remains, and it has no children.
     servers = [pid for pid, parent in parents().items() if parent == os.getpid()]
     assert not [pid for pid, parent in parents().items() if parent in servers]
 
 
 def parents() -> dict[int, int]:
-    """Parent of every process of this machine."""
+    """Return the parent PID of every live process on this machine."""
     found: dict[int, int] = {}
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:

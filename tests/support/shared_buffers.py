@@ -21,7 +21,7 @@ def hosts(hosts, monkeypatch: pytest.MonkeyPatch) -> Callable[..., list[Host]]:
 
 
 def mapped(tensor: Tensor) -> str:
-    """The line of /proc/self/maps that a tensor lies in."""
+    """Return the line of /proc/self/maps for the mapping that contains a tensor."""
     for line in Path("/proc/self/maps").read_text().splitlines():
         start, end = (int(bound, 16) for bound in line.split()[0].split("-"))
         if start <= tensor.data_ptr() < end:

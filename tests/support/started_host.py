@@ -12,12 +12,12 @@ from offbeat.schedule import Constant
 from offbeat.tensors.parameters import Layout
 
 SIZE = 300_000
-"""Numbers of a vector that is not copied to be sent."""
+"""The length of a vector that is large enough to be sent without a copy."""
 
 
 @pytest.fixture
 def begun(tmp_path):
-    """Runs a method on the only node of a host: (host, node, failures)."""
+    """Yield a function that starts a method on a one-node host and returns host, node, failures."""
     started = []
 
     def begin(method, rank=0, hosts=1, meet=()):

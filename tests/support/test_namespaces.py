@@ -1,4 +1,4 @@
-"""The harness in `namespaces.py` itself: hosts that talk, slow lines, pulled cables, no remains."""
+"""The network namespace harness: connectivity, bandwidth limits, disconnection and cleanup."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def said(process: subprocess.Popen[str]) -> str:
 
 @contextlib.contextmanager
 def conversation(one: NetworkHost, other: NetworkHost) -> Iterator[subprocess.Popen[str]]:
-    """A process at `other` that asks one at `one` whenever it is told how long to be patient."""
+    """Yield a client on `other` that pings an echo server on `one` for each timeout it is given."""
     with (
         one.start(python(ECHO, one.address), stderr=None) as server,
         other.start(
@@ -106,7 +106,7 @@ def ask(client: subprocess.Popen[str], patience: float) -> str:
     return said(client)
 
 
-def test_two_hosts_talk_and_a_pulled_cable_only_delays(hosts: list[NetworkHost]):
+def test_disconnecting_a_host_delays_traffic_but_keeps_the_connection(hosts: list[NetworkHost]):
     one, other = hosts
     with conversation(one, other) as client:
         assert ask(client, 10) == "answer"
@@ -120,16 +120,16 @@ def test_two_hosts_talk_and_a_pulled_cable_only_delays(hosts: list[NetworkHost])
         assert ask(client, 10) == "answer"
 
 
-def test_a_line_is_as_slow_as_it_was_ordered(hosts: list[NetworkHost]):
+def test_link_is_limited_to_the_configured_bandwidth(hosts: list[NetworkHost]):
     one, other = hosts
     with one.start(python(SINK, one.address), stderr=None) as server:
         other.run(python(POUR, one.address, said(server), 4_000_000))
         bits_per_second = float(said(server))
-    # Headers and the first burst aside; a busy machine may be slower, not faster.
+    # Allow for headers and the first burst. A busy machine may be slower, but not faster.
     assert 40e6 < bits_per_second < 110e6
 
 
-def test_without_a_rate_a_line_is_fast():
+def test_link_without_a_bandwidth_limit_is_fast():
     with Network(hosts=2) as network:
         one, other = network.hosts
         with one.start(python(SINK, one.address), stderr=None) as server:
@@ -137,7 +137,7 @@ def test_without_a_rate_a_line_is_fast():
             assert float(said(server)) > 200e6
 
 
-def test_a_delay_is_half_on_each_line():
+def test_configured_delay_applies_in_both_directions():
     if (reason := skip_reason(delay=True)) is not None:
         pytest.skip(reason)
     with Network(hosts=2, delay="40ms") as network:
@@ -157,7 +157,7 @@ def test_hosts_see_each_other_and_nothing_else(hosts: list[NetworkHost]):
     assert [route.split()[0] for route in routes] == [f"{SUBNET}.0/24"]
 
 
-def test_what_runs_in_a_host_ends_with_the_network():
+def test_closing_the_network_kills_its_processes():
     with Network(hosts=1) as network:
         sleeper = network.hosts[0].start(["sleep", "1000"])
     with sleeper:
@@ -171,7 +171,7 @@ def test_a_network_is_removed_when_the_test_fails():
     assert left_over() == []
 
 
-def test_the_remains_of_a_killed_test_are_removed_by_the_next():
+def test_remove_leftovers_cleans_up_after_a_killed_test():
     here = Path(__file__).parents[2]
     pipe = subprocess.PIPE
     with subprocess.Popen(python(KILLED, here), stdin=pipe, stdout=pipe, text=True) as killed:
@@ -182,7 +182,7 @@ def test_the_remains_of_a_killed_test_are_removed_by_the_next():
     assert not remains(killed.pid)
 
 
-def test_the_network_of_a_living_process_stays():
+def test_remove_leftovers_keeps_the_network_of_a_live_process():
     with Network(hosts=1) as network:
         remove_leftovers()
         assert network.hosts[0].run(["true"]).returncode == 0

@@ -19,7 +19,7 @@ def close(one, other):
 
 
 def by_hand(experiment):
-    """Minibatch gradients of a quadratic in closed form: A^T (A x - b) / batch."""
+    """Return a function for a quadratic's closed-form minibatch gradient: A^T (A x - b) / batch."""
     setup = ExperimentSetup(experiment)
     A, b = setup.data.train.inputs, setup.data.train.targets
 

@@ -1,4 +1,4 @@
-"""A folder in which the commands of README.md and docs/ run as they stand, in less time."""
+"""A directory in which the commands of README.md and docs/ run unchanged, but faster."""
 
 from pathlib import Path
 
@@ -12,17 +12,17 @@ from offbeat.problems import Digits
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SAMPLES = 3000
-"""Of runs that are given none. What they come to is nobody's question here."""
+"""The default sample budget. These tests do not check the quality of the results."""
 BATCH_SIZE = 64
-"""Of the digits: runs that are given their samples take fewer steps for them."""
+"""The batch size of `Digits`, enlarged so that runs with an explicit budget take fewer steps."""
 ANALYZED = 256
 """The default number of samples of `offbeat analyze`."""
 ROWS = 1000
-"""Of a sparse problem that is given none."""
+"""The default number of rows of a sparse problem."""
 
 
 def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a folder the current one, with the examples in it."""
+    """Link the examples into `folder`, shrink the defaults, and change into it."""
     here = folder / "examples"
     here.mkdir()
     for example in EXAMPLES.glob("*.*"):
@@ -37,8 +37,8 @@ def enter_workplace(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(SparseSVM.__init__.__kwdefaults__ or {}, "rows", ROWS)
     monkeypatch.setitem(Settings.__init__.__kwdefaults__ or {}, "samples", ANALYZED)
     monkeypatch.setattr(perceptron, "TESTED", 0.8)  # The rest is for training.
-    # To arrange a picture takes longer than to draw it.
+    # Laying out a figure takes longer than drawing it.
     monkeypatch.setattr(ConstrainedLayoutEngine, "execute", lambda self, figure: None)
-    # Processes that share the work take seconds to start, and give the same.
+    # Use one core: worker processes take seconds to start and give the same results.
     monkeypatch.setattr("os.sched_getaffinity", lambda process: {0})
     monkeypatch.chdir(folder)
