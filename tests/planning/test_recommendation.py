@@ -1,4 +1,4 @@
-"""What a plan recommends for typical clusters, and the command that it prints."""
+"""The recommended method and the printed command for typical clusters."""
 
 import functools
 import shlex

@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What to measure, and on which data.
+    """The measures to compute and the data to compute them on.
 
     Args:
         measures: Measures to compute, such as [eigenvalues,ball].
