@@ -14,13 +14,14 @@ from .simulation import Simulation
 
 _LOWER_RATES = (0.03, 0.01, 0.003, 0.001, 0.0003, 0.0001)
 _FAILED = 2.0
-"""Training has failed if its loss ends at more than this multiple of the first."""
+"""Training has failed if the final loss exceeds this multiple of the initial loss."""
 
 
 def with_fitted_rate(experiment: Experiment) -> Experiment:
-    """Return an experiment whose learning rate was not chosen, with a lower one if it needs it.
+    """Return the experiment, with a lower learning rate if training fails with the default one.
 
-    The rate changes only if the experiment itself was simulated and failed.
+    Call this only if the user did not set a learning rate. Short trial runs select the new one,
+    which is used only if a simulation of the experiment itself fails too.
     """
     if not isinstance(experiment.problem, CSV):
         return experiment
@@ -49,7 +50,7 @@ def with_fitted_rate(experiment: Experiment) -> Experiment:
 
 
 def _loss_ratio(experiment: Experiment) -> float:
-    """Return the final training loss over the first; 1 for a failure other than divergence."""
+    """Return final over initial training loss: inf after divergence, and 1 after other errors."""
     run = Simulation(replace(experiment, evaluate_train=None)).run()
     if run.stop == "interrupted":
         raise KeyboardInterrupt

@@ -17,26 +17,27 @@ from .transfer_queues import Queues, Transfer
 
 
 class Link:
-    """Messages on their way between two nodes, first in, first out."""
+    """The FIFO of messages in flight from one node to another."""
 
     __slots__ = ("broken", "last", "queue", "waiting")
 
     def __init__(self) -> None:
         self.queue: deque[Transfer] = deque()
-        """Those that have begun."""
+        """The transfers that have begun but not arrived."""
         self.waiting = 0
-        """How many have not."""
+        """The number of transfers that have not begun."""
         self.last = 0
-        """When the last of the queue arrives, in nanoseconds."""
+        """The arrival time of the last transfer in `queue`, in nanoseconds."""
         self.broken = False
 
 
 class Post:
-    """Carries messages between nodes.
+    """Delivers messages between nodes through the network model.
 
     Args:
-        hosts: of each node, its host.
-        servers: whose processors work on every message that reaches them, one at a time.
+        hosts: the host of each node, by rank.
+        servers: the server ranks. If `cluster.server_work` is set, each server spends time on every
+            incoming message, one at a time.
     """
 
     def __init__(
@@ -63,16 +64,16 @@ class Post:
         self._queues = Queues(self.network, self._outages, clock, self._begin_waiting)
         self._links: dict[tuple[int, int], Link] = {}
         self._former: list[Link] = []
-        """Links from and to earlier lives of nodes that came back."""
+        """The broken links to and from earlier incarnations of nodes that rejoined."""
         self._ns_per_byte = cluster.server_work * SECOND
         self._servers = servers if cluster.server_work > 0 else range(0)
         self._worked_on: dict[int, deque[tuple[int, Any]]] = {rank: deque() for rank in servers}
-        """Of each server the messages that have reached it, and wait for its processor."""
+        """For each server, the (source, message) pairs that have arrived and await processing."""
         self._processor_free = dict.fromkeys(servers, 0)
 
     @property
     def under_way(self) -> list[tuple[int, int, Any]]:
-        """Messages that no mailbox holds yet: (source, to, message)."""
+        """The messages that have not reached a mailbox yet, as (source, to, message)."""
         links = [*self._links.values(), *self._former]
         begun = [(t.source, t.to, t.message) for link in links for t in link.queue]
         waiting = [(t.source, t.to, t.message) for t in self._queues]
@@ -145,7 +146,7 @@ class Post:
         )
         self.trace.rows["messages"].append(row)
 
-    # A server's own work
+    # Processing time on servers
 
     def _work_on(self, server: int, source: int, message: Any, size: int) -> None:
         begin = max(self.clock.now, self._processor_free[server])
@@ -156,14 +157,14 @@ class Post:
 
     def _worked(self, server: int) -> None:
         source, message = self._worked_on[server].popleft()
-        if message is not None:  # Not lost meanwhile.
+        if message is not None:  # None if it was lost in the meantime.
             self.scheduler.deliver(server, source, message)
             self.scheduler.drain()
 
-    # Departures and returns
+    # Departures and rejoins
 
     def cut(self, rank: int, *, crashed: bool) -> None:
-        """A node departs: what a crashed one sent and has not arrived never will."""
+        """Handle a node's departure. If it crashed, its messages in flight are lost."""
         if crashed:
             for (source, _), link in self._links.items():
                 link.broken |= source == rank
@@ -171,7 +172,7 @@ class Post:
         self._drop_work(server=rank)
 
     def _drop_waiting(self, source: int) -> None:
-        """What that node has not begun to send is lost."""
+        """Discard the messages that `source` has not begun to transmit."""
         for transfer in self._queues.drop(source):
             transfer.link.waiting -= 1
             transfer.begun = self.clock.now
@@ -179,7 +180,7 @@ class Post:
             self.lost.append((source, transfer.to, transfer.message))
 
     def _drop_work(self, server: int | None = None, source: int | None = None) -> None:
-        """What waits for that server's processor, or comes from that node, is lost."""
+        """Discard the messages awaiting processing that are at `server` or from `source`."""
         for at, queue in self._worked_on.items():
             for place, (sender, message) in enumerate(queue):
                 if message is not None and (at == server or sender == source):
@@ -187,7 +188,10 @@ class Post:
                     self.lost.append((sender, at, message))
 
     def noticed_at(self, rank: int, other: int, *, crashed: bool) -> int:
-        """When `other` sees that `rank` has departed now: after its last message, if it left."""
+        """Return when `other` detects that `rank` has just departed.
+
+        If `rank` left without crashing, this is after its last message arrives.
+        """
         here, there, now = self.hosts[rank], self.hosts[other], self.clock.now
         link = self._links.get((rank, other))
         last = now if link is None or crashed else link.last
@@ -196,7 +200,7 @@ class Post:
         return max(reached, last + 1)
 
     def owed(self, rank: int, other: int) -> int | None:
-        """When to look again, if something that `rank` sent before it left is still to come."""
+        """Return when to check again if a message from `rank` to `other` is pending, or None."""
         link = self._links.get((rank, other))
         if link is not None and not link.broken and (link.waiting or link.queue):
             here, there = self.hosts[rank], self.hosts[other]
@@ -206,7 +210,7 @@ class Post:
         return None
 
     def renew(self, rank: int) -> None:
-        """A node comes back: nothing between its earlier life and the others arrives any more."""
+        """Discard all messages to and from the previous incarnation of a node that rejoins."""
         for pair in [pair for pair in self._links if rank in pair]:
             link = self._links.pop(pair)
             link.broken = True

@@ -25,7 +25,7 @@ NEVER = 1 << 62
 
 
 class Carrier(Protocol):
-    """What membership asks of the simulation."""
+    """The part of `Simulation` that `FaultSchedule` uses."""
 
     clock: VirtualClock
     scheduler: Scheduler
@@ -42,26 +42,26 @@ class Carrier(Protocol):
 
 
 class FaultSchedule:
-    """Carries out a cluster's faults.
+    """Injects a cluster's scheduled faults into a simulation.
 
-    A node that comes back begins a new life: with the present model, from a round that nobody has
-    begun, and without what its earlier life sent or was sent. Its minibatches and the times of
-    its gradients go on where they were.
+    A node that rejoins is a new incarnation, or "life". It starts from the current model, at a
+    round that no worker has begun, and messages to or from its earlier life are discarded. Its
+    sequences of minibatches and compute times continue where they stopped.
     """
 
     def __init__(self, simulation: Carrier, cluster: Cluster, quota: int | None) -> None:
         self.departed: set[int] = set()
         self.leaving: set[int] = set()
-        """Those who depart at their next round."""
+        """The workers that will depart at the start of their next round."""
         self.slowed: dict[int, float] = {}
         self.quota = dict.fromkeys(range(cluster.workers), NEVER if quota is None else quota)
-        """Number of gradients after which each worker has had its share."""
+        """The number of gradients that each worker may request in total."""
         self._whole_quota = quota
         self._simulation = simulation
         self._cluster = cluster
         self._lives: dict[int, int] = {}
         self._requests: dict[int, int] = {}
-        """Gradients that a departed node had asked for."""
+        """The number of gradients that each departed node had requested."""
         self.coordinator: Coordinator | None = None
         if (minimum := min_workers_of(simulation.scheduler.method)) is not None:
             self.coordinator = Coordinator(
@@ -88,7 +88,7 @@ class FaultSchedule:
             )
 
     def begin(self) -> None:
-        """Plan the faults, and let nobody wait for those who are yet to come."""
+        """Schedule the faults, and mark workers that join later as absent."""
         clock, cluster = self._simulation.clock, self._cluster
         absent = sorted(filter(cluster.begins_absent, {fault.rank for fault in cluster.faults}))
         for node in self._simulation.scheduler.nodes.values():
@@ -125,7 +125,7 @@ class FaultSchedule:
         self._simulation.trace.rows["faults"].append(row)
 
     def depart(self, rank: int, *, crashed: bool) -> None:
-        """Take a node out, at once; the others notice when the network lets them."""
+        """Remove a node immediately. Its peers detect the departure after a network delay."""
         simulation = self._simulation
         scheduler, post = simulation.scheduler, simulation.post
         node = scheduler.nodes.get(rank)
@@ -152,7 +152,7 @@ class FaultSchedule:
         other, rank, life = who
         simulation = self._simulation
         if self._lives.get(rank, 0) != life:
-            return  # It is back; the others learnt of its departure with its return.
+            return  # It has rejoined, and its peers were told of the departure then.
         again = simulation.post.owed(rank, other)
         if again is not None:
             simulation.clock.at(again, self._notice, who)
@@ -161,7 +161,7 @@ class FaultSchedule:
         simulation.scheduler.drain()
 
     def _reconnect(self, rank: int) -> None:
-        """End what is left of a returning worker's previous connections."""
+        """Close the connections of a rejoining worker's previous incarnation."""
         simulation = self._simulation
         if rank in self.departed:
             self._lives[rank] = self._lives.get(rank, 0) + 1
@@ -181,10 +181,10 @@ class FaultSchedule:
         simulation.scheduler.begin(node)
 
     def _join(self, rank: int) -> None:
-        """Let a worker in: with the present model, from a round that nobody has begun."""
+        """Add a worker with the current model, at a round that no other worker has begun."""
         simulation = self._simulation
         if rank in simulation.scheduler.nodes:
-            self.leaving.discard(rank)  # It is asked back before it has left.
+            self.leaving.discard(rank)  # It has not left yet, so cancel its departure.
             return
         if self.coordinator is not None:
             self._join_elastic(rank, self.coordinator)

@@ -16,10 +16,13 @@ from ...util.notices import say
 from ..training.experiment_setup import ExperimentSetup
 
 NODE_BYTES = 6000
-"""A node's Python objects (measured: 7.6 kB). Training adds `TRAINING_BYTES` (8.7 kB)."""
+"""A low estimate of a node's Python objects (measured: 7.6 kB).
+
+A node that trains adds `TRAINING_BYTES` (measured: 8.7 kB).
+"""
 TRAINING_BYTES = 6000
 _SHARED_COPIES = 3
-"""The model in evaluation and in the gradient backend, and their results."""
+"""Model copies outside the nodes: in evaluation, in the gradient backend and in their results."""
 _MOST_STATES = 8
 _NOTICE_FROM = 100_000
 _ADVICE = "reduce cluster.workers or the model's size"
@@ -29,7 +32,7 @@ def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) ->
     """Raise ValueError if even a low estimate of the nodes' memory exceeds what is available."""
     available = memory_available()
     needed = needed_bytes(setup, replicas, on_demand, 0)
-    # Take a trial step only if the optimizer's state could decide.
+    # Take a trial step only if the size of the optimizer state could change the outcome.
     if needed <= available < needed_bytes(setup, replicas, on_demand, _MOST_STATES):
         needed = needed_bytes(setup, replicas, on_demand, _optimizer_states(setup))
     if needed > available:

@@ -27,7 +27,7 @@ from ..training.vmap import VmapEvaluator, programs_of
 
 
 class Gradients:
-    """What all workers of one simulation have asked for, computed at any time before it is due."""
+    """The workers' pending gradients. Each may be computed at any time before it is due."""
 
     def __init__(self, setup: ExperimentSetup) -> None:
         experiment = setup.experiment
@@ -61,7 +61,7 @@ class Gradients:
         Args:
             is_stable: whether the snapshot stays unchanged until the gradient is taken or dropped.
         """
-        # Fixed from here on: the evaluator may compute it now, or with others, or when it is due.
+        # Copy the snapshot: the backend may compute the gradient now, in a batch, or when due.
         if not (self._computer.copies_snapshots or (is_stable and self.evaluator == "serial")):
             request.snapshot = request.snapshot.clone()
         self._submit(rank, request)
@@ -73,7 +73,7 @@ class Gradients:
         self._computer.ask(job)
 
     def take(self, request: GradientRequest) -> PendingGradient:
-        """The gradient, which is due."""
+        """Remove and return a gradient that is due, computing it if necessary."""
         job = self._jobs.pop(request)
         if self._fell_back and job.vector is not None:
             return job  # Batched before the fallback below; its snapshot is gone.
@@ -82,7 +82,7 @@ class Gradients:
         except EvaluatorError:
             if self._setup.experiment.evaluator != "auto":
                 raise
-            # What is chosen by a model's layers cannot compute this one.
+            # The automatically selected backend does not support this model.
             self.evaluator, self._fell_back = "serial", True
             self._computer = self._make_evaluator()
             self._computer.answer(job)
@@ -95,7 +95,7 @@ class Gradients:
         return job
 
     def drop(self, request: GradientRequest) -> None:
-        """Nobody waits for it any more."""
+        """Cancel a pending gradient."""
         job = self._jobs.pop(request, None)
         if job is not None:
             self._computer.drop(job)
@@ -142,12 +142,12 @@ class Gradients:
         batched: dict[PendingGradient, Tensor] = {}
         if isinstance(computer, VmapEvaluator):
             batched = dict(zip(computer._asked, computer._rows, strict=False))
-        # Threads may be at work on any job of the pool, which gives the same result again.
+        # The pool's threads may be working on any job, and recomputing one gives the same result.
         is_pool = isinstance(computer, PoolEvaluator)
         others = (job for job in self._jobs.values() if is_pool or job.vector is None)
         return batched | {job: job.snapshot for job in others if job not in batched}
 
     def close(self) -> None:
-        """No more are needed."""
+        """Stop the gradient backend and the processes that prefetch batches."""
         self._computer.close()
         self._setup.close()

@@ -20,16 +20,16 @@ from ...util.errors import RunError
 from .delivery import Post
 
 Key = tuple[Group, tuple[int, int]]
-"""Who meets, and which of their collectives it is."""
+"""Identifies a collective by its group and its tag."""
 Members = dict[int, tuple[Task, Tensor, int]]
-"""Who has joined: its task, its values, and when, in nanoseconds."""
+"""For each rank that has entered a collective: its task, values and entry time in nanoseconds."""
 
 
 class Meetings:
-    """Every collective that some members have joined. The last to come sets off its price.
+    """Tracks the collectives in progress. Each is computed and timed when its last member enters.
 
-    Where the price holds only for members that come at one instant, those who have come by its
-    end pass the messages instead, and so does everyone who comes later.
+    Some cost models (`Algorithm.in_step`) are exact only if all members enter at the same instant.
+    If any is missing at the end of that instant, all members exchange real messages instead.
     """
 
     def __init__(
@@ -47,14 +47,15 @@ class Meetings:
         self.post = post
         self._open: dict[Key, Members] = {}
         self._passing: dict[Key, int] = {}
-        """Collectives that pass their messages, and how many members are yet to come."""
+        """The collectives that fell back to messages, and how many members have yet to enter."""
 
     def reduce(self, node: Node, meet: Meet) -> Awaitable[Tensor]:
-        """One member's part."""
+        """Enter a collective as `node`, and return an awaitable of the mean."""
         return self._in_step(node, meet) if self.algorithm.in_step else meet
 
     async def _in_step(self, node: Node, meet: Meet) -> Tensor:
         mean: Any = await meet
+        # None means that the collective fell back to messages.
         if mean is None:
             return await self.algorithm.run(node, meet.values, meet.group, meet.tag)
         return mean
@@ -87,7 +88,7 @@ class Meetings:
             self.scheduler.resume(task, None)
 
     def lose(self, rank: int) -> None:
-        """A node departs: whoever would meet it does not."""
+        """Raise `PeerLost` in every task that waits in a collective with a departed node."""
         for key in [key for key in self._open if rank in key[0]]:
             for task, _, _ in self._open.pop(key).values():
                 self.scheduler.resume(task, error=PeerLost(rank))

@@ -1,7 +1,7 @@
 """The network model: each host's egress and ingress carry one transfer at a time.
 
-A side is what one transfer occupies: a host's outgoing or incoming side, or a backbone's direction.
-Messages between nodes of one host arrive at once. Times are integer nanoseconds.
+A *side* is a resource that a transfer occupies: a host's egress or ingress, or one direction of a
+backbone. Messages between nodes of one host arrive at once. Times are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -17,39 +17,39 @@ from ...runtime.engine.clock import SECOND, nanoseconds
 
 
 class Network(Protocol):
-    """When messages arrive."""
+    """The interface of network models, which determine when messages arrive."""
 
     def latency(self, source: int, to: int) -> int:
-        """Between two hosts, in nanoseconds."""
+        """Return the latency between two hosts, in nanoseconds."""
         ...
 
     def sides(self, source: int, to: int) -> tuple[int, ...]:
-        """What a transfer between two hosts occupies, by number."""
+        """Return the indices of the sides that a transfer between two hosts occupies."""
         ...
 
     def free_at(self, side: int) -> int:
-        """When what occupies that side ends."""
+        """Return the time at which a side becomes free."""
         ...
 
     def begin(self, source: int, to: int, now: int) -> int:
-        """When all sides that a transfer between two hosts needs are free."""
+        """Return the earliest time from `now` at which all sides between two hosts are free."""
         ...
 
     def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]:
-        """Let a transfer of `size` bytes begin as soon as its sides are free.
+        """Schedule `size` bytes for as soon as their sides are free. Return (start, arrival).
 
-        Returns when that is, and when it arrives. What is free before then stays idle until then,
-        so a transfer that would have to wait is better asked for later: see `Queues`.
+        Sides that become free earlier stay idle until the start, so a transfer that would have to
+        wait should be scheduled later instead; see `Queues`.
         """
         ...
 
 
 class UniformNetwork:
-    """Lines that are all alike.
+    """A network in which all links have the same latency and bandwidth.
 
-    A transfer occupies the sender's outgoing and the receiver's incoming side for the same
-    interval, so that a parameter server congests as a real one does; latency comes after it and
-    occupies nobody.
+    A transfer occupies the sender's egress and the receiver's ingress for the same interval, so
+    that a parameter server becomes congested as a real one does. Latency is added afterwards and
+    occupies neither.
     """
 
     def __init__(self, hosts: int, latency: float, bandwidth: float) -> None:
@@ -88,11 +88,11 @@ class UniformNetwork:
     def ring(
         self, hosts: Sequence[int], entered: Sequence[int], sizes: Sequence[int], rounds: int
     ) -> NDArray[np.int64]:
-        """Chunks that go round a ring whose members enter at the given times.
+        """Simulate chunks that travel around a ring whose members enter at the given times.
 
-        Chunk c, of `sizes[c]` bytes, starts at member c and is passed on `rounds` times. Returns
-        when each member has received its last. Equal to passing the messages one by one, as long
-        as nothing else is on these lines.
+        Chunk c, of `sizes[c]` bytes, starts at member c and is forwarded `rounds` times. Returns
+        the time at which each member receives its last chunk. The result equals that of simulating
+        each message, as long as these links carry no other traffic.
         """
         here = np.array(entered, np.int64)
         if len(hosts) == 1:
@@ -100,8 +100,8 @@ class UniformNetwork:
         busy = np.array([round(size * self._ns_per_byte) for size in sizes], np.int64)
         outgoing = np.array([self._outgoing_free[host] for host in hosts], np.int64)
         incoming = np.array([self._incoming_free[host] for host in hosts], np.int64)
-        # At step s member c + s sends chunk c on, which it has from member c + s - 1; the same
-        # member sent chunk c + 1 just before. `sent[c]` is when chunk c has been sent on.
+        # At step s, member c + s forwards chunk c, which it received from member c + s - 1. It sent
+        # chunk c + 1 just before. `sent[c]` is the time at which chunk c was last sent.
         sent = np.maximum(np.maximum(here, outgoing), np.roll(incoming, -1)) + busy
         sent = _after_ring_steps(sent, busy, self._latency, rounds - 1)
         outgoing = np.roll(sent, rounds - 1)
@@ -109,7 +109,7 @@ class UniformNetwork:
         for index, host in enumerate(hosts):
             self._outgoing_free[host] = int(outgoing[index])
             self._incoming_free[host] = int(incoming[index])
-        # A member that was late itself has been sent to before it came.
+        # A member cannot finish before it enters, even if its last chunk arrived earlier.
         return np.maximum(incoming + self._latency, here)
 
 
@@ -134,12 +134,12 @@ def _after_ring_steps(
 
 
 class UnequalNetwork:
-    """Lines of their own for some hosts, sites, and backbones between those.
+    """A network with per-host links, and sites that are connected by backbones.
 
-    A transfer begins when the sender's outgoing side, the receiver's incoming side and, between
-    two sites, the backbone from the one to the other are all free. It occupies each of them for
-    its bytes at that one's own rate, and arrives after its bytes at the least of these rates and
-    the latency: the mean of the two hosts', and the backbone's between sites.
+    A transfer begins when the sender's egress, the receiver's ingress and, between two sites, the
+    backbone in that direction are all free. It occupies each for its size divided by that side's
+    bandwidth. It arrives after its size divided by the lowest of these bandwidths, plus the
+    latency: the mean of the two hosts' latencies, plus the backbone's between sites.
     """
 
     def __init__(self, hosts: int, cluster: Cluster) -> None:
@@ -238,15 +238,15 @@ class UnequalNetwork:
 
 
 class Outages:
-    """When no transfer may begin between some hosts and the rest."""
+    """The intervals during which no transfer may begin between some hosts and the rest."""
 
     def __init__(self, cluster: Cluster, hosts: int) -> None:
-        # In order of their beginning, so that one pass finds the end of several in a row.
+        # Sorted by start time, so that one pass finds the end of consecutive outages.
         self._outages = sorted(
             (
                 nanoseconds(outage.at),
                 nanoseconds(outage.until),
-                # A node that lives on another's host is wherever that host is.
+                # Only hosts count: a colocated server is isolated together with its host.
                 frozenset(node for node in outage.isolated if node < hosts),
             )
             for outage in cluster.outages
@@ -256,14 +256,14 @@ class Outages:
         return bool(self._outages)
 
     def end(self, source: int, to: int, when: int) -> int:
-        """When the two hosts, apart at `when`, can reach each other again; else `when` itself."""
+        """Return the earliest time from `when` at which no outage separates two hosts."""
         for at, until, isolated in self._outages:
             if at <= when < until and (source in isolated) != (to in isolated):
                 when = until
         return when
 
     def finish(self, hosts: Sequence[int], start: int, duration: int) -> int:
-        """Return when a collective ends that pauses while an outage separates its hosts."""
+        """Return the end time of a collective, which pauses while an outage separates its hosts."""
         for at, until, isolated in self._outages:
             overlaps = start < until and at < start + max(duration, 1)
             if overlaps and 0 < len(isolated.intersection(hosts)) < len(hosts):
@@ -273,7 +273,7 @@ class Outages:
 
 
 def network_of(cluster: Cluster, hosts: int) -> UniformNetwork | UnequalNetwork:
-    """The network between that many hosts; a host's line is that of its lowest-numbered node."""
+    """Return a cluster's network model. A host uses the link of its lowest-ranked node."""
     if cluster.access or cluster.sites:
         return UnequalNetwork(hosts, cluster)
     return UniformNetwork(hosts, cluster.latency, cluster.bandwidth)

@@ -44,12 +44,12 @@ from .timing.messages import TimedPost
 from .timing.sizes import ModelSizes
 
 MOST_WAKES = 100_000
-"""Sleeps without a gradient in between before a run counts as endless."""
+"""The number of sleeps without a gradient request after which a run counts as endless."""
 OBJECTS_PER_WORKER = 100
 MOST_PREBUILT = 1024
 """Above this many workers, those that begin idle are built when their first message arrives."""
 LARGE_BYTES = 64 << 20
-"""The size of all workers' parameters from which a garbage collection is worth its time."""
+"""The total size of all workers' parameters from which a garbage collection pays off."""
 _LARGE_WORLDS = WeakSet[ExperimentSetup]()
 
 T = TypeVar("T")
@@ -66,11 +66,11 @@ class Inputs(Protocol):
 
 
 class Deadlock(RunError):
-    """Every role waits, and nothing is on its way."""
+    """All roles are blocked and no message is in flight."""
 
 
 class Simulation(Executor):
-    """One experiment under virtual time; `run()` carries it out.
+    """The simulation of one experiment in virtual time. Call `run()` to execute it.
 
     `progress` is called at each evaluation.
     """
@@ -116,7 +116,7 @@ class Simulation(Executor):
         self._allowed = experiment.gradients
         self._waiting_since: dict[int, int] = {}
         self._all_reduce = ALGORITHMS[cluster.all_reduce]
-        # A price holds for lines that are all alike.
+        # The analytical cost of a collective is exact only if all links are the same.
         self._priced = cluster.collectives == "priced" and cluster.uniform
         self.costs = self._make_costs() if cluster.timed else None
         self.post, self.meetings = self._connect()
@@ -136,7 +136,10 @@ class Simulation(Executor):
         self._shared = CommonParameters(self.matrix[0]) if self.method.shares_parameters else None
 
     def _builds_on_demand(self) -> bool:
-        """Faults rule it out, because every node is told of a departure."""
+        """Return whether to build each worker only when its first message arrives.
+
+        Faults rule this out, because every node must be told of a departure.
+        """
         cluster, method = self.experiment.cluster, self.experiment.method
         if cluster.faults or self.replicas > 1 or method.shares_parameters:
             return False
@@ -164,7 +167,7 @@ class Simulation(Executor):
 
     @property
     def in_flight(self) -> list[tuple[int, int, Any]]:
-        """Messages under way or unread: (source, to, message)."""
+        """The messages that are in transit or unread, as (source, to, message)."""
         unread = [
             (source, to, message)
             for to, mailbox in self.scheduler.mailboxes.items()
@@ -174,7 +177,7 @@ class Simulation(Executor):
 
     @property
     def lost_messages(self) -> list[tuple[int, int, Any]]:
-        """What will never be read: (source, to, message)."""
+        """The messages that will never be read, as (source, to, message)."""
         return self.post.lost
 
     @property
@@ -185,7 +188,7 @@ class Simulation(Executor):
     def bytes_sent(self) -> int:
         return self.post.bytes_sent
 
-    # What checkpoints save
+    # State for checkpoints
 
     def parts(self) -> dict[str, object]:
         """Return the objects that hold the simulator's state, by their names in checkpoints."""
@@ -245,11 +248,11 @@ class Simulation(Executor):
 
     @property
     def _live_objects(self) -> int:
-        """Collecting more often than this would mostly rescan the workers' pending requests."""
+        """The allocations between garbage collections, which mostly rescan pending requests."""
         return OBJECTS_PER_WORKER * self.experiment.cluster.workers
 
     def _carry_out(self, drive: Callable[[Simulation], None] | None) -> str | None:
-        """Let everything happen; what went wrong, if anything."""
+        """Process all events. Return the error message if the run fails, and otherwise None."""
         try:
             with explaining_exhaustion():
                 if drive is None:
@@ -272,7 +275,7 @@ class Simulation(Executor):
         return None
 
     def begin(self) -> None:
-        """Place the nodes and start their roles."""
+        """Create the nodes and start their roles."""
         cluster = self.experiment.cluster
         for rank in [*(() if self._on_demand else self.setup.workers), *self.setup.servers]:
             if not cluster.begins_absent(rank):
@@ -286,7 +289,7 @@ class Simulation(Executor):
         self.scheduler.drain()
 
     def step(self) -> bool:
-        """Carry out the next event; False when nothing is left to happen."""
+        """Process the next event. Return False if none is left, or after an error or interrupt."""
         if self.stop in ("error", "interrupted"):
             return False
         return self.clock.advance()
@@ -296,7 +299,7 @@ class Simulation(Executor):
 
     def _place(self, rank: int, start: Tensor) -> Node:
         if self._shared is not None:
-            self._shared.vector.copy_(start)  # What a late worker starts from is that vector.
+            self._shared.vector.copy_(start)  # A late worker's `start` is this same vector.
             node = self.setup.node(rank, self, start, shared=self._shared)
         elif self._on_demand:
             node = self.setup.node(rank, self, start)
@@ -316,7 +319,7 @@ class Simulation(Executor):
         self.stop, self._waiting_since[rank] = stop, 0
 
     def _require_progress(self) -> None:
-        """Nothing is left to happen: fine if the budget is spent, else a deadlock."""
+        """Set the stop reason once no events are left, or raise if the run is stuck."""
         if self.stop is not None:
             return
         if not self._refused:
@@ -324,7 +327,8 @@ class Simulation(Executor):
         waiting = [t for t in self.scheduler.waiting() if self.fault_schedule.is_training(t.node)]
         asking = [task for task in waiting if isinstance(task.waiting, GradientRequest)]
         if asking or self._spent():
-            # Each worker of a synchronous method has its share, and none needs another any more.
+            # At a normal end, every worker of a synchronous method is waiting for a gradient beyond
+            # its quota. Any other wait is a deadlock.
             stuck = [task for task in waiting if task.id == 0 and not task.node.is_server]
             if self.method.synchronous and len(stuck) > len(asking):
                 self.fault_schedule.require_quorum()
@@ -405,7 +409,7 @@ class Simulation(Executor):
 
     @property
     def _last_change(self) -> int:
-        """When a gradient was computed or applied last, or a message arrived."""
+        """The time at which the last gradient was computed or applied, or a message arrived."""
         step, message = self.trace.rows["steps"].last, self.trace.rows["messages"].last
         return max(
             self.last_gradient,
@@ -438,7 +442,7 @@ class Simulation(Executor):
 
     def _time_is_up(self, _: None) -> None:
         if self.clock.idle:
-            # Everything had come to rest before.
+            # The run was already idle before the time limit.
             self._require_progress()
         self._end("seconds")
 
@@ -446,7 +450,7 @@ class Simulation(Executor):
         if self.stop is None:
             self.stop = why
 
-    # What nodes ask
+    # Operations that nodes call
 
     def now(self, node: Node) -> float:
         self.scheduler.acted()
@@ -492,7 +496,7 @@ class Simulation(Executor):
         """Whether a node's vectors are large and cannot change while its only task waits."""
         return self._is_large and node.shared is None and len(self.scheduler.tasks[node.rank]) == 1
 
-    # What the scheduler leaves to the runtime
+    # Operations that the scheduler calls
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
         rank = task.node.rank
@@ -552,7 +556,7 @@ class Simulation(Executor):
     def _wake(self, task: Task) -> None:
         all_refused = self._refused and self._refused.issuperset(self._live_workers())
         if self.stop is not None or all_refused:
-            return  # No worker may go on, so nothing is left to wake for.
+            return  # No worker can compute another gradient, so let the run end.
         self._wakes += 1
         if self._wakes > MOST_WAKES:
             raise RunError(
@@ -567,7 +571,8 @@ class Simulation(Executor):
         if task.waiting is not request or self.stop == "seconds":
             return
         if self.computed * self._batch >= self._next_evaluation:
-            # Not before: what is made of the last gradients may take messages and others' steps.
+            # Evaluate only now: applying the previous gradients may have required messages and
+            # steps on other nodes.
             self._evaluate(self._last_change)
         now, rank = self.clock.now, task.node.rank
         job = self.gradients.take(request)
@@ -585,6 +590,7 @@ class Simulation(Executor):
 
 
 def _judged(row: Metrics) -> tuple[float, ...]:
+    """Return the values that decide whether an evaluation repeats the previous one."""
     return row.samples, row.steps, row.bytes, row.loss, row.consensus
 
 

@@ -13,31 +13,31 @@ from .network import Network, Outages
 
 @dataclass(slots=True, eq=False)
 class Transfer:
-    """A message from one node to another, from its sending to its arrival."""
+    """A message between two nodes, from when it is sent until it arrives."""
 
     source: int
     to: int
     message: Any
     size: int
-    """In bytes."""
+    """The size in bytes."""
     sent: int
-    """In nanoseconds; so is `begun`."""
+    """The time of sending. Like `begun`, it is in nanoseconds."""
     here: int
     """The sender's host."""
     there: int
-    """The receiver's."""
+    """The receiver's host."""
     link: Any
     begun: int = 0
     sides: tuple[int, ...] = ()
-    """What it will occupy; set when it is queued."""
+    """The sides of the network that it will occupy. Set when it is queued."""
 
 
 class Queues:
-    """What waits at each side of the lines, oldest first.
+    """The transfers waiting at each side of the network (see `network`), oldest first.
 
-    A transfer begins as soon as every side that it needs is free and no outage separates its
-    hosts. At a side that becomes free the oldest goes that can: one that waits for a busy receiver
-    holds up nothing that its sender has for others. Between two hosts nothing overtakes.
+    A transfer begins as soon as all its sides are free and no outage separates its hosts. When a
+    side becomes free, the oldest transfer that can begin does. A transfer to a busy receiver thus
+    does not delay its sender's other transfers. Transfers between two hosts stay in order.
 
     Args:
         begin: called with each transfer that waited, at the time when it can begin.
@@ -54,25 +54,25 @@ class Queues:
         self._outages = outages if outages else None
         self._clock = clock
         self._begin = begin
-        # Dictionaries for their order: that in which the transfers came.
+        # These dictionaries serve as sets that keep the order of insertion.
         self._waiting: dict[Transfer, None] = {}
         self._at: dict[int, OrderedDict[Transfer, None]] = defaultdict(OrderedDict)
-        """Those of one side. A plain dict would scan its deleted entries to find the oldest."""
+        """The transfers by side. A plain dict would scan deleted entries to find the oldest."""
         self._wakes: set[tuple[int, int]] = set()
-        """Which side to look at again, and when."""
+        """The (side, time) pairs for which a check is already scheduled."""
 
     def __iter__(self) -> Iterator[Transfer]:
         return iter(self._waiting)
 
     def must_wait(self, transfer: Transfer) -> bool:
-        """Whether a new transfer cannot begin now, or others of its sides come first."""
+        """Return whether a new transfer cannot begin now, or others are queued at its sides."""
         here, there = transfer.here, transfer.there
         if self._waiting and any(map(self._at.get, self._network.sides(here, there))):
             return True
         return self.ready_at(here, there) > self._clock.now
 
     def put(self, transfer: Transfer) -> None:
-        """Let it wait; it begins at once if it can, and what waits already cannot."""
+        """Queue a transfer. It begins immediately if it can and no older transfer can."""
         sides = transfer.sides = self._network.sides(transfer.here, transfer.there)
         self._waiting[transfer] = None
         for side in sides:
@@ -81,26 +81,26 @@ class Queues:
             self._start(side)
 
     def drop(self, source: int) -> list[Transfer]:
-        """Take out what that node has not begun to send."""
+        """Remove and return the queued transfers of the node `source`."""
         dropped = [transfer for transfer in self._waiting if transfer.source == source]
         for transfer in dropped:
             self._remove(transfer)
         return dropped
 
     def ready_at(self, here: int, there: int) -> int:
-        """When a transfer between two hosts could begin, if nothing else did before."""
+        """Return when a transfer between two hosts could begin if no other began first."""
         begin = self._network.begin(here, there, self._clock.now)
         return self._outages.end(here, there, begin) if self._outages else begin
 
     def _start(self, side: int) -> None:
-        """Begin what can begin at that side."""
+        """Begin every transfer at `side` that can begin now."""
         while self._at[side] and (transfer := self._oldest_ready(side)) is not None:
             self._remove(transfer)
             self._begin(transfer)
 
     def _oldest_ready(self, side: int) -> Transfer | None:
         now, free_at = self._clock.now, self._network.free_at
-        taken: set[int] = set()  # Busy sides: many may wait for the same one.
+        taken: set[int] = set()  # Cache the busy sides: many transfers may wait for one.
         for transfer in self._at[side]:
             if taken and not taken.isdisjoint(transfer.sides):
                 continue
@@ -120,7 +120,7 @@ class Queues:
         return None
 
     def _oldest_beside(self, transfer: Transfer) -> Transfer:
-        """That transfer, or one that is older, ready too, and would be held up by it."""
+        """Return `transfer`, or an older one that is also ready and that it would delay."""
         now = self._clock.now
         for side in transfer.sides:
             for older in self._at[side]:

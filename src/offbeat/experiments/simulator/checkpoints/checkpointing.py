@@ -38,11 +38,11 @@ R = TypeVar("R")
 INTERVAL = 180.0
 """Seconds between optional checkpoints."""
 OVERHEAD = 0.05
-"""The share of time above which optional checkpoints become less frequent."""
+"""The fraction of wall-clock time above which optional checkpoints become less frequent."""
 SIGNAL_TIMEOUT = 60.0
 """Seconds for which a signal is deferred while nodes finish their rounds."""
 SHORT = 10.0
-"""Seconds of training that are not worth an optional checkpoint when a signal arrives."""
+"""A signal within this many seconds of the start does not trigger an optional checkpoint."""
 
 
 class Checkpointing:
@@ -63,7 +63,7 @@ class Checkpointing:
         self.is_optional = is_optional
         self.resumed: Checkpoint | None = None
         self.notes: list[str] = []
-        """What was reported about resuming."""
+        """The messages that were printed while resuming."""
         self._say_once: Callable[[str], None] = _say_once if is_optional else cache(say)
         self.inputs: dict[str, int] = {}
 
@@ -143,7 +143,7 @@ class Checkpointing:
     def _checkpoint(
         self, simulation: Simulation, history: History, signals: Deferral, *, is_trial: bool = False
     ) -> str | None:
-        """Save a checkpoint unless the run ends first. Return why it cannot be saved, if so."""
+        """Save a checkpoint unless the run ends first. Return the reason if it cannot be saved."""
         clock, overdue = simulation.clock, time.monotonic() + max(self.every, SIGNAL_TIMEOUT)
         with closing(Recorder(simulation)) as recorder:
             while not (recorder.is_complete and clock.is_between_instants):
@@ -240,13 +240,13 @@ class Checkpointing:
 
 
 _say_once = cache(say)
-"""For messages that every cell of a grid would repeat."""
+"""Prints each message once per process, since every cell of a grid would repeat it."""
 
 
 def with_checkpoints(
     simulate: Callable[[Callable[[Simulation], None] | None], R], directory: Path | None
 ) -> R:
-    """Call `simulate(drive)` with optional checkpoints. It starts again if they cannot be used."""
+    """Call `simulate(drive)` with optional checkpoints. Start over if resuming from one fails."""
     if directory is None:
         return simulate(None)
     new = Checkpointing(directory, INTERVAL, is_optional=True)

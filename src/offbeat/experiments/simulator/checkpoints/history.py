@@ -1,4 +1,4 @@
-"""The parts of a simulation that only grow. Each checkpoint appends what is new to one file."""
+"""A simulation's append-only data. Each checkpoint appends the new entries to one file."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ...training.checkpoint import Extent
 from ..simulation import Series
 
 _LENGTH = 8
-"""The bytes of the length that precedes each record."""
+"""The size in bytes of the length prefix of each record."""
 
 
 class History:
@@ -31,7 +31,7 @@ class History:
         self._saved = dict.fromkeys(series, 0)
 
     def append(self) -> Extent:
-        """Write the new entries, in place of anything that follows the last record."""
+        """Append the new entries, overwriting any bytes that follow the last record."""
         record = encode(
             {name: _tail(held, self._saved[name]) for name, held in self._series.items()}
         )

@@ -29,7 +29,7 @@ _LOOPS = ("_work", "_repeat", "_serve")
 
 @dataclass(slots=True, eq=False)
 class Surroundings:
-    """Everything that a node's code can read but that changes while the node is suspended."""
+    """The state that a node's code can read and that may change while the node is suspended."""
 
     now: int
     departed: set[int]
@@ -58,7 +58,7 @@ class Step:
     surroundings: Surroundings
     value: Any
     lost: int | None
-    """The peer of the `PeerLost` that it received instead of a value."""
+    """The lost peer, if the task received `PeerLost` instead of a value."""
     reads: list[Any] = field(default_factory=list[Any])
     generator: Tensor | None = None
     """The state of PyTorch's global generator beforehand, if the step drew from it."""
@@ -66,7 +66,7 @@ class Step:
 
 @dataclass(slots=True, eq=False)
 class Effects:
-    """What a step of a task from an earlier round may change."""
+    """The state that an earlier round's task may change, as it was after one of its steps."""
 
     random: Any
     collectives: dict[Any, int]
@@ -74,7 +74,7 @@ class Effects:
 
 @dataclass(slots=True, eq=False)
 class Log:
-    """A node at the start of a round, and its steps since then."""
+    """A node's state at the start of a round, and its steps since then."""
 
     state: Content
     surroundings: Surroundings
@@ -85,7 +85,7 @@ class Log:
     """The roles that had already begun to wait for their round's first input."""
     membership: dict[str, Any]
     optimizer: bytes | None
-    """The state of an optimizer of replicas, which `state` does not hold."""
+    """The optimizer state of a simulation with replicas, which `state` cannot hold."""
     steps: list[Step | Effects] = field(default_factory=list[Step | Effects])
 
 
@@ -98,7 +98,7 @@ declare(
 
 
 def foreign_loop(simulation: Simulation) -> str | None:
-    """Describe a role that has its own loop, whose local variables cannot be saved, if any."""
+    """Return an error message if a role runs its own loop, whose locals cannot be saved."""
     for task in simulation.scheduler.waiting():
         if task.is_role and getattr(task.coroutine, "__name__", None) not in _LOOPS:
             return (
@@ -111,8 +111,8 @@ def foreign_loop(simulation: Simulation) -> str | None:
 class Recorder:
     """Observes a simulation until every node has a complete log. Create it between two events.
 
-    Fast nodes are captured again at each round. While slower nodes are still missing, they drop
-    their logs after a few rounds instead, so that waiting does not slow the simulation down.
+    Fast nodes are captured again at each round. While slower nodes still have no log, fast ones
+    drop theirs after a few rounds instead, so that waiting does not slow the simulation down.
 
     A task from an earlier round cannot be replayed. A log that begins while one is running
     records its effects instead, and is complete once the task has been awaited.
@@ -196,7 +196,7 @@ class Recorder:
                 del self._older[rank]
                 self._arrived(rank)
         elif type(awaited) in (Task, Finished):
-            value = None  # Replay has the task and its result.
+            value = None  # Replay recomputes the awaited task's result.
         lost = error.peer if isinstance(error, PeerLost) else None
         step = Step(task.id, Surroundings.of(self._simulation, task.node), copied(value), lost)
         log.steps.append(step)
@@ -277,12 +277,12 @@ class Recorder:
 
 
 def _is_idle(task: Task) -> bool:
-    """Whether a role waits for its round's first input, so that starting the round again works."""
+    """Return whether a role awaits its round's first input, so that the round can be restarted."""
     return task.is_role and task.fresh and isinstance(task.waiting, Receive | Sleep)
 
 
 class _Observed:
-    """Stands in for a task's coroutine."""
+    """A wrapper of a task's coroutine that passes each resumption through the recorder."""
 
     __slots__ = ("id", "inner", "node", "recorder", "request")
 
@@ -324,7 +324,7 @@ class Replay:
         return self._reads.pop()
 
     def rebuild(self, rank: int, log: Log, version: int) -> Node:
-        """Place a node and run its roles to the end of `log`, which has that format version."""
+        """Create a node and replay its roles to the end of `log`. `version` is the log's format."""
         simulation = self._simulation
         scheduler, coordinator = simulation.scheduler, simulation.fault_schedule.coordinator
         node = simulation._place(rank, simulation.setup.initial)

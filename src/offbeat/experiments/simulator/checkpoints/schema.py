@@ -3,7 +3,7 @@
 Stored names are part of `SIMULATOR_FORMAT`, and attribute names are not. In a declaration,
 `heap=_heap` stores the attribute `_heap` as "heap", and `now` is short for `now=now`. After
 renaming an attribute, change only the right side. Adding a field requires a new format, and a
-value for older checkpoints. Attributes that follow from the experiment are not stored.
+value for older checkpoints. Attributes that are derived from the experiment are not stored.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ def declared(table: Mapping[type, dict[str, str]], cls: type) -> dict[str, str]:
 
 def stored_name(name: str, version: int) -> str:
     """Return the current name of a class, field or callback in a checkpoint of some format."""
-    # Format 1 had the same names with their underscores, and also fields that are now ignored.
+    # Format 1 stored names with their leading underscore, and had fields that are now ignored.
     return name.removeprefix("_") if version == 1 else name
 
 

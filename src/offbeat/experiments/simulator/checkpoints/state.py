@@ -25,7 +25,7 @@ ROUNDS, SIMULATOR = "rounds.safetensors", "simulator.safetensors"
 
 
 class _Ended:
-    """Stands in for a closed task, a cancelled request or a departed node in remaining events."""
+    """A placeholder for a closed task, cancelled request or departed node that events refer to."""
 
     outcome = (None, None)
     waiting = None

@@ -126,7 +126,7 @@ def loads(
 
 @cache
 def _loader(cls: type, version: int) -> type:
-    """Return a subclass whose instances turn into a `cls` when `pickle` gives them their fields."""
+    """Return a subclass whose instances become `cls` instances when `pickle` sets their state."""
 
     def set_state(instance: object, state: Any) -> None:
         if isinstance(state, tuple):  # Format 1, for a class with slots.

@@ -1,1 +1,1 @@
-"""Timing of model size, worker-side work and overlap, used if `Cluster.timed` is true."""
+"""Timing of model sizes, workers' non-gradient work and overlap, used if `Cluster.timed` is set."""

@@ -70,10 +70,10 @@ class TimedMeetings(Meetings):
         )
         self._buckets: dict[Hosts, list[int]] = {}
         self._traffic: dict[Task, tuple[int, int, int]] = {}
-        """Of each waiting member: the result's bytes, its background traffic and the start time."""
+        """For each waiting member: the result's bytes, background traffic and start time."""
 
     def operand(self, node: Node, values: Dense, copy: Tensor, tag: Tag) -> Operand:
-        """Return the timing of the `values` that the method passed, whose copy is reduced."""
+        """Return the size and timing of the method's `values`, of which `copy` is reduced."""
         costs = self._costs
         if tag[0] & 0xFFFFFFFF == hash_of((node.workers, -1)):  # A barrier.
             nbytes = copy.nbytes
@@ -157,7 +157,7 @@ class TimedMeetings(Meetings):
         return starts[0], end
 
     def _reserve(self, hosts: Hosts, buckets: list[int], end: int) -> Price:
-        """Occupy the links for buckets of which the last finishes at `end`."""
+        """Occupy the links for a sequence of buckets that finishes at `end`."""
         last = self._profile(hosts, buckets[-1])
         start = end - last.duration
         for side, until in last.busy.items():
@@ -179,6 +179,6 @@ class TimedMeetings(Meetings):
         return self._profiles[hosts, nbytes]
 
     def _example(self, nbytes: int) -> Tensor:
-        """Return a vector of that size without allocating it."""
+        """Return a vector of `nbytes` bytes without allocating it."""
         model = self._costs.model
         return torch.empty(1, dtype=model.dtype).expand(-(-nbytes // model.itemsize))

@@ -27,7 +27,7 @@ class Processor:
     """The start of the current or latest gradient."""
     end: int = 0
     deferred: int = 0
-    """Work that interrupted the current gradient, and is added after it."""
+    """The duration of work that interrupted the current gradient, which is added after it."""
     gradient: Gradient | None = None
     """The latest gradient, until it is all-reduced."""
     gradient_version: int = 0

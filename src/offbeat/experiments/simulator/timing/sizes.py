@@ -55,7 +55,7 @@ class ModelSizes:
         self.nbytes = self.layout.size * self.itemsize
         self.differs = shapes != trained.shapes or self.dtype != dtype
         self.cost_scale = self.layout.size / size if cluster.shapes else 1.0
-        """The timed size relative to that for which the cluster states its costs."""
+        """The timed model's size relative to the size for which the cluster states its costs."""
         self.replicas = replicas
         """The number of copies of the trained model in each node's vectors."""
         self._trained_size = trained.size
