@@ -1,1 +1,1 @@
-"""What `simulate` and `run` share: models, gradients, evaluation and checkpoints."""
+"""Models, gradients, evaluation and checkpoints, shared by `simulate` and `run`."""

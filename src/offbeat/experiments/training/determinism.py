@@ -12,7 +12,7 @@ from torch.utils import deterministic
 
 
 def fork_generators(device: torch.device) -> AbstractContextManager[None]:
-    """Restore the generators of the CPU and of `device` after the block."""
+    """Restore the generators of the CPU and of `device` after the `with` block."""
     if device.type == "cpu":
         return torch.random.fork_rng(devices=[])
     return torch.random.fork_rng(devices=[device], device_type=device.type)
@@ -26,9 +26,9 @@ def configure_cublas(device: str) -> None:
 
 @contextmanager
 def reproducible(device: str) -> Generator[None]:
-    """Use an accelerator's deterministic kernels in the block, and restore its generator after.
+    """Use an accelerator's deterministic kernels, and restore its generator afterwards.
 
-    PyTorch warns about operators that have none, unless the caller has asked for errors.
+    PyTorch warns about operators that have no such kernel, unless the caller has asked for errors.
     """
     with ExitStack() as stack:
         if torch.device(device).type != "cpu":

@@ -14,25 +14,25 @@ from ..runs import Metrics
 from .gradient_backends import PendingGradient
 
 LOST = 1e4
-"""Times the loss at the start (or 1, if that is more): a final loss above that is divergence."""
+"""A run has diverged if its final loss exceeds this multiple of max(1, initial loss)."""
 
 
 RISEN = 5.0
-"""A final loss above this multiple of the first gets a note."""
+"""A final loss above this multiple of the initial loss gets a note."""
 LOOKED_AT = 1 << 16
-"""Numbers of a gradient up to which all are looked at."""
+"""Gradients with up to this many elements are checked in full at every step."""
 TURNS = 64
-"""Steps, at most, in which all numbers of a larger one are looked at."""
+"""The maximum number of steps over which the check of a larger gradient is spread."""
 
 
 def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -> None:
-    """Refuse a gradient, or its loss, that is not finite.
+    """Check that a gradient and its loss are finite.
 
-    To read all of a large gradient once more would take a good part of a step. One part of it is
-    looked at, another with every step: what is overlooked shows in the next loss, as a rule.
+    Reading all of a large gradient again would slow each step down noticeably, so each step checks
+    a different slice. A value that is missed usually makes the next loss non-finite.
 
     Raises:
-        Diverged: in one line that says whose and when.
+        Diverged: if either is not finite. The message names the worker and the step.
     """
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
@@ -48,7 +48,7 @@ def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -
 
 
 def _looked_at(vector: Values | None, step: int) -> Sequence[Tensor]:
-    """What of a gradient is looked at after that step; the same however it is kept."""
+    """Return the slice of a gradient to check at `step`, whether it is flat or in pieces."""
     assert vector is not None
     if isinstance(vector, SparseVector):
         return [vector.values]
@@ -61,10 +61,10 @@ def _looked_at(vector: Values | None, step: int) -> Sequence[Tensor]:
 
 
 def divergence(metrics: Sequence[Metrics]) -> str | None:
-    """What to say of a run whose last evaluation is no result; None if it is one.
+    """Return an error message if the last evaluation shows divergence, and otherwise None.
 
-    A loss that is not finite is none, nor is one beyond any that could have been meant: a network
-    whose units have all died has a finite loss, whatever the rate that killed them.
+    A huge loss counts as well as a non-finite one: if the learning rate has killed all of a
+    network's units, its loss stays finite.
     """
     if not metrics:
         return None

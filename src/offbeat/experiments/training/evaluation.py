@@ -25,14 +25,17 @@ from .validation import require_evaluable
 TRAIN_SAMPLE = 1024
 """The default limit on the samples used for the training loss."""
 CHECKED_EVALUATIONS = 2
-"""The initial model alone may give every sample the same loss, which would hide a wrong weight."""
+"""The number of evaluations that are checked for dependence on the batch size.
+
+One is not enough: the initial model may give every sample the same loss, which hides wrong weights.
+"""
 _NORM_BLOCK = 1 << 18
 
 
 class Evaluation:
     """Computes metrics with its own copy of the model, without affecting training.
 
-    A line is appended to `notes` if the metrics turn out to depend on the batch size.
+    A note is appended to `notes` if the metrics turn out to depend on the batch size.
     """
 
     def __init__(
@@ -120,7 +123,7 @@ class Evaluation:
 
     @contextmanager
     def _model(self, vector: Tensor) -> Generator[nn.Module]:
-        """Yield the model in training mode, with these parameters and batch norm to match."""
+        """Yield the model in training mode with these parameters and re-estimated batch norm."""
         module = self._buffer.module
         self._buffer.load(vector)
         with self._seeded():

@@ -50,11 +50,11 @@ class ExperimentSetup:
     """Model, data and nodes of one experiment.
 
     Args:
-        legacy: train as releases did that did not call the model's `train()`, read class weights
-            or skip unused parameters, in order to replay their recordings.
+        legacy: train like earlier releases, in order to replay their recordings. They did not call
+            the model's `train()`, read class weights or skip unused parameters.
 
     Raises:
-        ValueError: in one line, for whatever of the experiment cannot work.
+        ValueError: if any part of the experiment is invalid or unsupported.
     """
 
     def __init__(self, experiment: Experiment, *, legacy: bool = False) -> None:
@@ -105,10 +105,10 @@ class ExperimentSetup:
         self.epoch_size = experiment.epoch_size_for(len(train))
         self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
         self.notes = [*partition_notes, *self.models.notes, *self._unused_but_decayed()]
-        """What the user should know of this experiment, a line each."""
+        """One-line messages for the user about this experiment."""
         self._chunk_size = self._full_batch_chunk_size() if experiment.full_batch else None
         self.loading = time.monotonic() - began
-        """Seconds that all this took."""
+        """The time that the setup took, in seconds."""
 
     @cached_property
     def module(self) -> nn.Module:
@@ -117,14 +117,14 @@ class ExperimentSetup:
 
     @property
     def hosts(self) -> list[int]:
-        """The host of each node: its own, or for a colocated server that of a worker."""
+        """The host of each node. A colocated server shares a worker's host."""
         return _hosts(self.experiment)
 
     def host_count(self) -> int:
         return max(self.hosts) + 1
 
     def part(self, rank: int, whole: Tensor) -> Tensor:
-        """What that node holds of the parameters (d,): all of them, or a server's shard."""
+        """Return a node's part of the parameters (d,): all of them, or a server's shard."""
         if rank not in self.servers:
             return whole
         return whole[self.shards[rank - self.servers.start].span]
@@ -138,13 +138,13 @@ class ExperimentSetup:
         shared: SharedParameters | None = None,
         replica: Tensor | None = None,
     ) -> Node:
-        """A node that begins at the parameters `start` (d,), kept in `storage` if given.
+        """Create a node with the initial parameters `start` (d,), stored in `storage` if given.
 
-        With `shared` it begins at what those are by now. With `replica`, which is memory (d,) of
-        all workers, it steps a part of it.
+        With `shared`, the node uses the shared parameters as they currently are. With `replica`, a
+        vector (d,) that all workers share, it updates only its own slice.
 
         Raises:
-            ValueError: the method shares its parameters and the runtime gives none to share.
+            ValueError: if the method needs shared parameters and `shared` is None.
         """
         method, part = self.experiment.method, None
         if method.shares_parameters and shared is None:
@@ -192,7 +192,7 @@ class ExperimentSetup:
         )
 
     def minibatch(self, number: int) -> Tensor:
-        """Sample numbers (b,) of a minibatch of all training samples, as one worker has them."""
+        """Return the sample indices (b,) of a minibatch of the unpartitioned training set."""
         return self._all_batches.indices(number)
 
     @cached_property
@@ -310,7 +310,7 @@ class ExperimentSetup:
 
     @property
     def _is_too_large_for_pool(self) -> bool:
-        """With several threads, the serial backend would round differently."""
+        """Whether size rules out the pool. With `threads` > 1, serial would round differently."""
         return self.initial.nbytes > MAX_POOL_MODEL_BYTES and self.experiment.threads == 1
 
     @cached_property
@@ -388,12 +388,12 @@ class ExperimentSetup:
         sent: int,
         unbuilt: int = 0,
     ) -> tuple[Metrics, Tensor]:
-        """One row of metrics from the live nodes, and the model (d,) that it is of.
+        """Return a row of metrics for the live nodes, and the model (d,) that was evaluated.
 
-        `unbuilt` further workers hold the initial parameters.
+        `unbuilt` is the number of workers not yet created, which hold the initial parameters.
 
         Raises:
-            ModelLost: what the model stands on is gone.
+            ModelLost: if the nodes that hold the model are gone.
         """
         models = self._worker_models(nodes)
         if unbuilt:
@@ -436,7 +436,7 @@ def process_count(experiment: Experiment) -> int:
 
 
 def consensus_distance(parameters: Sequence[Tensor]) -> float:
-    """Root mean square distance of vectors (d,) to their mean; NaN of none."""
+    """Return the root mean square distance of vectors (d,) from their mean, or NaN if empty."""
     if not parameters:
         return float("nan")
     if is_reduced_in_parts(parameters[0]) and parameters[0].itemsize >= 4:
@@ -450,7 +450,7 @@ def consensus_distance(parameters: Sequence[Tensor]) -> float:
 
 
 def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: int) -> float:
-    """Return `consensus_distance` with that many copies of `start` added, at no cost for them."""
+    """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
     total, squares = torch.zeros_like(start), start.new_zeros(())
     for vector in parameters:
         total += (change := vector - start)
@@ -460,7 +460,7 @@ def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: 
 
 
 def _topped_up(short: Sequence[int], batch_size: int) -> str:
-    """Which workers the partition gave too little."""
+    """Return a note that names the workers whose shards were too small."""
     names = [str(worker) for worker in short]
     who = f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names[:-1])}"
     if len(names) > 1:

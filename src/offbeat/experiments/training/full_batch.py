@@ -24,8 +24,8 @@ def chunk_size(
 ) -> tuple[int, str | None]:
     """Return the samples per forward pass, and a note if the gradient depends on that number.
 
-    If it would, as with batch norm, a shard is computed in one pass where memory allows.
-    The module is not fit for training afterwards.
+    If it does, as with batch norm, a whole shard is computed in one pass where memory allows. The
+    module must not be used for training afterwards.
     """
     with fork_generators(next(module.parameters()).device), GlobalRandomState(0).active():
         size = max(problem.batch_size, evaluation_batch_size(problem, module, train))

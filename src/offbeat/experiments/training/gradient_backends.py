@@ -40,11 +40,11 @@ _is_sparse = attrgetter("is_sparse")
 
 
 class EvaluatorError(RunError):
-    """An evaluator cannot compute this model's gradients."""
+    """A gradient backend cannot compute this model's gradients."""
 
 
 class PendingGradient:
-    """One gradient to be computed: a pure function of what is fixed when it is asked for."""
+    """A gradient to compute, or "job". Its result depends only on inputs fixed on request."""
 
     __slots__ = ("batch", "known_finite", "loss", "samples", "seed", "snapshot", "vector")
 
@@ -62,7 +62,7 @@ class PendingGradient:
 
     @property
     def indices(self) -> Tensor:
-        """The training samples (b,)."""
+        """The indices (b,) of the training samples."""
         samples = self.samples
         return torch.from_numpy(samples) if isinstance(samples, np.ndarray) else samples
 
@@ -75,9 +75,10 @@ def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor)
 
 
 def seed_generators(seed: int, device: torch.device) -> None:
-    """What `torch.manual_seed` does for that device, in a microsecond.
+    """Seed the generators of the CPU and of `device`, in about a microsecond.
 
-    That one notes who called it, for each kind of accelerator not in use: nearly a millisecond.
+    `torch.manual_seed` takes nearly a millisecond, because it records a stack trace for each kind
+    of accelerator that is not in use.
     """
     torch.default_generator.manual_seed(seed)
     if device.type != "cpu":
@@ -88,8 +89,8 @@ def seed_generators(seed: int, device: torch.device) -> None:
 class EvaluationBuffer:
     """A module whose parameters are views of one flat tensor, into which snapshots are loaded.
 
-    Parameters that somebody may change between a forward and its backward are to be copied before:
-    `hold` lets the module compute with a snapshot itself, if that is cheaper than a copy.
+    `load` copies a vector, which may then change between the forward and the backward pass. `hold`
+    uses an unchanging snapshot in place, if that is cheaper than a copy.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -102,11 +103,11 @@ class EvaluationBuffer:
         self.release()
 
     def hold(self, snapshot: Tensor, *, again: bool = False) -> None:
-        """Give the module the parameters (d,); nobody may change them while it computes.
+        """Set the module's parameters to `snapshot` (d,), which must not change while in use.
 
         Args:
-            again: the same tensor will be held at the next steps too. It is expected to be if it
-                was held last time.
+            again: whether the same tensor will also be held in the next steps. This is assumed if
+                it was passed last time.
         """
         if snapshot is self._held:
             return
@@ -119,7 +120,7 @@ class EvaluationBuffer:
             self._copied = snapshot
 
     def load(self, vector: Tensor) -> None:
-        """Give the module a copy of the parameters (d,)."""
+        """Copy `vector` (d,) into the module's parameters."""
         if not self.flat.is_contiguous():
             self.flat = self.flat.new_empty(self.flat.shape)
         self._bind(self.flat)
@@ -139,31 +140,31 @@ class EvaluationBuffer:
 
 
 class Evaluator(ABC):
-    """Computes gradients at any time between being asked for them and having to answer."""
+    """A gradient backend. It may compute a job at any time between `ask` and `answer`."""
 
     copies_snapshots = False
     """Whether a job's snapshot may change once `ask` has returned."""
 
     def ask(self, job: PendingGradient) -> None:
-        """Take in a job that will be needed."""
+        """Submit a job whose result will be needed."""
 
     def drop(self, job: PendingGradient) -> None:
-        """A job that was asked for is not needed any more."""
+        """Cancel a submitted job."""
 
     @abstractmethod
     def answer(self, job: PendingGradient) -> None:
-        """Fill in `vector` and `loss` of a job that was asked for."""
+        """Set `vector` and `loss` of a submitted job."""
 
     def close(self) -> None:
-        """No more gradients are needed."""
+        """Release the backend's resources."""
 
 
 class SerialEvaluator(Evaluator):
-    """One gradient after the other, as a plain training loop computes them.
+    """Computes gradients one at a time, like a plain training loop.
 
     Args:
-        new: makes the tensor, like a given one, that a gradient is joined in. Large gradients are
-            left in pieces then, which nobody changes, until somebody wants one whole.
+        new: allocates a flat gradient like the given tensor. If set, large gradients stay as
+            read-only tensors per parameter until the flat vector is needed.
         marks: whether to mark the gradients of unused parameters as missing.
     """
 
@@ -183,7 +184,7 @@ class SerialEvaluator(Evaluator):
         self._new = new
 
     def answer(self, job: PendingGradient) -> None:
-        # Dropout and its like repeat then, wherever they hide.
+        # Seed the global generators, so that dropout and any other sampling is reproducible.
         seed_generators(job.seed, job.snapshot.device)
         self.evaluate_unseeded(job)
 
@@ -306,7 +307,7 @@ class PoolEvaluator(Evaluator):
 
 
 SERIAL_UNDER_VMAP = (nn.RNNBase, nn.EmbeddingBag)
-"""Layers that `vmap` computes one row after the other."""
+"""Layers that `vmap` cannot batch, and loops over instead."""
 
 
 def has_sparse_gradients(module: nn.Module) -> bool:
@@ -314,12 +315,12 @@ def has_sparse_gradients(module: nn.Module) -> bool:
 
 
 def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool) -> None:
-    """Refuse an evaluator that cannot compute this model's gradients, or not to the bit again.
+    """Check that a backend can compute this model's gradients reproducibly.
 
     `draws` says whether the model draws random numbers in training.
 
     Raises:
-        ValueError: what to choose instead.
+        ValueError: if it cannot. The message names the alternatives.
     """
     on_cpu = all(p.is_cpu for p in module.parameters())
     if draws and (evaluator == "vmap" or (evaluator == "pool" and not on_cpu)):
@@ -334,11 +335,11 @@ def require_suitable(evaluator: EvaluatorName, module: nn.Module, *, draws: bool
 def choose_evaluator(
     module: nn.Module, jobs_in_flight: int, *, draws: bool = False
 ) -> EvaluatorName:
-    """The evaluator for that many gradients in flight, from the module alone.
+    """Select a gradient backend from the module and the number of concurrent gradients.
 
-    Batching pays for small models and costs for convolutions on CPU, where threads pay; recurrent
-    layers and sparse gradients cannot be batched. It is a rule and not a timing, so that the same
-    command gives the same bits on every day.
+    Batching speeds up small models but slows down convolutions on CPU, for which threads are
+    faster. Recurrent layers and sparse gradients cannot be batched. The backend affects rounding,
+    so it is selected by rule instead of by timing, which keeps results bitwise reproducible.
     """
     if draws or jobs_in_flight < 4:
         return "serial"

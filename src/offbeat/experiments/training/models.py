@@ -19,16 +19,16 @@ from .validation import require_trainable
 
 
 class Models:
-    """The models of a problem: the same at every call, as the seed decides.
+    """Creates instances of a problem's model, all initialized identically from the seed.
 
-    Most problems make every layer anew, and what they make is trained as it is. Others keep parts,
-    such as a backbone that is loaded once, or always the same model. These stay as they are: every
-    model is a copy, and only the values that are frozen are in one place for all.
+    If the problem creates new layers on every call, its models are used as they are. Some problems
+    reuse parts, such as a backbone that is loaded once, or always return the same model. Their
+    originals are left unchanged: each instance is a copy that shares only the frozen parameters.
 
     As in a plain loop, the model's own `train()` decides which layers are in training mode.
 
     Raises:
-        ValueError: in one line, if a model has no parameters that a node could have as its own.
+        ValueError: if the model's parameters cannot be trained separately on each node.
     """
 
     def __init__(
@@ -80,7 +80,8 @@ class Models:
             note = f"model: {what} was created in eval mode, and train() was called; {advice}"
             if note not in self.notes:
                 self.notes.append(note)
-        if "" not in in_eval:  # Only some layers were, so they may hold pretrained statistics.
+        # Only some layers were in eval mode, so they may hold pretrained statistics.
+        if "" not in in_eval:
             for name in switched:
                 if getattr(in_eval[name], "track_running_stats", False):
                     raise ValueError(
@@ -95,7 +96,7 @@ class Models:
 
 
 def _own_objects(module: nn.Module) -> set[int]:
-    """What a run changes of a model: modes of layers, trained parameters, and buffers."""
+    """Return the ids of the objects that training changes: layers, parameters and buffers."""
     trained = [parameter for _, parameter in trained_parameters(module)]
     return {*map(id, module.modules()), *map(id, trained), *map(id, module.buffers())}
 
@@ -105,7 +106,7 @@ def _copy_of(module: nn.Module) -> nn.Module:
     same_memory: dict[int, Tensor] = {id(parameter): copy.copy(parameter) for parameter in frozen}
     try:
         return copy.deepcopy(module, same_memory)
-    except Exception as error:  # Of results of autograd, locks, files and more.
+    except Exception as error:  # Non-leaf tensors, locks, open files and more cannot be copied.
         raise ValueError(
             "the model factory reuses modules or parameters between calls, and they cannot "
             f"be copied: {error}; create new ones on each call"

@@ -18,7 +18,7 @@ _GET_DATA: Any = inspect.getattr_static(Tensor, "data").__get__
 
 
 class _VersionedData(TorchFunctionMode):
-    """Makes writes through `.data` count in the tensor's version, as those through `detach` do."""
+    """Makes writes through `.data` increase a tensor's version, as writes through `detach` do."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -47,7 +47,7 @@ class ValueReads(TorchFunctionMode):
 
 @contextmanager
 def written_parameters(module: nn.Module) -> Generator[list[str]]:
-    """Yield a list that, after the block, names the trainable parameters that were written to.
+    """Yield a list that is filled on exit with the trainable parameters that were written to.
 
     A write counts even if it changes no value, as clamping often does at initialization.
     """

@@ -22,11 +22,11 @@ MIN_MEAN_ELEMENTS = 10_000
 MAX_SAVED_BYTES = 1 << 30
 """The limit on the tensors that each thread saves for backward."""
 MAX_POOL_MODEL_BYTES = 128 << 20
-"""The limit on the model, since the pool holds up to three more copies of it per worker."""
+"""The largest model for the pool, which holds up to three more copies of it per worker."""
 
 
 def benefits_from_threads(module: nn.Module, batch: Batch) -> bool:
-    """Judge by the tensors that one forward pass saves for backward."""
+    """Guess whether threads pay off, from the tensors that a forward pass saves for backward."""
     if is_compiled(module) or torch.is_autocast_enabled("cpu"):  # Autocast is thread-local.
         return False
     sizes = saved_sizes(module, batch)

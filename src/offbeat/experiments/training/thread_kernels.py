@@ -43,14 +43,14 @@ def thread_kernels(generator: torch.Generator) -> Generator[None]:
 
 @cache
 def _libraries() -> tuple[Library, ...]:
-    """Registrations last as long as the returned objects."""
+    """Register the kernels. They stay registered as long as the returned objects exist."""
     try:
         keys = _C.DispatchKeySet(_C._parse_dispatch_key(_KEY))
         others, aten = Library("_", "IMPL"), Library("aten", "IMPL")
         others.fallback(fallthrough_kernel, _KEY)
         for operator, position in _sampling_operators():
             aten.impl(operator, partial(_sample, keys, operator, position), _KEY)
-    except (AttributeError, RuntimeError, TypeError):  # Another PyTorch, or the key is taken.
+    except (AttributeError, RuntimeError, TypeError):  # Unsupported PyTorch, or key in use.
         return ()
     return others, aten
 

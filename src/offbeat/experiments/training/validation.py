@@ -35,7 +35,7 @@ def require_device(device: str) -> None:
 
 
 def require_trainable(module: nn.Module) -> None:
-    """Refuse a problem's model whose parameters no node could have as its own."""
+    """Raise ValueError unless a model has trainable parameters that each node can copy."""
     require_shapes(module, "model() returns it")
     named = trained_parameters(module)
     if not named:
@@ -45,11 +45,11 @@ def require_trainable(module: nn.Module) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Behavior:
-    """What a model did in its first training passes.
+    """The behavior that a model showed in its first forward passes in training mode.
 
     Args:
         draws: whether it drew random numbers from PyTorch, as dropout does.
-        untraceable: what it does that a program batched with `vmap` would leave out, if anything.
+        untraceable: a description of any behavior that tracing it with `vmap` would omit.
         written: the trainable parameters that it wrote to.
         changed: the numeric attributes that its forward pass changed.
         unused: the trainable parameters that its loss did not depend on.
@@ -67,10 +67,11 @@ class Behavior:
 
 
 def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior:
-    """See that the model computes what the loss takes, and changes none of its constants.
+    """Run two minibatches through the model to check it, and return its behavior.
 
     Raises:
-        ValueError: in one line that says what does not fit.
+        ValueError: if the model, loss and data do not fit together, or if the forward pass changes
+            a buffer or a frozen parameter.
     """
     name = type(problem).__name__
     for part in ("train", "test"):
@@ -89,7 +90,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
         with written_parameters(module) as written:
             _outputs(problem, module, inputs)
         draws = not all(map(torch.equal, before, _generators(module)))
-        # What the first minibatch has made, such as a mask, is there from then on.
+        # The first pass may create buffers, such as a mask. They must not change afterwards.
         by_then, numbers = _constants(module), python_numbers(module)
         _require_kept(name, at_first, by_then)
         with written_parameters(module) as written_later, ValueReads() as reads:
@@ -134,7 +135,7 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
 
 
 def require_effective(problem: Problem, module: nn.Module, behavior: Behavior) -> None:
-    """Refuse a model that changes its parameters in ways that would not reach a node's own."""
+    """Raise ValueError if a model updates its own parameters, which would not affect training."""
     for name, parameter in trained_parameters(module):
         if name in behavior.written:
             raise ValueError(
@@ -150,10 +151,10 @@ def require_effective(problem: Problem, module: nn.Module, behavior: Behavior) -
 
 
 def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
-    """See that a model that has not been trained computes something in eval mode, too.
+    """Check that the untrained model also runs in eval mode.
 
     Raises:
-        ValueError: in one line that says what it cannot do.
+        ValueError: if its forward pass fails.
     """
     inputs, _ = next(data.test.batches(problem.batch_size))
     with _generators_kept(module), torch.no_grad():
@@ -161,12 +162,12 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
 
 
 def require_own_parameters(problem: Problem, behavior: Behavior) -> None:
-    """Refuse a copied model of which a part still computes with what it was copied from.
+    """Check that a copied model no longer uses the parameters of its original.
 
-    Functions are not copied: those that a layer was given may name the layer.
+    Functions are not copied, so a closure in the copy may still refer to an original layer.
 
     Raises:
-        ValueError: in one line that names the first such parameter's shape.
+        ValueError: if it does. The message gives the shape of the first such parameter.
     """
     if behavior.foreign:
         raise ValueError(
@@ -188,12 +189,12 @@ def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
 
 
 def _said(error: Exception) -> str:
-    """What an error of the user's own code says, and where it was."""
+    """Return the message and the location of an error in the user's code."""
     return (str(error) or type(error).__name__) + place_of(error)
 
 
 def _minibatch(problem: Problem, part: Samples, start: int = 0) -> Tensor:
-    """Indices (b,) of one that begins there: a loss may need as many samples as it will get."""
+    """Return the indices (b,) of a minibatch from `start`. A loss may need the full batch size."""
     if part.sequential and start + problem.batch_size > len(part):
         start = 0
     return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
@@ -221,7 +222,7 @@ def _generators(module: nn.Module) -> list[Tensor]:
 
 
 def _require_classes(problem: Problem, module: nn.Module, outputs: object, part: Samples) -> None:
-    """Refuse targets that are classes which the model lacks, unless the loss knows what to do."""
+    """Raise ValueError if a target class has no output in the model and the loss rejects it."""
     labels = part.known_labels()
     if labels is None or not isinstance(outputs, Tensor):
         return
@@ -230,7 +231,7 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
         return
     sample, wrong = beyond
     inputs, targets = part.batch(_minibatch(problem, part, start=sample))
-    # On the CPU, for on a GPU such an index would end the process.
+    # Use the CPU: on a GPU, an index out of range would end the process.
     found, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:
         problem.loss(found, targets)
@@ -242,13 +243,13 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
 
 
 SAMPLED = 1 << 16
-"""Values by which a large tensor is known: a frozen network may fill most of the memory."""
+"""The number of values compared in a large tensor, since a frozen network may fill the memory."""
 
 
 def _constants(module: nn.Module) -> dict[str, Tensor]:
-    """What is not trained: buffers but for batch norm's statistics, and frozen parameters.
+    """Return copies of the buffers and frozen parameters by name, except those of batch norm.
 
-    By name, a copy; of a large one of values evenly spaced, for an average changes them all.
+    Large tensors are subsampled evenly, since a running average would change every value.
     """
     return {
         f"{prefix}.{name}".lstrip("."): _sampled(tensor.detach()).clone()
@@ -265,7 +266,7 @@ def _sampled(tensor: Tensor) -> Tensor:
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
-    """Whether their bits are, be they sparse or not a number."""
+    """Return whether two tensors, which may be sparse, are exactly equal. NaNs count as equal."""
     try:
         torch.testing.assert_close(one, other, rtol=0, atol=0, equal_nan=True)
     except AssertionError:

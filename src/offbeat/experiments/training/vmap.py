@@ -24,34 +24,34 @@ from ...tensors.vectors import copy_into
 from .gradient_backends import Evaluator, EvaluatorError, Loss, PendingGradient, read_losses
 
 ROUNDING = 1e-4
-"""By how much, relative to its norm, a gradient may differ that was computed with others."""
+"""The relative error that rounding may cause in a batched gradient."""
 MISMATCH = 0.02
 """A relative difference that neither reduced precision nor a flipped ReLU explains."""
 Programs = dict[tuple[Any, ...], Callable[..., Any]]
-"""Traced programs by the shapes and types of their arguments."""
+"""Traced programs, keyed by the shapes and dtypes of their arguments."""
 
 
 def programs_of(problem: Hashable, seed: int) -> Programs:
-    """The programs traced so far for that problem and that seed of its model, to be added to."""
+    """Return the shared, mutable cache of traced programs for a problem and a model seed."""
     try:
         return _programs_of(problem, seed)
-    except TypeError:  # A problem that cannot be hashed shares nothing.
+    except TypeError:  # An unhashable problem gets a private cache.
         return {}
 
 
-# Small, because a problem may hold its user's tensors.
+# The cache is small, because a problem may hold the user's tensors.
 @lru_cache(maxsize=4)
 def _programs_of(problem: Hashable, seed: int) -> Programs:
     return {}
 
 
 class VmapEvaluator(Evaluator):
-    """All gradients asked for together: `torch.func.vmap` over a matrix (k, d) of snapshots.
+    """Computes pending gradients together, with `torch.func.vmap` over a (k, d) snapshot matrix.
 
-    The batched program is traced once for each k, which halves its cost in Python. A trace costs
-    as much as a thousand gradients of a small model, so batches are filled up with repeated rows
-    to one of a few sizes, and `programs` may be shared with other evaluators. One that another has
-    traced is used if it gives this model's gradient: its code may have been changed since.
+    The batched program is traced once for each k, which halves its Python overhead. Tracing costs
+    as much as a thousand gradients of a small model, so batches are padded with repeated rows to
+    one of a few sizes, and `programs` may be shared with other instances. A shared program is first
+    checked against autograd, since the model's code may have changed since it was traced.
 
     Snapshots are copied straight into the rows of one reused matrix, which is evaluated when it is
     full or a result is due. After an `EvaluatorError`, unanswered jobs hold their own snapshots.
@@ -85,7 +85,7 @@ class VmapEvaluator(Evaluator):
         self._batched = vmap(grad_and_value(loss_of))
         self._shared: Programs = {} if programs is None else programs
         self._programs: Programs = {}
-        """Those of this model."""
+        """The programs that are in use for this model."""
         self._asked: list[PendingGradient] = []
         self._matrix = torch.empty(0)
         self._rows: Sequence[Tensor] = ()
@@ -196,7 +196,7 @@ class VmapEvaluator(Evaluator):
             read_losses(jobs, losses, flat.sum(dim=1))
 
     def _flat(self, found: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
-        """Gradients (k, d) and losses (k,)."""
+        """Return the flat gradients (k, d) and the losses (k,) from a program's output."""
         named, losses = found
         rows = [named[name].reshape(len(losses), -1) for name in self.layout.names]
         return torch.cat(rows, dim=1), losses
