@@ -15,7 +15,7 @@ _CLASS_PATH = re.compile(r"([\w<>]+\.)+_?[A-Z]\w*")
 
 
 def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """An experiment's YAML form as `{"cluster.workers": 4, "optimizer": "SGD", ...}`."""
+    """Flatten an experiment's config to `{"cluster.workers": 4, "optimizer": "SGD", ...}`."""
     flat: dict[str, Any] = {}
     for key, value in config.items():
         path = f"{prefix}{key}"
@@ -32,24 +32,28 @@ def settings(config: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def differing(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """The names under which two experiments' settings differ, in order.
+    """Return the names of the settings in which two experiments differ, in order.
 
-    Where classes differ their own settings are left out: they say no more. A file that was moved is
-    the same one.
+    If two classes differ, their arguments are not listed as well. A user's file that was moved to
+    another folder counts as unchanged.
     """
     found: list[str] = []
     for name in {**one, **other}:
         below = any(within(name, above) for above in found)
         ours, theirs = one.get(name, ABSENT), other.get(name, ABSENT)
         moved = isinstance(ours, str) and isinstance(theirs, str) and is_moved(ours, theirs)
-        same = ours == theirs or repr(ours) == repr(theirs)  # NaN is NaN, also in a list.
+        # `repr` makes NaNs equal, also in lists.
+        same = ours == theirs or repr(ours) == repr(theirs)
         if not (below or same or moved):
             found.append(name)
     return found
 
 
 def differing_beyond_addresses(one: Mapping[str, Any], other: Mapping[str, Any]) -> list[str]:
-    """Ignore the addresses of lambdas and other objects, which their inputs identify instead."""
+    """Like `differing`, but ignore memory addresses in the `repr` of lambdas and other objects.
+
+    Such objects are compared by their checksums instead; see `inputs_of`.
+    """
     return [
         name
         for name in differing(one, other)
@@ -63,7 +67,7 @@ def without_addresses(value: object) -> str:
 
 
 def without_folders(config: Any) -> Any:
-    """An experiment's YAML form as it is on every machine: users' files lie in other folders."""
+    """Return a config without the folders of the user's files, which differ between machines."""
     if isinstance(config, Mapping):
         return {key: without_folders(value) for key, value in config.items()}
     if isinstance(config, list):
@@ -72,7 +76,7 @@ def without_folders(config: Any) -> Any:
 
 
 def files_of(config: Any) -> Iterator[Path]:
-    """Users' own files that an experiment's YAML form names, each as often as it does."""
+    """Yield the user's files that a config refers to, once per reference."""
     if isinstance(config, Mapping):
         config = list(config.values())
     if isinstance(config, list):
@@ -83,7 +87,7 @@ def files_of(config: Any) -> Iterator[Path]:
 
 
 def within(name: str, field: str) -> bool:
-    """Whether a setting is that field, or one of its parts."""
+    """Return whether the dotted setting `name` is `field` or is nested under it."""
     return name == field or name.startswith(f"{field}.")
 
 

@@ -36,7 +36,7 @@ _NAMES = {
     "bytes": "bytes sent",
 }
 _LOG_X, _LOG_Y = 10, 50
-"""The ratios of run lengths, and of a metric's values, from which an axis is logarithmic."""
+"""An axis is logarithmic above this ratio of run lengths (x) or of a metric's values (y)."""
 
 
 Groups = Mapping[str, Sequence[History]]
@@ -153,7 +153,7 @@ def _y_scale(
 def _series(
     name: str, runs: Sequence[History], metric: str, x: str, limits: tuple[float, float] | None
 ) -> Series:
-    """Average the seeds that did not fail, evaluation by evaluation, until the first one ends."""
+    """Average each evaluation over the seeds that did not fail, up to the shortest run's end."""
     used = [run for run in runs if not run.error] or runs
     curves = [[row for row in run.metrics if not math.isnan(row.get(metric))] for run in used]
     marks = [

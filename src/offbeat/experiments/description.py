@@ -1,4 +1,4 @@
-"""What reports and comparisons need to know about an experiment, as plain data."""
+"""The settings of an experiment as plain data, for reports and comparisons."""
 
 from __future__ import annotations
 

@@ -36,7 +36,8 @@ def crc(*parts: object) -> int:
 class Digester:
     """Computes checksums of objects, following the user's functions to the globals that they use.
 
-    Library code counts by name only. Globals and attributes with "cache" in their name are skipped.
+    Library code is hashed by name only. Globals and attributes whose names contain "cache" are
+    skipped.
 
     Attributes:
         named: the checksums of the source files and notebook definitions that were reached.
@@ -51,7 +52,7 @@ class Digester:
         self._modules: dict[str, bool] = {}
 
     def digest(self, value: Any, *, files: bool = True) -> int:
-        """Return a checksum. If `files`, the name of an existing file stands for its contents."""
+        """Return a checksum. If `files` is set, a file's path is hashed by the file's contents."""
         if isinstance(value, Enum):
             return crc(type(value).__qualname__, value.name)
         if isinstance(value, _SCALARS):
@@ -61,7 +62,7 @@ class Digester:
             return checksum(text) if files and is_file(text) else crc(text)
         key = id(value), files
         if key not in self._seen:
-            self._seen[key] = value, 0  # Ends cycles.
+            self._seen[key] = value, 0  # A placeholder that breaks reference cycles.
             self._seen[key] = value, crc(*self._parts(value, files))
             is_in_main = isinstance(value, type | FunctionType) and value.__module__ in _MAIN
             if is_in_main and value.__qualname__.isidentifier():
@@ -93,7 +94,7 @@ class Digester:
             return [self.digest(value.func)]
         if isinstance(value, staticmethod | classmethod) or hasattr(type(value), "cache_info"):
             return [self.digest(value.__wrapped__)]
-        # Objects that cannot be read or pickled, such as locks and open files, count by their type.
+        # Objects that cannot be read or pickled, such as locks and open files, are hashed by type.
         with suppress(TypeError, ValueError, RuntimeError, AttributeError, pickle.PickleError):
             return [self.digest(type(value)), *self._state(value, files)]
         return [self.digest(type(value))]

@@ -35,7 +35,7 @@ argument is called `named_parameters`, it receives a list of (name, parameter) p
 """
 
 DEFAULT_SAMPLES = 30_000
-"""Budget where none is given."""
+"""The default budget, in samples."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,7 +85,7 @@ _PARTS = {
     "schedule": (Schedule, "Cosine(total=30_000)"),
     "partition": (Partition, "IID()"),
 }
-"""Of an experiment: what each is, and an example."""
+"""The required type of each component of an experiment, and an example for error messages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,7 +158,7 @@ class Experiment:
                 f"optimizer is an instance, but each worker needs its own: pass the class "
                 f"{made} and its settings, as in functools.partial(torch.optim.{made}, lr=0.1)"
             )
-        # Of numpy, say, which `range` gives none of.
+        # Convert integer types such as NumPy's to `int`.
         object.__setattr__(self, "seed", operator.index(self.seed))
         if self.seed < 0:
             raise ValueError(f"seed is {self.seed}; it must not be negative")
@@ -226,7 +226,10 @@ class Experiment:
             )
 
     def _apply_data_version(self) -> None:
-        """Version 1 is stored in the problem and left out of configs, as 0.2.0 wrote them."""
+        """Apply `data_version` to the problem, and then set it to the version in use.
+
+        Version 1 becomes None, which configs omit, to match those that 0.2.0 wrote.
+        """
         problem, version = self.problem, self.data_version
         if isinstance(problem, UserData) and version is not None and version < problem._version:
             object.__setattr__(self, "problem", problem := problem._as_version(version))

@@ -37,7 +37,7 @@ def inputs_of(parts: Iterable[Experiment | Mapping[str, Any]]) -> Inputs:
     """Return the inputs of experiments, or of mappings from names to parts of experiments.
 
     These are the files that they name, the user's code with the modules and globals that it uses,
-    and the data and initial model of the user's own problems. Built-in parts have no others.
+    and the data and initial model of the user's own problems. Built-in parts have no other inputs.
     """
     found = defaultdict[str, set[int]](set)
     for name, part in _distinct(parts):
@@ -70,7 +70,7 @@ def paths_of(part: Any) -> Iterator[str]:
 def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str | None:
     """Name the inputs that differ, if any, in a clause such as "data.csv was changed"."""
     names = [name for name in {**saved, **current} if saved.get(name) != current.get(name)]
-    # A part's checksum covers its files and definitions, whose names say more.
+    # A part's checksum also covers its files and definitions. Prefer their more specific names.
     if specific := [name for name in names if name not in _PARTS]:
         return f"{_listed(specific)} {'was' if len(specific) == 1 else 'were'} changed"
     if names:
@@ -97,7 +97,7 @@ def _exists(path: str) -> bool:
 
 
 def _distinct(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """Yield each part once. The cells of a grid share most of theirs."""
+    """Yield each distinct part once, since the cells of a grid share most of their parts."""
     seen: dict[object, object] = {}
     for group in parts:
         if isinstance(group, Experiment):

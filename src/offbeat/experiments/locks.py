@@ -19,7 +19,7 @@ Over NFS and Lustre, a lock on the directory itself would hold on one machine on
 
 @contextmanager
 def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[None]:
-    """Lock a run directory until the block or the process ends, or raise `error`."""
+    """Lock a run directory until the `with` block or the process ends, or raise `error`."""
     path = directory / LOCK
     try:
         # Anyone who could open the file could also hold the lock.
@@ -52,7 +52,7 @@ def require_unclaimed(directory: Path, error: type[ValueError] = ValueError) -> 
 
 
 def _is_at(path: Path, file: int) -> bool:
-    """Whether an open file still has its name; a run that just ended has removed it."""
+    """Return whether an open file is still at `path`. A run that just ended has unlinked it."""
     with suppress(OSError):
         return os.path.samestat(os.fstat(file), path.stat())
     return False

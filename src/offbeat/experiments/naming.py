@@ -1,4 +1,4 @@
-"""Group runs over seeds, and name each group by the settings that set it apart."""
+"""Group runs that differ only in their seed, and name each group by its distinctive settings."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from .outcome import History
 
 RATE = "optimizer.lr"
 UNNAMED = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.arguments")
-"""Settings that say how a run was computed, not what it is, or that are named separately."""
+"""Settings left out of names: they only affect how a run is computed, or are added separately."""
 MARKS = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
-"""What a name adds by mode."""
+"""The suffix that each mode adds to a group's name."""
 TOLD = 4
-"""Settings that a name holds at most."""
+"""The maximum number of settings in a name."""
 
 _WORDS = {RATE: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
 _BETWEEN_OPTIONS = re.compile(r" (?=--?[a-zA-Z]|[\w.]+=)")
@@ -31,9 +31,9 @@ class Group:
     """Runs that differ only in their seed.
 
     Args:
-        members: their positions among the given runs.
-        values: the settings that differ between the groups of their problem, as text.
-        problem: equal for the groups that are shown together.
+        members: the indices of the group's runs among the given runs.
+        values: the settings that differ between groups with the same problem, as text.
+        problem: a key that is equal for groups that are shown together.
     """
 
     name: str
@@ -53,7 +53,8 @@ def group_runs(
     """Return the groups in the order of their first runs. Their names need not be distinct.
 
     Args:
-        labels: a name for each run, to which only what is needed is added. Default: its method.
+        labels: a base name for each run, to which distinguishing settings are appended. Default:
+            the label of its method.
         ignored: other settings that may differ within a group.
         tuned: settings that were selected for each group, and so do not define it.
         by_problem: whether each problem is shown separately, so that names need not mention it.
@@ -82,7 +83,7 @@ def settings_of(run: History) -> dict[str, Any]:
 
 
 def problem_key(run: History) -> str:
-    """Equal for runs whose metrics may share an axis: of one problem, judged on the same part."""
+    """Return a key that is equal for runs with the same problem and evaluation split."""
     flat = settings({"problem": run.description.config.get("problem")})
     flat.pop("problem.arguments" if run.description.is_script else "problem.batch_size", None)
     flat["data_version"] = run.description.config.get("data_version")
@@ -131,10 +132,10 @@ def _joined(first: str, values: Mapping[str, str]) -> str:
 def _differences(
     flats: Sequence[Mapping[str, Any]], kinds: Sequence[str], hidden: Collection[str]
 ) -> list[dict[str, str]]:
-    """Return the settings in which each run differs from others of its kind, with its values.
+    """Return, for each run, the settings in which it differs from other runs of the same kind.
 
-    The settings of a class are compared only between runs that have that class. Changed numbers
-    that those runs share follow its name, as in "SGD(momentum=0.9)".
+    A class's arguments are compared only between runs that use that class. Non-default numbers that
+    those runs share are appended to the class name, as in "SGD(momentum=0.9)".
     """
     names = dict.fromkeys(name for flat in flats for name in flat)
     names = [n for n in names if not any(within(n, field) for field in (*UNNAMED, *hidden))]
@@ -188,7 +189,7 @@ def _with_defaults(
 
 
 def _with_arguments(names: Sequence[str], flats: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Runs of a script that would still share a name get the arguments in which they differ."""
+    """Append the script arguments that differ between runs that would otherwise share a name."""
     options = [_BETWEEN_OPTIONS.split(str(flat.get("problem.arguments", ""))) for flat in flats]
     found: list[str] = []
     for name, own in zip(names, options, strict=True):

@@ -1,4 +1,4 @@
-"""Why a run stopped, and whether it did what its budget asked."""
+"""Why a run stopped, and whether it fell short of its budget or target."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ UNFINISHED = "unfinished"
 NO_UPDATE, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed the target"
 
 HALTS = {"interrupted": "interrupted", "early": "stopped early", UNFINISHED: UNFINISHED}
-"""The ways in which a run is stopped from outside."""
+"""The `stop` values of runs that were stopped externally, and their labels."""
 _STOPS = HALTS | {
     "samples": "sample budget reached",
     "seconds": "time budget reached",
@@ -37,7 +37,7 @@ class Shortfall(NamedTuple):
 
 
 class History(Protocol):
-    """What reports and charts need from a run."""
+    """The attributes of a run that reports and charts use."""
 
     metrics: list[Metrics]
     mode: str
@@ -118,7 +118,7 @@ def _shares(run: History) -> dict[str, float]:
 
 
 def _used_share(run: History) -> float | None:
-    """Return the fraction of the budget that was used, if a whole round of it was left."""
+    """Return the fraction of the budget used, or None if less than a whole round was left."""
     share, gradients = max(_shares(run).values()), len(run.trace.gradients)
     if run.stop == "seconds" or not gradients:
         return None

@@ -1,4 +1,4 @@
-"""Override the settings of an experiment by name, in the built object."""
+"""Override the settings of a constructed experiment by their dotted names."""
 
 from __future__ import annotations
 

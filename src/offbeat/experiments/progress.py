@@ -20,7 +20,7 @@ def with_progress(
     *,
     transient: bool = False,
 ) -> Run:
-    """Call `train` with the callback that a `progress` argument stands for."""
+    """Call `train` with the callback that `progress` selects. True shows a progress bar."""
     if progress is not True:
         return train(None if progress is False else progress)
     samples, seconds = experiment.sample_budget or math.inf, experiment.budget.seconds or math.inf

@@ -9,7 +9,7 @@ HOLD = 3
 
 
 def sustained(scores: Sequence[float], hold: int = HOLD) -> list[float]:
-    """Return the lowest of each score and the `hold - 1` after it, or those that remain."""
+    """Return the minimum of each score and the next `hold - 1`, or fewer near the end."""
     return [min(scores[k : k + hold]) for k in range(len(scores))]
 
 
@@ -25,7 +25,7 @@ def time_to_target(
     """Return the time at which the scores first rise to the target, or None if they never do.
 
     Args:
-        times: the time of each evaluation, or any other quantity to read off there.
+        times: the time of each evaluation, or any other quantity to report at the target.
         scores: the metric at each evaluation, negated if lower is better.
         hold: the number of consecutive evaluations that must meet the target. The end of the run
             also counts as holding it.

@@ -53,8 +53,8 @@ class Run:
     """The results of a finished run. A failed run keeps its partial results.
 
     Args:
-        experiment: what was run. For a loaded run, the first access imports the code that the run
-            names; `description` has the settings without importing anything.
+        experiment: the experiment that was run. For a loaded run, the first access imports the code
+            that it names; `description` has the settings without importing anything.
         mode: "simulated", "processes" or "replay".
         metrics: one row per evaluation.
         trace: the timeline of events.
@@ -66,7 +66,7 @@ class Run:
         error: the error message if the run failed.
         notes: warnings and remarks, one line each.
         fused_conv: whether the model ran with fused convolutions, which round differently.
-        summary: for a script's job, who was slow and how long the others waited.
+        summary: for a script's job, which workers were slow and how long the others waited.
     """
 
     experiment: LazyExperiment = LazyExperiment()
@@ -93,7 +93,7 @@ class Run:
 
     @property
     def shortfall(self) -> Shortfall | None:
-        """How the run fell short of what was asked, or None if it did not or has an `error`.
+        """How the run fell short of its goal, or None if it did not or has an `error`.
 
         A run falls short if it never updated its model, ended before its budget, or missed the
         budget's accuracy or training loss. The result has a short `label` and a `text`.
@@ -144,7 +144,8 @@ class Run:
         spent = np.zeros(self.description.workers)
         np.add.at(spent, table["node"], (table["end_ns"] - table["start_ns"]) / 1e9)
         seconds = self.traced - table["start_ns"].min(initial=np.iinfo(np.int64).max) / 1e9
-        return np.minimum(spent / seconds, 1.0) if seconds > 0 else spent  # Sums round up.
+        # Rounding can push the ratio above 1.
+        return np.minimum(spent / seconds, 1.0) if seconds > 0 else spent
 
     def reached(
         self, accuracy: float, metric: str = "accuracy", *, hold: int = 1
@@ -233,7 +234,7 @@ class Run:
         if not is_script:
             with whole(directory / "model.safetensors") as path:
                 _save_tensors(self.state_dict, path)
-                # It lets the user alone read it, whatever the other files are like.
+                # safetensors makes the file private to its owner. Give it the other files' mode.
                 shutil.copymode(directory / "experiment.yaml", path)
         summary = {
             **stamp("run"),
@@ -266,7 +267,7 @@ class MetricsFile:
 
     def update(self, rows: Sequence[Metrics]) -> None:
         """Write the latest of `rows`, or all of them on the first call."""
-        # Training should outlast a full disk. `Run.save` reports it if it persists.
+        # A full disk must not stop training. `Run.save` reports the error if it persists.
         names, self._names = self._names, []
         with suppress(OSError):
             if names and rows[-1].extra.keys() <= {*names}:
@@ -285,7 +286,7 @@ def _write_metrics(path: Path, rows: Sequence[Metrics]) -> list[str]:
 
 
 FILES = ("experiment.yaml", "metrics.csv", "trace.npz", "model.safetensors")
-"""A run directory has these and run.json, which is written last."""
+"""The files of a run directory, apart from run.json, which is written last."""
 
 
 def load_run(directory: Path | str) -> Run:
@@ -342,10 +343,10 @@ def load_run(directory: Path | str) -> Run:
 
 
 def require_finished(folder: Path) -> None:
-    """See that a directory has the results of a run.
+    """Check that a directory holds a finished run.
 
     Raises:
-        ValueError: in one line; that of a run that was killed says how it goes on.
+        ValueError: if it does not. If the run has checkpoints, the message says how to resume it.
     """
     if (folder / "run.json").is_file():
         return
@@ -359,7 +360,7 @@ def require_finished(folder: Path) -> None:
 
 
 def run_directories(folder: Path) -> list[Path]:
-    """The directory itself if it is a run's, else those directly below it and below its `cells`."""
+    """Return `folder` if it is a run directory, or else the runs directly in it or in `cells`."""
     if (folder / "run.json").is_file():
         return [folder]
     below = [*folder.glob("*/run.json"), *folder.glob("cells/*/run.json")]
@@ -373,10 +374,10 @@ def _by_numbers(path: Path) -> tuple[list[str | float], Path]:
 
 
 def load_parameters(directory: Path, layout: Layout) -> Tensor:
-    """The final model (d,) of a run directory.
+    """Load the final parameters (d,) from a run directory.
 
     Raises:
-        ValueError: in one line, if the file is missing or damaged.
+        ValueError: if the file is missing or corrupt.
     """
     with _readable(directory / "model.safetensors") as path:
         stored = load_file(path)
@@ -420,7 +421,7 @@ def _has_remarks(table: Table, column: int) -> bool:
 
 
 def _is_cut_short(path: Path, size: int, has_count: bool) -> bool:
-    """Return whether a metrics.csv is the start of what was saved, rather than rewritten."""
+    """Return whether a metrics.csv was truncated, as opposed to rewritten by another program."""
     content = path.read_bytes()
     if len(content.removesuffix(b"\r\n")) + 2 >= size or (has_count and content.endswith(b"\n")):
         return False
@@ -442,7 +443,10 @@ def _require_size(path: Path, size: int) -> None:
 
 @contextmanager
 def _readable(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[Path]:
-    """One line for whatever is wrong with a file of a run directory; `sizes` as they were saved."""
+    """Yield `path`, and turn any failure to read it into a ValueError that names the file.
+
+    If given, `sizes` holds the saved size of each file, which the file must still have.
+    """
     try:
         if sizes is None:
             path.stat()
@@ -466,7 +470,7 @@ def _readable(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[P
 
 
 def versions() -> dict[str, str]:
-    """Of what a run's bits depend on."""
+    """Return the library versions and the processor type, on which exact results depend."""
     return {
         "offbeat": __version__,
         "torch": str(torch.__version__),

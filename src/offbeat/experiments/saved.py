@@ -1,4 +1,4 @@
-"""Saved experiments, whose code is imported only on request and is named first."""
+"""Saved experiments, whose code is imported only on request and after telling the user."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def held_experiment(instance: object) -> Experiment | SavedExperiment:
 
 
 def import_experiment(path: Path, settings: Config | None = None) -> Experiment:
-    """Name the code of a saved experiment, then import it and build the experiment.
+    """Print which code a saved experiment imports, and then import it and build the experiment.
 
     Raises:
         ValueError: if the settings are invalid or the code cannot be imported.

@@ -73,7 +73,7 @@ def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resume
 
 
 def require_recordable(folder: Path) -> None:
-    """Create a directory, and raise ValueError if it cannot take the record of a script."""
+    """Create a directory, and raise ValueError if a script's job cannot be recorded in it."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
@@ -84,7 +84,7 @@ def require_recordable(folder: Path) -> None:
 
 @contextmanager
 def script_directory(folder: Path) -> Generator[Path | None]:
-    """Lock a directory. Yields earlier/N if the record of an earlier job has moved there."""
+    """Lock a directory, and move any earlier job's record to earlier/N. Yield that path or None."""
     require_recordable(folder)
     with claimed(folder):
         earlier = None
@@ -98,7 +98,7 @@ def script_directory(folder: Path) -> Generator[Path | None]:
 
 
 def earlier_metrics(folder: Path | None, run: Run) -> list[Metrics]:
-    """Return the rows of the record in `folder` if it is of the same script and method."""
+    """Return the metrics recorded in `folder` if they are from the same script and method."""
     with suppress(ValueError):  # It may have been killed before its first save.
         if folder is not None:
             about, earlier = run.description, load_run(folder)

@@ -49,10 +49,10 @@ def to_config(value: Any) -> Any:
 
 
 def _written(value: Any) -> Any:
-    """`to_config` of what a file can say.
+    """Implement `to_config`, without the fallback to `repr`.
 
     Raises:
-        Unwritable: it can not.
+        Unwritable: if a config file cannot represent the value.
     """
     if isinstance(value, Problem) and value.made_by is not None:
         return value.made_by
@@ -81,15 +81,15 @@ def _written(value: Any) -> Any:
 
 
 def in_order(values: set[Any] | frozenset[Any]) -> list[Any]:
-    """All processes of a run have to say the same of a set."""
+    """Sort a set, so that every process of a run serializes it in the same order."""
     return sorted(values, key=repr)
 
 
 def key_of(key: Any) -> Any:
-    """What a file says of a mapping's key, of which nothing but numbers and texts come back.
+    """Serialize a mapping's key.
 
     Raises:
-        Unwritable: it is another.
+        Unwritable: unless it is a number, a string or None. Other keys cannot be read back.
     """
     if isinstance(key, Enum) or not isinstance(key, int | float | str | np.generic | None):
         raise Unwritable(key)
@@ -97,10 +97,10 @@ def key_of(key: Any) -> Any:
 
 
 def scalar(value: Any) -> Any:
-    """What a file says of a value that has no parts.
+    """Serialize a value that is not a container.
 
     Raises:
-        Unwritable: nothing.
+        Unwritable: if a config file cannot represent it.
     """
     if isinstance(value, np.generic):
         value = value.item()
@@ -115,7 +115,7 @@ def scalar(value: Any) -> Any:
         return str(value)
     if isinstance(value, type) or (callable(value) and is_named(value)):
         return reference(value)
-    # Of others, such as bytes or times, jsonargparse knows what it would read.
+    # Leave other types, such as bytes or times, to jsonargparse, which also reads them back.
     with warnings.catch_warnings(action="ignore"):
         said = _value_parser().dump(Namespace(value=value), format="json", skip_unset=False)
     text = json.loads(said)["value"]
@@ -132,7 +132,7 @@ def _value_parser() -> ArgumentParser:
 
 
 def _bound(value: Any) -> dict[str, Any]:
-    """The settings of a partial by name, also those that were given by their place."""
+    """Return the arguments of a partial by name, including the positional ones."""
     if not isinstance(value, functools.partial):
         return {}
     placed: Mapping[str, Any] = {}
@@ -142,7 +142,7 @@ def _bound(value: Any) -> dict[str, Any]:
 
 
 def _fields(value: Any) -> dict[str, Any]:
-    """What each field holds. What no file can say goes without saying where it is the default."""
+    """Serialize a dataclass's fields. An unwritable field is omitted if it has its default."""
     result: dict[str, Any] = {}
     for field in dataclasses.fields(value):
         held = getattr(value, field.name)
@@ -166,7 +166,7 @@ def _is_default(value: Any, field: dataclasses.Field[Any]) -> bool:
     default = field.default_factory()
     if isinstance(value, torch.Tensor) and isinstance(default, torch.Tensor):
         return value.dtype == default.dtype and torch.equal(value, default)
-    try:  # Arrays, say, would compare each of their numbers.
+    try:  # `==` would compare arrays elementwise.
         return pickle.dumps(value) == pickle.dumps(default)
     except (pickle.PicklingError, AttributeError, TypeError):
         return False

@@ -40,8 +40,8 @@ def setup_text(
     """Name the problem, cluster, partition and budget of runs, each given with its mode.
 
     Args:
-        swept: settings that vary although `runs` does not show it. Their sentences are left out.
-            A sweep's text also names the method, which its tables do not.
+        swept: settings that vary although `runs` does not show it. Their sentences are left out. If
+            there are any, the text also names the method, which a sweep's tables omit.
         labels: the names that the reader sees. If they omit the only method, the text names it.
     """
     methods = {about.method for about, _ in runs}
@@ -64,7 +64,7 @@ def setup_text(
 
 
 def rates_text(runs: Sequence[Description]) -> str:
-    """Give the learning rate of each optimizer, and say if it is only the default."""
+    """Describe the learning rate of each optimizer, and mark those that are untuned defaults."""
     found: dict[str, None] = {}
     for about in runs:
         name, rate = config_name(about.config["optimizer"]), about.learning_rate
@@ -77,7 +77,7 @@ def rates_text(runs: Sequence[Description]) -> str:
 
 
 def _cluster(about: Description, simulated: bool) -> str:
-    """Real runs use their own links, and the cluster's compute times only if those are injected."""
+    """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
     cluster = about.config["cluster"]
     parts = [f"{about.workers} {'simulated ' * simulated}worker{'s' * (about.workers != 1)}"]
     factors = sorted(float(f) for f in (cluster.get("slow") or {}).values() if f != 1)

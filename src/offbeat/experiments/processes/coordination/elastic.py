@@ -20,11 +20,11 @@ from .recovery import Recovery
 from .run_state import RunState
 
 MAX_RESTARTS = 5
-"""Consecutive processes of one rank and machine that may fail before they report a gradient."""
+"""The limit on consecutive failures before a first gradient, per rank and machine."""
 
 
 class QuorumServer:
-    """Answers requests in the control channel's thread, so evaluations do not delay reductions."""
+    """Answers quorum requests in the control channel's thread, so evaluations do not delay them."""
 
     def __init__(self, quorum: Quorum, channel: ControlChannel) -> None:
         self._quorum, self._channel = quorum, channel

@@ -83,7 +83,7 @@ class Member:
         return self.setups
 
     def mark_started(self) -> None:
-        """Make it live, and reset its heartbeat: it sends nothing while it waits for `Start`."""
+        """Mark the process as live, and reset its heartbeat, since it is silent until `Start`."""
         self.is_starting, self.status, self.last_heartbeat = False, None, time.monotonic()
 
     def update(self, message: Any) -> None:

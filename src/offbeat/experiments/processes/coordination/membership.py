@@ -176,7 +176,8 @@ class Members:
         if message is not None:
             member.update(message)
             self._on_message(member, message)
-        elif member.addresses or not member.is_starting:  # Else its predecessor disconnected.
+        # If a starting process has not connected yet, the closed connection is its predecessor's.
+        elif member.addresses or not member.is_starting:
             member.disconnected_at = time.monotonic()
 
     def _grant_tokens(self, host: int, request: control.RequestTokens) -> None:

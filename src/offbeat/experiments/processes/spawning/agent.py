@@ -49,7 +49,7 @@ class AgentSettings:
         coordinator: the coordinator's address, as "tcp:ip:port".
         slots: the number of processes that this machine can start.
         secret: the shared authentication secret.
-        hosts: the process IDs, if an external launcher has assigned them.
+        hosts: the host indices of this machine's processes, if a launcher has assigned them.
         timeout: seconds to wait for the coordinator.
         tls: certificates for connections between machines, or None for no encryption.
         lifeline: a descriptor that reaches EOF when the coordinator's command exits.
@@ -76,7 +76,7 @@ class Agent:
         self.experiment = experiment
         self.settings = settings
         self.hosts: tuple[int, ...] = ()
-        """The IDs of the processes assigned to this machine."""
+        """The host indices of the processes assigned to this machine."""
         self._incarnations: dict[int, int] = {}
         """The incarnation number of each process."""
         self.result: control.RunEnded | None = None

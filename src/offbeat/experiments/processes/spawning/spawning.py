@@ -29,7 +29,7 @@ from ..worker.assignment import Assignment
 from .pickling import SharedExperiment
 
 KILL_TIMEOUT = 10.0
-"""How long to wait for a killed process to exit."""
+"""Seconds to wait for a killed process to exit."""
 UNKNOWN_EXIT_CODE = 255
 """The exit code that `multiprocessing` reports when the real one is unknown."""
 
@@ -92,7 +92,7 @@ class _Child:
 
 def _main(experiment: Experiment, assignment: Assignment, lifeline: Any) -> None:
     clear_server_environment()
-    # The fork server preloads this. The parent does not need it and saves a second of imports.
+    # Only children need this import, which takes a second. The fork server preloads it.
     from ..worker.child_process import main
 
     main(experiment, assignment, lifeline)
@@ -151,7 +151,7 @@ class Spawner:
         self._children[host].kill()
 
     def ended(self) -> dict[int, str]:
-        """Return a description of each exit since the last call, by process ID."""
+        """Return a description of each exit since the last call, by host index."""
         found: dict[int, str] = {}
         if not self._exit_poller.poll(0):
             return found

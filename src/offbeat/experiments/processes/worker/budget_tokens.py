@@ -18,7 +18,11 @@ from typing import Any
 from ....system.linux import memfd_create
 
 _CELLS = 512
-"""Cell 0 holds the number of cells in use. Cell 1 is shared; each later one has a single owner."""
+"""The number of 8-byte cells in the counter.
+
+Cell 0 holds the number of cells in use, and the count is the sum of the others. Cell 1 is shared,
+and each later cell has a single owner.
+"""
 
 
 class BudgetTokens:
