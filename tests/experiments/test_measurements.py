@@ -38,7 +38,7 @@ def test_epochs_are_multiples_of_the_training_set(in_epochs, in_samples):
     assert run.metrics[-1].epoch == 2
 
 
-def test_impossible_lengths_are_refused():
+def test_invalid_budget_and_schedule_lengths_are_rejected():
     with pytest.raises(ValueError, match="a budget in seconds gives no length"):
         simulate(LeastSquares(), Budget(seconds=1), schedule=Cosine())
     with pytest.raises(ValueError, match=r"budget.epochs 0.01 is less than one minibatch"):
@@ -89,6 +89,6 @@ def test_columns_match_the_final_model_and_survive_saving(tmp_path, monkeypatch)
         row["bleu"]
 
 
-def test_the_name_gives_the_direction_of_a_metric():
+def test_metric_name_determines_whether_higher_is_better():
     assert all(map(higher_is_better, ["train_accuracy", "BLEU", "macro_f1", "top5", "my_score"]))
     assert not any(map(higher_is_better, ["loss", "perplexity", "top5_error", "mape"]))

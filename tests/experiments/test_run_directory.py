@@ -1,4 +1,4 @@
-"""A run directory: written whole or not at all, and read again as it was."""
+"""A run directory is written atomically, and loads exactly as it was saved."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def run() -> Run:
     return made
 
 
-def test_a_run_is_read_as_it_was_saved(run: Run, tmp_path: Path):
+def test_saved_run_loads_unchanged(run: Run, tmp_path: Path):
     run.save(tmp_path / "first")
     stored = load_run(tmp_path / "first")
     assert stored.metrics == run.metrics
@@ -51,7 +51,7 @@ def test_a_run_is_read_as_it_was_saved(run: Run, tmp_path: Path):
             assert first.read_bytes() == second.read_bytes()
 
 
-def test_rows_that_are_not_finite_are_kept(run: Run, tmp_path: Path):
+def test_non_finite_metrics_are_loaded(run: Run, tmp_path: Path):
     run.save(tmp_path)
     path = tmp_path / "metrics.csv"
     header, *rows = path.read_text().splitlines()
@@ -66,7 +66,7 @@ def test_rows_that_are_not_finite_are_kept(run: Run, tmp_path: Path):
 
 
 def resize(folder: Path, name: str) -> None:
-    """Let the directory agree to that file's present size."""
+    """Record a file's current size in run.json."""
     summary = json.loads((folder / "run.json").read_text())
     summary["bytes"][name] = (folder / name).stat().st_size
     (folder / "run.json").write_text(json.dumps(summary))
@@ -100,7 +100,7 @@ def test_a_file_that_is_truncated_is_named(name: str, kept: float, run: Run, tmp
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_a_file_that_holds_something_else_is_named(name: str, run: Run, tmp_path: Path):
+def test_file_with_invalid_contents_is_named(name: str, run: Run, tmp_path: Path):
     run.save(tmp_path)
     (tmp_path / name).write_bytes(b"- \xff nonsense\n")
     if name != "run.json":
@@ -111,14 +111,14 @@ def test_a_file_that_holds_something_else_is_named(name: str, run: Run, tmp_path
     assert "\n" not in str(caught.value)
 
 
-def test_a_summary_that_lacks_something_is_damaged(run: Run, tmp_path: Path):
+def test_run_json_with_missing_keys_is_reported_as_corrupt(run: Run, tmp_path: Path):
     run.save(tmp_path)
     (tmp_path / "run.json").write_text("{}")
     with pytest.raises(ValueError, match=r"run\.json is corrupt: missing 'layout'"):
         load_run(tmp_path)
 
 
-def test_a_damaged_model_is_named_and_one_of_other_parameters_too(run: Run, tmp_path: Path):
+def test_corrupt_or_mismatched_model_file_is_named(run: Run, tmp_path: Path):
     run.save(tmp_path)
     assert torch.equal(load_parameters(tmp_path, run.layout), run.vector)
     with pytest.raises(ValueError, match=r"model\.safetensors is corrupt: missing 'w'"):
@@ -129,7 +129,7 @@ def test_a_damaged_model_is_named_and_one_of_other_parameters_too(run: Run, tmp_
         load_parameters(tmp_path, run.layout)
 
 
-def test_a_save_that_is_cut_short_leaves_no_run_and_nothing_truncated(
+def test_interrupted_save_leaves_no_run_json_and_no_truncated_file(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     run.save(tmp_path)

@@ -1,4 +1,4 @@
-"""Reading a saved run imports nothing that it names."""
+"""Loading a saved run imports none of the code that it refers to."""
 
 import json
 import pickle
@@ -36,7 +36,7 @@ def edit(folder, old, new):
 
 @pytest.fixture(params=["their_code.py:Theirs", "their_code.Theirs"])
 def named(first_release, request, tmp_path, monkeypatch):
-    """The method of the real run in `theirs`: in a file, or in an importable module."""
+    """The reference to the method of the real run in `theirs`: a file or an importable module."""
     monkeypatch.chdir(tmp_path)
     Path("their_code.py").write_text(SOURCE)
     monkeypatch.syspath_prepend(tmp_path)
@@ -46,7 +46,7 @@ def named(first_release, request, tmp_path, monkeypatch):
     sys.modules.pop("their_code", None)
 
 
-def test_results_need_no_code_and_no_device(named, capsys):
+def test_saved_results_are_usable_without_their_code_or_device(named, capsys):
     edit("theirs", "device: cpu", "device: cuda:7")
     edit("theirs", "offbeat.problems.digits.Digits", "/gone/net.py:make")
     for line in ("report", "export", "export --format csv", "compare --out compared"):
@@ -60,7 +60,7 @@ def test_results_need_no_code_and_no_device(named, capsys):
     assert "EXECUTED" not in capsys.readouterr().err
 
 
-def test_the_experiment_is_named_and_imported_on_first_access(named, capsys):
+def test_experiment_code_is_announced_and_imported_on_first_access(named, capsys):
     comparison = compare_runs("theirs")
     run = comparison.entries[0].runs[0]
     shutil.rmtree("theirs")
@@ -71,14 +71,14 @@ def test_the_experiment_is_named_and_imported_on_first_access(named, capsys):
     assert replace(run, experiment=replace(run.experiment, seed=9)).description.seed == 9
 
 
-def test_replay_names_the_code_first(named, capsys):
+def test_replay_announces_user_code_before_importing_it(named, capsys):
     main(["replay", "theirs"])
     first, second = capsys.readouterr().err.splitlines()[:2]
     assert named in first
     assert second == "EXECUTED"
 
 
-def test_resume_names_the_code_first(first_release, named, capsys):
+def test_resume_announces_user_code_before_importing_it(first_release, named, capsys):
     checkpoint, _ = latest_checkpoint(first_release / "checkpointed")
     experiment = {**checkpoint.experiment, "method": {"class_path": named}}
     nodes = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}

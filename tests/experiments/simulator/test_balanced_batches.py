@@ -23,7 +23,7 @@ def experiment(method, **settings):
     return small_experiment(method, steps=4, problem=Quadratic(batch_size=13), cluster=cluster)
 
 
-def test_no_division_of_the_samples_finishes_sooner():
+def test_balanced_sizes_minimize_the_step_time():
     rng = random.Random(0)
     for _ in range(100):
         seconds = [10 ** rng.uniform(-1, 1) for _ in range(rng.randint(1, 3))]
@@ -55,7 +55,7 @@ def test_step_time(settings, step_seconds):
 
 
 @pytest.mark.parametrize("method", [m.AllReduceSGD(), m.LocalSGD(local_steps=2), m.DPSGD()])
-def test_only_the_times_change(method):
+def test_balancing_changes_the_time_but_not_the_model(method):
     plain, balanced = (simulated(experiment(method, balance_batches=on)) for on in (False, True))
     assert balanced.seconds == pytest.approx(plain.seconds / 3.25)
     assert balanced.vector.equal(plain.vector)

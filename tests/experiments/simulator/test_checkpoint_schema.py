@@ -37,7 +37,7 @@ NOT_STORED = {
     "_trained_dtype _workers _resized _declared",
     "reductions": "_replicas _all_reduce _read",
 }
-"""What follows from the experiment, is saved separately, or does not affect the result."""
+"""Attributes that derive from the experiment, are saved separately or do not affect the result."""
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""Checkpoints of simulations: they change nothing, and resuming is exact or says that it is not."""
+"""Checkpoints do not change a simulation, and resuming is exact or warns that it is not."""
 
 import functools
 import json
@@ -138,7 +138,7 @@ def resumed(directory, experiment=EXPERIMENT):
     return simulate_experiment(experiment, directory=directory, checkpoint=1e3, resume=True)
 
 
-def test_a_killed_run_has_its_metrics_and_resumes_only_as_the_same_experiment(killed):
+def test_killed_run_keeps_its_metrics_and_resumes_only_with_the_same_settings(killed):
     assert len((killed / "metrics.csv").read_text().splitlines()) == 1 + 3
     with pytest.raises(ValueError, match="offbeat simulate --resume"):
         load_run(killed)
@@ -151,7 +151,7 @@ def test_a_killed_run_has_its_metrics_and_resumes_only_as_the_same_experiment(ki
     expected = Simulation(EXPERIMENT).run()
     assert is_same_run(resumed(killed), expected)
     assert not (killed / "checkpoints").exists()
-    assert is_same_run(resumed(killed), expected)  # It is finished, and loaded.
+    assert is_same_run(resumed(killed), expected)  # The run is finished, so it is loaded.
     with pytest.raises(CheckpointError, match="in the saved run and 999"):
         resumed(killed, longer)
 
@@ -173,7 +173,7 @@ def test_another_torch_version_resumes_with_a_notice(killed, monkeypatch, capsys
     assert note in capsys.readouterr().err
 
 
-def test_each_trace_row_is_written_once(killed):
+def test_checkpoints_append_only_new_rows_to_the_history(killed):
     def history_bytes(samples):
         summary = killed / "checkpoints" / str(samples) / "checkpoint.json"
         return json.loads(summary.read_text())["history"][0]
@@ -207,7 +207,7 @@ def test_edited_data_is_refused(tmp_path):
         ({"resume": "runs/a"}, "pass resume=True and directory='runs/a'"),
     ],
 )
-def test_invalid_arguments(arguments, message):
+def test_invalid_checkpoint_arguments_are_rejected(arguments, message):
     with pytest.raises(ValueError, match=message):
         simulate(AsyncSGD(), **arguments)
 
@@ -279,7 +279,7 @@ def test_an_unsavable_run_is_refused_at_the_start_but_runs_in_a_grid(
     assert "it runs without checkpoints" in capsys.readouterr().err
 
 
-def test_a_role_that_changes_state_before_it_waits_is_detected():
+def test_resume_check_detects_a_role_that_changes_state_before_it_waits():
     with pytest.raises(AssertionError, match="did not reproduce its saved state"):
         check_resume(CountingEarly())
 

@@ -63,12 +63,12 @@ def last_gradient(run, rank):
     return table["end_ns"][table["node"] == rank].max(initial=0) / 1e9
 
 
-# Those that go on
+# Methods that tolerate node failure
 
 
 @surviving
 @pytest.mark.parametrize("kind", ["crash", "leave"])
-def test_the_others_go_on_when_a_worker_departs(method, kind):
+def test_the_others_continue_when_a_worker_departs(method, kind):
     simulation, run = simulate(method, fault(kind, 1, at=0.2))
     assert run.error is None
     assert run.stop == "seconds"
@@ -81,7 +81,7 @@ def test_the_others_go_on_when_a_worker_departs(method, kind):
 
 
 @surviving
-def test_a_late_worker_begins_at_the_present_model(method):
+def test_a_late_worker_begins_at_the_current_model(method):
     placed = {}
 
     class Noting(Simulation):
@@ -106,7 +106,7 @@ def test_a_late_worker_begins_at_the_present_model(method):
 
 
 @surviving
-def test_one_worker_may_be_all_that_is_left(method):
+def test_run_continues_with_a_single_surviving_worker(method):
     faults = [fault("crash", 0, at=0.1), fault("leave", 2, at=0.15), fault("crash", 3, at=0.2)]
     _, run = simulate(method, *faults)
     assert run.error is None
@@ -139,7 +139,7 @@ def test_the_trace_records_every_fault():
     ]
 
 
-def test_a_crash_takes_messages_under_way_with_it():
+def test_messages_in_flight_are_lost_in_a_crash():
     simulation, run = simulate(AsyncSGD(), fault("crash", 1, at=0.22), latency=0.02, compute=EQUAL)
     lost = run.trace.messages[run.trace.messages["outcome"] == 1]
     assert len(lost) >= 1
@@ -148,22 +148,22 @@ def test_a_crash_takes_messages_under_way_with_it():
     assert len(lost) == len(simulation.lost_messages)
 
 
-def test_the_next_samples_are_left_to_others_when_a_worker_crashes():
+def test_other_workers_use_the_remaining_budget_after_a_crash():
     cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("crash", 1, at=0.105),))
     run = Simulation(
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(samples=800))
     ).run()
     assert (run.stop, run.error) == ("samples", None)
-    # The one that was being computed when its worker crashed is gone.
+    # The gradient in progress at the crash is lost.
     assert len(run.trace.gradients) == 199
 
 
-# What remains as peers
+# Peers after joins and departures
 
 
 @dataclass(frozen=True, kw_only=True)
 class Roll(Method):
-    """Notes who its neighbours are at every round."""
+    """Records each node's neighbours at every round."""
 
     seen: dict
     survives_loss = True
@@ -177,7 +177,7 @@ class Roll(Method):
         self.seen.setdefault(node.rank, []).append((node.now, tuple(sorted(peers.out))))
 
 
-def test_peers_are_those_who_are_there():
+def test_peers_include_only_the_live_workers():
     seen = {}
     simulate(
         Roll(seen=seen),
@@ -188,27 +188,27 @@ def test_peers_are_those_who_are_there():
     )
     zero = dict.fromkeys(peers for _, peers in seen[0])
     assert list(zero) == [(1, 4), (4,)]
-    # 4 knows 3 as a neighbour only once it has joined.
+    # Node 3 becomes a neighbour of node 4 only once it has joined.
     assert list(dict.fromkeys(peers for _, peers in seen[4])) == [(0,), (0, 3)]
     assert {peers for _, peers in seen[3]} == {(2, 4)}
     noticed = next(when for when, peers in seen[0] if peers == (4,))
     assert noticed == pytest.approx(0.2, abs=0.021)
 
 
-def test_the_weights_of_push_sum_are_shared_out_over_who_is_left():
+def test_push_sum_weights_are_split_among_the_remaining_workers():
     simulation, run = simulate(
         StochasticGradientPush(topology=Complete()), fault("leave", 1, at=0.1), compute=EQUAL
     )
     assert run.error is None
     weights = [node.state(PushSum).weight for node in simulation.nodes]
     assert len(weights) == 3
-    # Complete graph: everyone has the same after a round.
+    # On a complete graph, all weights are equal after a round.
     assert weights == pytest.approx([weights[0]] * 3)
     x = torch.stack([node.parameters for node in simulation.nodes])
     torch.testing.assert_close(x, x[:1].expand(3, 8), rtol=0, atol=0.2)
 
 
-# Those that cannot go on
+# Methods that do not tolerate node failure
 
 
 @pytest.mark.parametrize(
@@ -243,8 +243,8 @@ def test_a_collective_without_one_of_its_members_ends_the_run_and_names_it(
 @pytest.mark.parametrize(
     "name", [name for name, method in METHODS.items() if not method().survives_loss]
 )
-def test_whoever_does_not_survive_a_loss_never_goes_on_in_silence(name):
-    # At several moments of a round: some learn of it between two rounds, others within one.
+def test_method_without_fault_tolerance_always_reports_a_lost_worker(name):
+    # Vary the time, so that the loss is detected both between rounds and within one.
     for kind, at in (("crash", 0.1), ("leave", 0.112), ("crash", 0.12)):
         run = simulate(METHODS[name](), fault(kind, 1, at))[1]
         assert run.error is not None, at
@@ -255,7 +255,7 @@ def test_whoever_does_not_survive_a_loss_never_goes_on_in_silence(name):
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), AsyncSGD(servers=2), DelayCompensatedSGD()])
-def test_a_servers_crash_ends_the_run_and_names_the_server(method):
+def test_server_crash_ends_the_run_and_names_the_server(method):
     simulation, run = simulate(method, fault("crash", 4, at=0.2), latency=0.01)
     assert run.stop == "error"
     assert run.error.endswith("cannot continue: server 4 is gone")
@@ -263,7 +263,7 @@ def test_a_servers_crash_ends_the_run_and_names_the_server(method):
     assert len(run.metrics) >= 1
 
 
-def test_evaluations_between_a_servers_crash_and_its_notice_are_left_out():
+def test_no_evaluation_is_recorded_after_the_server_crashes():
     cluster = Cluster(workers=4, latency=0.05, faults=(fault("crash", 4, at=0.2),))
     run = Simulation(
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(seconds=1.0), evaluate_every=4)
@@ -285,18 +285,18 @@ def test_a_server_without_workers_is_a_deadlock():
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), LocalSGD(), StreamingDiLoCo(), SlowMo()])
-def test_nobody_joins_late_where_a_loss_is_not_survived(method):
+def test_late_join_is_rejected_for_methods_without_fault_tolerance(method):
     with pytest.raises(ValueError, match=f"{type(method).__name__} does not support late joins"):
         simulate(method, fault("join", 1, at=0.1))
 
 
 @pytest.mark.parametrize("kind", ["join", "slow", "leave"])
-def test_servers_only_crash(kind):
+def test_join_slow_and_leave_faults_are_rejected_for_servers(kind):
     with pytest.raises(ValueError, match=f"fault {kind} refers to node 4, a server; only workers"):
         simulate(AsyncSGD(), fault(kind, 4, at=0.1))
 
 
-def test_a_fault_of_no_node_is_refused():
+def test_fault_on_a_nonexistent_node_is_rejected():
     with pytest.raises(
         ValueError, match="fault crash refers to node 9; there are 4 workers and 1 ser"
     ):
@@ -306,7 +306,7 @@ def test_a_fault_of_no_node_is_refused():
 # PeerLost
 
 
-def test_what_was_sent_before_leaving_is_read_before_the_loss_shows(script):
+def test_messages_sent_before_leaving_are_received_before_peer_lost_is_raised(script):
     seen = []
 
     @dataclass(frozen=True, kw_only=True)
@@ -334,8 +334,8 @@ def test_what_was_sent_before_leaving_is_read_before_the_loss_shows(script):
     assert str(lost) == "node 1 has failed or left"
 
 
-def test_a_loss_that_comes_with_the_last_message_never_overtakes_it():
-    # Notice and message are due at the same instant: the order must not be left to chance.
+def test_departure_notice_never_overtakes_a_simultaneous_message():
+    # The notice and the message are due at the same instant; no seed may reorder them.
     seen = {}
 
     @dataclass(frozen=True, kw_only=True)
@@ -364,7 +364,7 @@ def test_a_loss_that_comes_with_the_last_message_never_overtakes_it():
     assert list(seen.values()) == [1] * 20
 
 
-def test_receiving_from_one_who_is_known_to_be_gone_fails_at_once():
+def test_recv_from_a_departed_peer_fails_immediately():
     seen = []
 
     @dataclass(frozen=True, kw_only=True)
@@ -382,7 +382,7 @@ def test_receiving_from_one_who_is_known_to_be_gone_fails_at_once():
     assert seen == [0.2]
 
 
-def test_receiving_from_anyone_goes_on_when_one_is_gone():
+def test_recv_from_any_source_survives_a_departure():
     seen = []
 
     @dataclass(frozen=True, kw_only=True)
@@ -405,7 +405,7 @@ def test_receiving_from_anyone_goes_on_when_one_is_gone():
 # Joining
 
 
-def test_a_late_workers_first_gradient_is_no_staler_than_any():
+def test_late_worker_does_not_increase_the_maximum_staleness():
     cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("join", 3, at=0.2003),))
     simulation = Simulation(
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(seconds=0.5), lr=0.01)
@@ -415,7 +415,7 @@ def test_a_late_workers_first_gradient_is_no_staler_than_any():
     assert run.staleness.max() <= 5
 
 
-def test_a_late_worker_comes_into_the_schedule_where_the_others_are():
+def test_late_worker_joins_the_learning_rate_schedule_at_the_current_position():
     cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("join", 3, at=0.2),))
     simulation = Simulation(
         small_experiment(
@@ -430,7 +430,7 @@ def test_a_late_worker_comes_into_the_schedule_where_the_others_are():
     assert max(samples) - min(samples) <= 2 * 4 * 4
 
 
-def test_delay_compensation_does_not_compensate_for_a_start_it_never_sent():
+def test_delay_compensation_stays_finite_when_a_worker_joins_late():
     cluster = Cluster(workers=4, compute=EQUAL, faults=(fault("join", 3, at=0.2),))
     results = []
     for strength in (0.0, 50.0):

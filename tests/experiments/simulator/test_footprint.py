@@ -28,7 +28,7 @@ def test_a_simulation_that_cannot_fit_is_refused_before_any_node_is_built(monkey
     assert Simulation(few_active).matrix.numel() == 0
 
 
-def test_the_estimate_counts_optimizer_state(monkeypatch):
+def test_memory_estimate_includes_optimizer_state(monkeypatch):
     plain = small_experiment(AllReduceSGD())
     room = footprint.needed_bytes(ExperimentSetup(plain), 1, False, 1)
     monkeypatch.setattr(footprint, "memory_available", lambda: room)
@@ -57,7 +57,9 @@ def test_running_out_of_memory_later_keeps_the_results():
         ("4:memory:/jobs/7", "memory/jobs/7/memory.limit_in_bytes"),
     ],
 )
-def test_nested_cgroups_and_the_address_space_limit_count(entry, file, tmp_path, monkeypatch):
+def test_available_memory_respects_nested_cgroups_and_the_address_space_limit(
+    entry, file, tmp_path, monkeypatch
+):
     import resource
 
     page = resource.getpagesize()
@@ -72,7 +74,7 @@ def test_nested_cgroups_and_the_address_space_limit_count(entry, file, tmp_path,
     assert capacity.memory_available() == 50 * page
 
 
-def test_a_slow_start_is_announced(monkeypatch):
+def test_building_many_workers_prints_a_notice(monkeypatch):
     said = []
     monkeypatch.setattr(footprint, "_NOTICE_FROM", 4)
     monkeypatch.setattr(footprint, "say", said.append)

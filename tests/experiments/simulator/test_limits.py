@@ -1,4 +1,4 @@
-"""What the simulator refuses or ends, instead of hanging or giving a wrong figure."""
+"""Cases in which the simulator raises or stops, instead of hanging or giving a wrong result."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def _network(layers: tuple[nn.Module, ...]) -> nn.Module:
 
 @dataclass(frozen=True, kw_only=True)
 class Pulsing(Method):
-    """Something beside the worker sleeps for ever."""
+    """Has a background role that sleeps in an endless loop."""
 
     background: ClassVar[tuple[str, ...]] = ("pulse",)
 
@@ -79,13 +79,13 @@ class Lopsided(Method):
             await node.barrier()
 
 
-def test_a_spent_budget_ends_a_run_whose_background_sleeps():
+def test_sample_budget_ends_a_run_with_a_sleeping_background_role():
     run = simulate(Pulsing(), cluster=Cluster(workers=2), budget=Budget(samples=640))
     assert run.stop == "samples"
     assert run.metrics[-1].samples == 640
 
 
-def test_a_method_that_only_sleeps_is_told_to_give_seconds():
+def test_method_that_only_sleeps_fails_unless_the_budget_has_seconds():
     run = simulate(Sleeping(), cluster=Cluster(workers=2), budget=Budget(samples=640))
     assert run.error is not None
     assert "so the sample budget will never be reached; set budget.seconds" in run.error
@@ -93,7 +93,7 @@ def test_a_method_that_only_sleeps_is_told_to_give_seconds():
     assert seconds.stop == "seconds"
 
 
-def test_a_synchronous_method_half_of_whose_workers_are_stuck_is_deadlocked():
+def test_synchronous_method_with_some_stuck_workers_is_a_deadlock():
     run = simulate(Lopsided(), cluster=Cluster(workers=3), budget=Budget(samples=960))
     assert run.error is not None
     assert run.error.startswith("deadlock at ")
@@ -101,13 +101,13 @@ def test_a_synchronous_method_half_of_whose_workers_are_stuck_is_deadlocked():
 
 
 class Dropping(nn.Module):
-    """Dropout that no module shows."""
+    """Functional dropout, which inspecting the layers does not reveal."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return F.dropout(x, 0.5)
 
 
-def test_dropout_repeats_to_the_bit_and_leaves_torch_s_generator_alone():
+def test_dropout_is_reproducible_and_preserves_the_global_generator():
     for layer in (nn.Dropout(0.5), Dropping()):
         planned = functools.partial(
             simulate, SGD(), network(layer), cluster=Cluster(workers=2), budget=Budget(samples=160)
@@ -120,13 +120,13 @@ def test_dropout_repeats_to_the_bit_and_leaves_torch_s_generator_alone():
         assert torch.equal(planned(evaluator="serial").vector, first.vector)
 
 
-def test_what_cannot_be_batched_says_what_to_choose():
+def test_vmap_rejects_dropout_and_names_an_alternative():
     with pytest.raises(ValueError, match=r"evaluator vmap is not reproducible .*; use ser"):
         simulate(SGD(), network(Dropping()), cluster=Cluster(workers=2), evaluator="vmap")
 
 
 class Rooted(nn.Module):
-    """The slope of sqrt(|x|) is infinite where the bias is zero, and the value is not."""
+    """Has a finite loss but a non-finite gradient, since sqrt(|x|) is evaluated at zero."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -148,7 +148,7 @@ def rooted() -> problems.Supervised:
 
 
 @pytest.mark.parametrize("evaluator", ["serial", "vmap", "pool"])
-def test_a_gradient_that_is_not_finite_ends_the_run_though_its_loss_is(evaluator: str):
+def test_non_finite_gradient_ends_the_run_despite_a_finite_loss(evaluator: str):
     run = simulate(
         SGD(), rooted(), cluster=Cluster(workers=1), budget=Budget(samples=40), evaluator=evaluator
     )
@@ -166,7 +166,7 @@ def job(vector: Values, loss: float = 0.0) -> PendingGradient:
     return made
 
 
-def test_numbers_that_are_large_are_finite():
+def test_finiteness_check_accepts_large_values_and_rejects_inf_and_nan():
     require_finite(job(torch.tensor([3e38, 3e38])), 0, 0, 0.0)
     indices = torch.tensor([0, 1])
     for values in ([float("inf"), float("-inf")], [float("nan"), 1.0]):
@@ -178,7 +178,7 @@ def test_numbers_that_are_large_are_finite():
         require_finite(job(torch.zeros(2), float("nan")), 3, 7, 0.5)
 
 
-def test_large_gradients_are_looked_at_in_turn():
+def test_large_gradients_are_checked_one_slice_per_step():
     shapes = ((2 * LOOKED_AT, 3), (5,), (TURNS, LOOKED_AT))
     layout = Layout(("a", "b", "c"), shapes)
     for size in (LOOKED_AT + 1, layout.size):
@@ -199,7 +199,7 @@ def test_large_gradients_are_looked_at_in_turn():
             assert found[0][0] < turns
 
 
-def test_a_gradient_of_nothing_is_finite():
+def test_empty_gradient_is_finite():
     assert not diverges(torch.empty(0), 3)
 
 
@@ -217,7 +217,7 @@ def row(loss: float) -> Metrics:
     )
 
 
-def test_a_final_loss_that_is_no_result_is_an_error():
+def test_non_finite_or_huge_final_loss_is_divergence():
     assert divergence([]) is None
     assert divergence([row(2.3), row(float("nan")), row(2.2e4)]) is None
     assert divergence([row(1e-9), row(0.5)]) is None, "however good the start was"
@@ -228,8 +228,8 @@ def test_a_final_loss_that_is_no_result_is_an_error():
         assert said.startswith(text.format(shown))
 
 
-def test_parameters_that_overflow_at_the_last_step_are_an_error_and_keep_their_rows():
-    # One step, after which nobody computes another loss.
+def test_overflow_in_the_last_step_is_reported_and_keeps_the_metrics():
+    # There is only one step, so no later gradient reveals the overflow.
     optimizer = functools.partial(torch.optim.SGD, lr=1e38)
     for method in (SGD(), AsyncSGD()):
         run = simulate(
@@ -246,7 +246,7 @@ def test_parameters_that_overflow_at_the_last_step_are_an_error_and_keep_their_r
 @pytest.mark.parametrize(
     ("command", "rate"), [("simulate", "1e6"), ("simulate", "1e30"), ("run", "1e6")]
 )
-def test_a_rate_far_too_high_is_one_line_and_a_directory_that_can_be_read(
+def test_huge_learning_rate_prints_one_error_and_saves_a_loadable_run(
     command: str, rate: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     out = tmp_path / "out"
@@ -263,7 +263,7 @@ def test_a_rate_far_too_high_is_one_line_and_a_directory_that_can_be_read(
     assert len(stored.metrics) > 1
 
 
-def test_recurrent_layers_go_to_threads():
+def test_gradient_backend_is_chosen_by_layer_types_and_worker_count():
     assert choose_evaluator(nn.GRU(4, 4), 8) == "pool"
     assert choose_evaluator(nn.GRU(4, 4), 3) == "serial"
     assert choose_evaluator(nn.EmbeddingBag(4, 4), 8) == "pool"
@@ -275,7 +275,7 @@ def test_recurrent_layers_go_to_threads():
 
 
 class Reading(nn.Module):
-    """The digits' rows, one after the other."""
+    """A GRU that reads each digit row by row."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -286,7 +286,7 @@ class Reading(nn.Module):
         return self.out(self.cell(x.unflatten(1, (8, 8)))[0][:, -1])
 
 
-def test_a_gru_trains_on_threads_with_the_serial_bits():
+def test_gru_on_the_thread_pool_matches_serial_bitwise():
     data = Digits().data()
     problem = problems.Supervised(
         model_factory=Reading,
@@ -310,13 +310,13 @@ def test_a_gru_trains_on_threads_with_the_serial_bits():
 
 
 @pytest.mark.parametrize("carry_out", [simulate, run])
-def test_a_device_that_is_not_there_is_named(carry_out):
+def test_missing_device_is_named_in_the_error(carry_out):
     with pytest.raises(ValueError, match="device 'cuda:7' cannot be used"):
         carry_out(SGD(), cluster=Cluster(workers=1), device="cuda:7")
     assert not multiprocessing.active_children()
 
 
-def test_everything_lives_on_the_device_that_is_named():
+def test_final_model_is_on_the_requested_device():
     named = simulate(SGD(), cluster=Cluster(workers=1), budget=Budget(samples=160), device="cpu")
     assert named.vector.device.type == "cpu"
     assert named.error is None

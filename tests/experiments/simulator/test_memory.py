@@ -61,7 +61,7 @@ def test_peak_memory_is_close_to_the_training_state(treat_as_large):
         assert 7 < max(itertools.accumulate(changes)) / size <= limit, method
 
 
-def test_saving_memory_changes_no_result(treat_as_large):
+def test_memory_optimizations_for_large_models_do_not_change_results(treat_as_large):
     def clipping(parameters):
         optimizer = torch.optim.SGD(parameters := list(parameters), lr=0.1)
         optimizer.register_step_pre_hook(lambda *_: [p.grad.mul_(0.5) for p in parameters] and None)
@@ -133,7 +133,7 @@ def test_a_large_simulation_frees_the_previous_one(monkeypatch):
         gc.enable()
 
 
-def test_collection_is_less_frequent_only_during_a_run():
+def test_garbage_collection_is_less_frequent_only_during_a_run():
     before, during = gc.get_threshold(), []
     experiment = small_experiment(AsyncSGD(), workers=8)
     gc.set_threshold(100)

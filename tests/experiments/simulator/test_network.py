@@ -1,4 +1,4 @@
-"""Lines of different speed, sites, outages and servers' own work."""
+"""Links with unequal speeds, sites, outages and processing time on servers."""
 
 import numpy as np
 import pytest
@@ -38,7 +38,7 @@ def loads(*numbers):
     return [Load(number, torch.zeros(100)) for number in numbers]
 
 
-# Lines
+# Links
 
 
 @given(
@@ -48,7 +48,7 @@ def loads(*numbers):
     ),
     st.sampled_from([1e5, 3.3e6, float("inf")]),
 )
-def test_equal_lines_give_the_uniform_network_to_the_nanosecond(transfers, bandwidth):
+def test_unequal_network_with_equal_links_matches_the_uniform_network(transfers, bandwidth):
     cluster = Cluster(workers=4, latency=1.7e-4, bandwidth=bandwidth)
     uniform, general = UniformNetwork(4, 1.7e-4, bandwidth), UnequalNetwork(4, cluster)
     now = 0
@@ -59,7 +59,7 @@ def test_equal_lines_give_the_uniform_network_to_the_nanosecond(transfers, bandw
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), AsyncSGD(), ADPSGD()], ids=repr)
-def test_a_run_over_lines_that_are_described_one_by_one_is_the_same(method):
+def test_listing_identical_links_per_node_does_not_change_the_trace(method):
     def run(**settings):
         cluster = Cluster(
             workers=4, latency=1e-3, bandwidth=1e5, collectives="messages", **settings
@@ -70,7 +70,7 @@ def test_a_run_over_lines_that_are_described_one_by_one_is_the_same(method):
     assert run(access=alike).trace.hash() == run().trace.hash()
 
 
-def test_a_transfer_takes_the_slowest_of_its_lines_and_occupies_each_at_its_own_rate():
+def test_transfer_runs_at_the_slowest_link_and_occupies_each_at_its_own_bandwidth():
     cluster = Cluster(
         workers=3,
         latency=4e-3,
@@ -82,7 +82,7 @@ def test_a_transfer_takes_the_slowest_of_its_lines_and_occupies_each_at_its_own_
     assert network.transfer(0, 1, 1000, 0) == (0, 5 * MS + 3 * MS)
     assert network.transfer(0, 2, 1000, 0) == (2 * MS, 2 * MS + 2 * MS + 3 * MS)
     assert network.transfer(2, 1, 1000, 0) == (5 * MS, 5 * MS + 5 * MS + 4 * MS)
-    # Directions are apart, and node 1 sends as everyone does.
+    # The two directions are independent, and node 1 sends at the default bandwidth.
     assert network.transfer(1, 0, 1000, 0) == (0, 1 * MS + 3 * MS)
 
 
@@ -100,17 +100,17 @@ def two_sites(**settings):
 def test_sites_share_a_backbone_in_each_direction():
     network = network_of(two_sites(), 5)
     assert network.transfer(0, 2, 1000, 0) == (0, 10 * MS + 11 * MS)
-    # Another sender and receiver, the same backbone; the other way it is free.
+    # Other hosts wait for the same backbone, but its opposite direction is free.
     assert network.transfer(1, 3, 1000, 0) == (10 * MS, 20 * MS + 11 * MS)
     assert network.begin(0, 3, 0) == 20 * MS
     assert network.transfer(3, 1, 1000, 0) == (0, 10 * MS + 11 * MS)
-    # Node 4 is at a third site, with lines of its own to the other two.
+    # Node 4 is at a third site, which has its own backbones to the other two.
     assert network.transfer(4, 0, 1000, 0) == (0, 10 * MS + 11 * MS)
     # Within a site there is no backbone.
     assert network_of(two_sites(), 5).transfer(0, 1, 1000, 0) == (0, 1 * MS + 1 * MS)
 
 
-def test_the_backbone_does_not_hold_the_lines_longer_than_they_need():
+def test_slow_backbone_does_not_keep_host_links_busy():
     network = network_of(two_sites(), 5)
     network.transfer(0, 2, 1000, 0)
     assert network.begin(0, 1, 0) == 1 * MS
@@ -123,7 +123,7 @@ def test_the_backbone_does_not_hold_the_lines_longer_than_they_need():
         max_size=30,
     )
 )
-def test_lines_of_different_speed_are_first_in_first_out(transfers):
+def test_links_with_unequal_speeds_are_first_in_first_out(transfers):
     access = {1: Access(up=1e4), 3: Access(down=3e4, latency=0.2)}
     network, now, last = network_of(two_sites(access=access), 5), 0, {}
     for source, to, size, pause in transfers:
@@ -134,7 +134,7 @@ def test_lines_of_different_speed_are_first_in_first_out(transfers):
         last[source, to] = arrival
 
 
-def test_a_colocated_server_has_the_line_of_its_worker():
+def test_colocated_server_uses_the_link_of_its_worker():
     def longest(**settings):
         cluster = Cluster(workers=3, latency=1e-3, bandwidth=1e6, **settings)
         method = AsyncSGD(servers=1, colocated=True)
@@ -142,12 +142,12 @@ def test_a_colocated_server_has_the_line_of_its_worker():
         return (messages["end_ns"] - messages["start_ns"])[messages["source"] == 3].max()
 
     assert longest(access={0: Access(up=1e4)}) > 5 * longest()
-    # The server is node 3, but the line is that of the host's first node.
+    # The server is node 3, but a host uses the link of its first node.
     assert longest(access={3: Access(up=1e4)}) == longest()
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "whole-ring", "direct", "tree", "server"])
-def test_collectives_over_unequal_lines_pass_their_messages(script, algorithm):
+def test_collectives_on_unequal_links_are_simulated_message_by_message(script, algorithm):
     means, left = [], []
 
     async def worker(node):
@@ -158,14 +158,14 @@ def test_collectives_over_unequal_lines_pass_their_messages(script, algorithm):
     assert simulation.result.error is None
     assert all(mean.eq(2.0).all() for mean in means)
     assert "all_reduce" not in simulation.result.trace.kinds
-    # Something has to cross to another site and come back.
+    # Some data has to cross to another site and back.
     assert max(left) > 20e-3
 
 
 # Outages
 
 
-def test_the_end_of_an_outage_is_that_of_all_in_a_row():
+def test_overlapping_outages_end_when_the_last_one_does():
     outages = Outages(
         Cluster(
             workers=4,
@@ -180,7 +180,7 @@ def test_the_end_of_an_outage_is_that_of_all_in_a_row():
     second = 1_000_000_000
     assert outages.end(0, 2, 0) == 0
     assert outages.end(1, 2, second) == 5 * second
-    assert outages.end(0, 1, second) == 4 * second  # Both are cut off from 3 s on, together.
+    assert outages.end(0, 1, second) == 4 * second  # From 3 s on, both are on the same side.
     assert outages.end(0, 2, second) == second
     assert outages.end(0, 2, 5 * second) == 5 * second
     assert outages.end(3, 2, 8 * second) == 9 * second
@@ -193,7 +193,7 @@ def cut_off(script, workers, worker, *outages, **settings):
     return simulation
 
 
-def test_what_is_sent_during_an_outage_waits_and_keeps_its_order(script):
+def test_messages_sent_during_an_outage_are_delayed_and_stay_in_order(script):
     arrived = []
 
     async def worker(node):
@@ -215,7 +215,7 @@ def test_what_is_sent_during_an_outage_waits_and_keeps_its_order(script):
     assert sent.tolist() == pytest.approx([0, 0.03, 0.06, 0.09, 0.12, 0.15])
 
 
-def test_an_outage_stops_nobody_else(script):
+def test_outage_does_not_delay_messages_to_other_nodes(script):
     arrived = {}
 
     async def worker(node):
@@ -250,13 +250,13 @@ def test_a_transfer_that_would_begin_in_an_outage_waits_too(script):
     assert arrived == pytest.approx([duration + 1e-3, 0.2 + duration + 1e-3])
 
 
-def test_what_could_go_after_an_outage_does_not_overtake_what_the_outage_holds(script):
+def test_later_message_does_not_overtake_one_delayed_by_an_outage(script):
     arrived = []
 
     async def worker(node):
         if node.rank == 0:
             node.send(1, loads(0)[0])
-            node.send(2, Load(1, torch.zeros(25_000)))  # Keeps the line beyond the outage.
+            node.send(2, Load(1, torch.zeros(25_000)))  # Occupies the link until after the outage.
             node.send(1, loads(2)[0])
         elif node.rank == 1:
             for _ in range(2):
@@ -286,7 +286,7 @@ def test_a_departure_is_noticed_when_the_outage_is_over(script):
     }
 
 
-def test_what_an_outage_holds_at_a_node_that_crashes_is_lost(script):
+def test_messages_delayed_by_an_outage_are_lost_if_the_sender_crashes(script):
     async def worker(node):
         if node.rank == 0:
             for load in loads(0, 1):
@@ -301,7 +301,7 @@ def test_what_an_outage_holds_at_a_node_that_crashes_is_lost(script):
 
 
 @pytest.mark.parametrize("method", [StochasticGradientPush(), ADPSGD()], ids=repr)
-def test_ledgers_balance_through_an_outage(method):
+def test_conservation_invariants_hold_through_outages(method):
     outages = (
         Outage(isolated=(0, 1), at=0.03, until=0.07),
         Outage(isolated=(1, 2), at=0.05, until=0.12),
@@ -314,7 +314,7 @@ def test_ledgers_balance_through_an_outage(method):
     assert simulation.checks > 100
 
 
-# Servers' own work
+# Processing time on servers
 
 
 def test_a_server_works_on_one_message_at_a_time_in_order_of_arrival():
@@ -331,12 +331,12 @@ def test_a_server_works_on_one_message_at_a_time_in_order_of_arrival():
         assert work_row["start_ns"] == max(push["end_ns"], free)
         free = work_row["start_ns"] + round(int(push["bytes"]) * work * 1e9)
         assert work_row["end_ns"] == free
-    # The gradient is applied when the processor is through with it.
+    # Each gradient is applied when its processing ends.
     steps = run.trace.steps
     assert np.sort(steps["at_ns"]).tolist() == served["end_ns"].tolist()
 
 
-def test_a_server_that_works_slowly_sets_the_pace():
+def test_slow_server_limits_the_throughput():
     def seconds(work):
         cluster = Cluster(workers=6, latency=1e-4, bandwidth=1e9, server_work=work)
         return simulated(small_experiment(AsyncSGD(), workers=6, cluster=cluster, steps=40)).seconds
@@ -347,7 +347,7 @@ def test_a_server_that_works_slowly_sets_the_pace():
     assert seconds(slow) > 240 * 0.01 * 0.9
 
 
-def test_what_waits_for_the_processor_of_a_server_that_crashes_is_lost():
+def test_messages_queued_at_a_server_are_lost_when_it_crashes():
     cluster = Cluster(workers=4, server_work=1e-3, faults=(Fault(kind="crash", rank=4, at=0.2),))
     simulation = Simulation(
         small_experiment(AsyncSGD(), cluster=cluster, budget=Budget(seconds=1.0))

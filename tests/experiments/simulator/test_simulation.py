@@ -69,28 +69,28 @@ def test_links_are_first_in_first_out(script, sent):
     assert order == list(range(len(sent)))
 
 
-def test_a_transfer_takes_its_bytes_over_the_bandwidth_and_then_the_latency():
+def test_transfer_time_is_size_over_bandwidth_plus_latency():
     network = UniformNetwork(3, latency=1e-3, bandwidth=1e6)
     assert network.transfer(0, 1, 500, now=7) == (7, 7 + 500_000 + 1_000_000)
 
 
-def test_a_transfer_occupies_both_sides_and_the_latency_nobody():
+def test_transfer_occupies_egress_and_ingress_but_not_during_its_latency():
     network = UniformNetwork(4, latency=1.0, bandwidth=1e9)
     assert network.transfer(0, 1, 100, now=0) == (0, 100 + 10**9)
-    # The sender's outgoing side, then the receiver's incoming one, then neither.
+    # These wait for the sender's egress, for the receiver's ingress, and then for neither.
     assert network.transfer(0, 2, 10, now=0)[0] == 100
     assert network.transfer(3, 1, 10, now=0)[0] == 100
     assert network.transfer(1, 0, 10, now=0)[0] == 0
     assert network.transfer(2, 3, 10, now=0)[0] == 0
 
 
-def test_messages_of_one_host_arrive_at_once():
+def test_messages_within_a_host_arrive_immediately():
     network = UniformNetwork(2, latency=1.0, bandwidth=1.0)
     assert network.transfer(1, 1, 1000, now=5) == (5, 5)
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3), st.integers(0, 999)), max_size=30))
-def test_no_side_carries_two_transfers_at_once(transfers):
+def test_no_egress_or_ingress_carries_two_transfers_at_once(transfers):
     network = UniformNetwork(4, latency=1e-6, bandwidth=1e9)
     outgoing, incoming = {}, {}
     for source, to, size in transfers:
@@ -103,7 +103,7 @@ def test_no_side_carries_two_transfers_at_once(transfers):
         assert arrival == begin + size + 1000
 
 
-def test_the_clock_is_in_order_and_breaks_ties_by_its_seed():
+def test_clock_runs_events_in_order_and_breaks_ties_by_seed():
     def order(seed):
         clock, seen = VirtualClock(seed), []
         for number in range(20):
@@ -126,7 +126,7 @@ def test_the_clock_is_in_order_and_breaks_ties_by_its_seed():
 
 
 def gradients_under_interference(script):
-    """The gradients of a worker whose parameters another role spoils while they are computed."""
+    """Return the gradients of a worker whose parameters another role changes meanwhile."""
     computed = []
 
     async def worker(node):
@@ -152,7 +152,7 @@ def require_gradients_of_the_snapshots(script):
     mixes = 0
     assert len(computed) == 5
     for step, gradient in enumerate(computed):
-        # By the time it was asked for, at step * 10 ms, the meddler had come every 4.1 ms.
+        # Before the request at step * 10 ms, the meddler has run every 4.1 ms.
         while (mixes + 1) * 4.1 <= step * 10:
             x = 0.5 * x + 1
             mixes += 1
@@ -161,10 +161,10 @@ def require_gradients_of_the_snapshots(script):
         torch.testing.assert_close(gradient, expected, rtol=0, atol=1e-12)
 
 
-def test_a_gradient_is_that_of_the_parameters_when_it_was_asked_for(script, monkeypatch):
+def test_gradient_uses_the_parameters_at_the_time_of_the_request(script, monkeypatch):
     require_gradients_of_the_snapshots(script)
 
-    # The test does notice when it is not.
+    # Check that this test fails if the parameters are not copied.
     class Aliased(Tensor):
         def clone(self):
             return self
@@ -193,7 +193,7 @@ def evaluator_with_meddling_hook(parameters):
     return evaluator
 
 
-def test_parameters_that_change_between_forward_and_backward_do_not_spoil_a_gradient():
+def test_changing_parameters_between_forward_and_backward_does_not_affect_the_gradient():
     start = torch.randn(31, generator=torch.Generator().manual_seed(1))
     indices = torch.arange(6)
 
@@ -206,7 +206,7 @@ def test_parameters_that_change_between_forward_and_backward_do_not_spoil_a_grad
     assert live.eq(7).all()
     assert torch.equal(disturbed.vector, quiet.vector)
 
-    # Without a buffer of its own the evaluation is silently wrong, and this test sees it.
+    # Without its own buffer, the backend is silently wrong, and this test detects that.
     live = start.clone()
     aliased = evaluator_with_meddling_hook(live)
     for parameter, view in zip(
@@ -218,11 +218,11 @@ def test_parameters_that_change_between_forward_and_backward_do_not_spoil_a_grad
     assert not torch.allclose(wrong.vector, quiet.vector, atol=1e-3)
 
 
-# Evaluators
+# Gradient backends
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), AllReduceSGD(), ADPSGD()])
-def test_evaluators_agree(method):
+def test_serial_vmap_and_pool_backends_agree(method):
     serial, vmap, pool = (
         simulated(digits(method, evaluator=evaluator, evaluate_every=NEVER))
         for evaluator in ("serial", "vmap", "pool")
@@ -232,7 +232,7 @@ def test_evaluators_agree(method):
     assert fingerprint(pool) == fingerprint(serial)
 
 
-def test_the_batched_evaluator_agrees_for_every_number_of_gradients_in_flight():
+def test_vmap_agrees_with_serial_for_any_number_of_workers():
     for workers in (1, 2, 3, 5, 17, 33):
         serial, vmap = (
             simulated(
@@ -258,7 +258,7 @@ class Noisy(nn.Module):
         return self.layers(inputs)
 
 
-def test_dropout_draws_from_a_stream_of_its_own():
+def test_dropout_does_not_depend_on_the_global_generator():
     data = Digits().data()
     problem = Supervised(
         model_factory=Noisy,
@@ -269,7 +269,7 @@ def test_dropout_draws_from_a_stream_of_its_own():
     )
 
     def run():
-        torch.rand(1)  # What else draws from torch's generator does not matter.
+        torch.rand(1)  # Other draws from the global generator do not matter.
         return simulated(digits(AsyncSGD(), problem=problem, evaluator="auto"))
 
     one, two = run(), run()
@@ -290,7 +290,7 @@ def test_minibatches_depend_on_rank_and_step_and_not_on_timing():
 # Budgets
 
 
-def test_a_budget_of_samples_is_met_exactly_when_workers_share_it():
+def test_asynchronous_workers_use_exactly_the_sample_budget():
     run = simulated(small_experiment(AsyncSGD(), budget=Budget(samples=4 * 37)))
     assert (run.stop, len(run.trace.gradients), run.metrics[-1].samples) == ("samples", 37, 148)
     assert len(run.trace.steps) == 37
@@ -319,7 +319,7 @@ def test_whichever_budget_is_spent_first_ends_the_run():
     assert len(second.trace.gradients) < 10
 
 
-def test_nothing_is_evaluated_twice():
+def test_no_evaluation_is_recorded_twice():
     run = simulated(small_experiment(SGD(), steps=20))
     assert len({(row.samples, row.loss) for row in run.metrics}) == len(run.metrics)
 
@@ -340,13 +340,13 @@ def test_evaluations_are_made_at_the_interval_and_at_both_ends():
     run = simulated(small_experiment(AsyncSGD(), budget=Budget(samples=400), evaluate_every=100))
     assert [row.samples for row in run.metrics] == [0, 100, 200, 300, 400]
     assert run.metrics[0].seconds == 0
-    # Some gradients are still on their way.
+    # Some gradients are still in flight.
     assert [row.steps for row in run.metrics] == pytest.approx([0, 25, 50, 75, 100], abs=4)
     assert run.metrics[-1].steps == 100
 
 
-def test_a_round_that_ends_when_an_evaluation_is_due_is_in_it():
-    # Its last gradient is there before the mean of all is, and before the step.
+def test_evaluation_due_at_the_end_of_a_round_includes_its_step():
+    # The round's last gradient is finished before the all-reduce and the optimizer step.
     cluster = Cluster(workers=4, latency=1e-3)
     experiment = small_experiment(AllReduceSGD(), steps=20, cluster=cluster, evaluate_every=5 * 16)
     run = simulated(experiment)
@@ -364,10 +364,10 @@ def test_the_last_evaluation_is_of_the_model_that_the_run_returns(method):
     assert run.metrics[-1].bytes == simulation.bytes_sent
 
 
-# A loss that is not finite
+# Divergence and interrupts
 
 
-def test_divergence_says_where_and_when_and_keeps_what_was_recorded():
+def test_divergence_reports_the_worker_and_time_and_keeps_partial_results():
     run = Simulation(small_experiment(AsyncSGD(), lr=1e3, steps=500)).run()
     assert run.stop == "error"
     assert run.error.startswith("diverged: worker ")
@@ -402,7 +402,7 @@ def test_ctrl_c_keeps_the_run_so_far():
 # The trace
 
 
-def test_workers_that_compute_all_the_time_are_busy():
+def test_busy_is_the_fraction_of_time_spent_computing():
     run = simulated(
         small_experiment(SGD(), cluster=Cluster(workers=4, compute=EQUAL, slow={1: 2.0}))
     )
@@ -434,7 +434,7 @@ def test_every_message_is_recorded_with_its_bytes():
     assert (messages["start_ns"] < messages["end_ns"]).all()
 
 
-def test_workers_may_begin_at_parameters_of_their_own():
+def test_workers_can_start_from_different_parameters():
     starts = torch.arange(32.0, dtype=torch.double).view(4, 8)
     simulation = Simulation(
         small_experiment(SGD(), lr=0.0, steps=2), initial=lambda rank: starts[rank]
@@ -446,7 +446,7 @@ def test_workers_may_begin_at_parameters_of_their_own():
     assert run.metrics[-1].consensus == pytest.approx(distance)
 
 
-def test_a_seed_decides_the_timing():
+def test_seed_determines_the_timing():
     one, two, other = (
         simulated(small_experiment(StochasticGradientPush(), steps=10, seed=seed)).trace
         for seed in (5, 5, 6)
@@ -454,7 +454,7 @@ def test_a_seed_decides_the_timing():
     assert one.hash() == two.hash() != other.hash()
 
 
-# Nodes that come back
+# Nodes that rejoin
 
 
 def spot(*plan, workers=4, **settings):
@@ -475,7 +475,7 @@ COMES_AND_GOES = (
 
 @dataclass(frozen=True, kw_only=True)
 class Lives(Method):
-    """Every worker runs `worker(node)` once in each of its lives."""
+    """Every worker runs `worker(node)` once at the start and once after each rejoin."""
 
     worker: Callable
     survives_loss = True
@@ -502,7 +502,7 @@ RETURNS = [AsyncSGD(), ADPSGD(topology=Complete()), StochasticGradientPush(topol
 
 
 @pytest.mark.parametrize("method", RETURNS, ids=repr)
-def test_a_node_may_come_and_go_several_times(method):
+def test_node_can_depart_and_rejoin_several_times(method):
     run = simulated(
         small_experiment(method, cluster=spot(*COMES_AND_GOES), budget=Budget(seconds=0.3))
     )
@@ -520,13 +520,13 @@ def test_a_node_may_come_and_go_several_times(method):
     assert "departed" not in " ".join(run.notes)
 
 
-def test_one_who_is_there_at_the_start_and_joins_again_is_there_at_the_start():
+def test_worker_that_crashes_and_rejoins_is_present_at_the_start():
     cluster = spot(("crash", 1, 0.05), ("join", 1, 0.1))
     run = simulated(small_experiment(SGD(), cluster=cluster, budget=Budget(seconds=0.2)))
     assert (run.trace.gradients["start_ns"] == 0).sum() == 4
 
 
-def test_one_who_comes_back_goes_on_with_its_minibatches():
+def test_rejoining_worker_continues_its_minibatch_sequence():
     cluster = spot(("crash", 1, 0.055), ("join", 1, 0.1))
     simulation = Simulation(
         small_experiment(SGD(), lr=0.0, cluster=cluster, budget=Budget(seconds=0.205))
@@ -537,12 +537,12 @@ def test_one_who_comes_back_goes_on_with_its_minibatches():
     quiet = simulated(small_experiment(SGD(), lr=0.0, steps=30, cluster=spot()))
     expected = quiet.trace.gradients
     expected = expected["loss"][expected["node"] == 1].tolist()
-    # Its sixth gradient was lost with it.
+    # Its sixth gradient was lost in the crash.
     assert losses == expected[:5] + expected[6 : 1 + len(losses)]
     assert len(losses) == 15
 
 
-def test_one_who_comes_back_has_the_model_of_that_moment_and_a_round_of_its_own():
+def test_rejoining_worker_starts_with_the_current_model_at_a_new_round():
     cluster = spot(("crash", 1, 0.055), ("join", 1, 0.1005))
     simulation = Simulation(
         small_experiment(SGD(), lr=0.1, cluster=cluster, budget=Budget(seconds=0.205))
@@ -563,12 +563,12 @@ def test_one_who_comes_back_has_the_model_of_that_moment_and_a_round_of_its_own(
     assert all(node.departed == set() for node in simulation.nodes)
 
 
-def test_nothing_of_an_earlier_life_arrives_in_a_later_one():
+def test_messages_of_an_earlier_incarnation_are_not_delivered_after_a_rejoin():
     read = []
 
     async def worker(node):
         if node.rank == 0 and node.now == 0:
-            await node.sleep(0.099)  # On its way when node 1 comes back.
+            await node.sleep(0.099)  # The message is in flight when node 1 rejoins.
             node.send(1, Numbered(1, torch.zeros(1)))
             await node.sleep(0.1)
             node.send(1, Numbered(2, torch.zeros(1)))
@@ -586,7 +586,7 @@ def test_nothing_of_an_earlier_life_arrives_in_a_later_one():
     assert lost == [1, 10]
 
 
-def test_whoever_awaits_one_who_is_back_before_it_was_missed_learns_of_it():
+def test_recv_raises_peer_lost_if_the_peer_rejoins_before_its_crash_is_detected():
     seen = []
 
     async def worker(node):
@@ -603,7 +603,7 @@ def test_whoever_awaits_one_who_is_back_before_it_was_missed_learns_of_it():
     assert seen == [(1, 0.06, [])]
 
 
-def test_a_join_before_it_has_left_calls_the_leaving_off():
+def test_join_cancels_a_pending_leave():
     cluster = spot(("leave", 1, 0.051), ("join", 1, 0.052))
     run = simulated(small_experiment(SGD(), cluster=cluster, budget=Budget(seconds=0.205)))
     assert np.bincount(run.trace.gradients["node"]).tolist() == [20] * 4

@@ -113,7 +113,7 @@ def test_value_and_index_widths_follow_the_timed_model(compressor, parameters, p
     assert set(run.trace.messages["bytes"]) == {72 + payload}
 
 
-def test_custom_compressors_scale_in_proportion():
+def test_message_size_of_a_custom_compressor_scales_with_the_model():
     @dataclass(frozen=True, kw_only=True)
     class Custom(E3M0):
         def compress(self, x, layout, rng):

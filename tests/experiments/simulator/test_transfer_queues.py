@@ -1,4 +1,4 @@
-"""Which transfer goes when several wait for the same lines."""
+"""The order in which transfers begin when several wait for the same links."""
 
 import itertools
 
@@ -22,12 +22,12 @@ EMPTY = codec_of(Parcel).size(Parcel(0, torch.zeros(0)))
 
 
 def parcel(number, size):
-    """A message of about that many bytes."""
+    """Return a message of about `size` bytes."""
     return Parcel(number, torch.zeros((size - EMPTY) // 4))
 
 
 def sent_by(script, plan, seed=0, **cluster):
-    """Carry out (at, source, to, bytes) for each message; the trace's rows."""
+    """Send a message for each (at, source, to, bytes) in `plan`, and return their trace rows."""
     workers = cluster.setdefault("workers", 4)
 
     async def worker(node):
@@ -50,15 +50,15 @@ def starts(rows):
     return {(int(row["source"]), int(row["to"])): row["start_ns"] / 1e9 for row in rows}
 
 
-def test_a_busy_receiver_holds_up_nothing_for_others(script):
+def test_busy_receiver_does_not_delay_messages_to_other_receivers(script):
     plan = [(0.0, 1, 2, 10_000), (1e-4, 0, 2, 1000), (2e-4, 0, 3, 1000)]
     began = starts(sent_by(script, plan, latency=0.0, bandwidth=1e6))
-    # Node 2 is taken by node 1 for 10 ms; node 0's later message to node 3 does not wait for that.
+    # Node 1 occupies node 2 for 10 ms, which does not delay node 0's later message to node 3.
     assert began[0, 3] == pytest.approx(2e-4)
     assert began[0, 2] == pytest.approx(0.01, rel=0.01)
 
 
-def test_the_oldest_that_can_go_goes_first(script):
+def test_oldest_ready_transfer_begins_first(script):
     plan = [(0.0, 0, 3, 10_000), (1e-3, 2, 3, 1000), (2e-3, 1, 3, 1000), (2e-3, 1, 0, 1000)]
     began = starts(sent_by(script, plan, latency=0.0, bandwidth=1e6))
     assert began[2, 3] < began[1, 3]
@@ -66,7 +66,7 @@ def test_the_oldest_that_can_go_goes_first(script):
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_who_comes_when_the_line_is_just_free_does_not_overtake(script, seed):
+def test_transfer_sent_as_the_link_becomes_free_does_not_overtake_queued_ones(script, seed):
     size = codec_of(Parcel).size(parcel(0, 10_000))
     plan = [(0.0, 0, 3, 10_000), (1e-3, 1, 3, 1000), (size / 1e6, 2, 3, 1000)]
     began = starts(sent_by(script, plan, seed=seed, latency=0.0, bandwidth=1e6))
@@ -74,7 +74,7 @@ def test_who_comes_when_the_line_is_just_free_does_not_overtake(script, seed):
     assert began[2, 3] > began[1, 3]
 
 
-def test_everyone_with_both_neighbours_takes_two_transfers(script):
+def test_exchange_with_both_ring_neighbours_takes_two_transfer_times(script):
     n, size, bandwidth, latency = 16, 10_000, 1e6, 1e-4
     plan = [(0.0, i, (i + step) % n, size) for i in range(n) for step in (-1, 1)]
     rows = sent_by(script, plan, workers=n, latency=latency, bandwidth=bandwidth)
@@ -94,7 +94,7 @@ LINES = st.sampled_from(
 
 @settings(max_examples=60)
 @given(plan=PLANS, lines=LINES)
-def test_no_line_is_idle_while_something_could_use_it(plan, lines):
+def test_no_link_is_idle_while_a_transfer_could_use_it(plan, lines):
     from tests.conftest import run_script
 
     cluster = {"latency": 1e-3, "bandwidth": 1e6} | lines
@@ -114,7 +114,7 @@ def test_no_line_is_idle_while_something_could_use_it(plan, lines):
     for row in rows:
         sides = {("out", row["source"]), ("in", row["to"])}
         when, begin = row["sent_ns"] / 1e9, row["start_ns"] / 1e9
-        # From its sending to its beginning one of its two sides was always taken.
+        # From when it was sent until it began, one of its two sides was always busy.
         while when < begin - 2e-9:
             ends = [end for side, start, end in taken if side in sides and start <= when + 2e-9]
             later = [end for end in ends if end > when + 2e-9]

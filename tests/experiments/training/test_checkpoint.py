@@ -1,4 +1,4 @@
-"""Checkpoints: whole or not there, the last two are kept, and what does not fit is refused."""
+"""Checkpoints are written atomically, pruned to the last two, and verified when loaded."""
 
 import dataclasses
 import errno
@@ -63,7 +63,7 @@ def kept(directory: Path) -> list[str]:
     return sorted(path.name for path in (directory / "checkpoints").iterdir())
 
 
-def test_a_checkpoint_comes_back(tmp_path: Path):
+def test_saved_checkpoint_loads_unchanged(tmp_path: Path):
     path = save(tmp_path, 64)
     assert path == tmp_path / "checkpoints" / "64"
     loaded = load_checkpoint(path)
@@ -79,7 +79,7 @@ def test_a_checkpoint_comes_back(tmp_path: Path):
     assert latest_checkpoint(tmp_path)[1] == []
 
 
-def test_its_files_are_plain(tmp_path: Path):
+def test_checkpoint_consists_of_json_yaml_and_safetensors_files(tmp_path: Path):
     path = save(tmp_path, 64)
     listed = ["checkpoint.json", "experiment.yaml"]
     assert sorted(p.name for p in path.iterdir()) == [
@@ -91,10 +91,10 @@ def test_its_files_are_plain(tmp_path: Path):
     load_checkpoint(path).require_same(load_experiment(path / "experiment.yaml"))
 
 
-def test_the_last_two_are_kept(tmp_path: Path):
+def test_only_the_last_two_checkpoints_are_kept(tmp_path: Path):
     for samples in (8, 100, 20_000, 3000):
         save(tmp_path, samples)
-    # Those of more samples are of a course that was given up.
+    # Saving at 3,000 samples is a rollback, which discards the checkpoint at 20,000.
     assert kept(tmp_path) == ["100", "3000"]
     save(tmp_path, 3000, tickets=7)
     assert kept(tmp_path) == ["100", "3000"]
@@ -131,7 +131,7 @@ def damage(path: Path, how: str) -> None:
         ("empty", r"200 is not a checkpoint: checkpoint.json is missing"),
     ],
 )
-def test_a_torn_checkpoint_gives_way_to_the_one_before(how: str, text: str, tmp_path: Path):
+def test_corrupt_checkpoint_falls_back_to_the_previous_one(how: str, text: str, tmp_path: Path):
     save(tmp_path, 100)
     newest = save(tmp_path, 200)
     damage(newest, how)
@@ -150,7 +150,7 @@ def test_a_torn_checkpoint_gives_way_to_the_one_before(how: str, text: str, tmp_
         latest_checkpoint(tmp_path)
 
 
-def test_no_checkpoint_at_all(tmp_path: Path):
+def test_directory_without_a_complete_checkpoint_raises(tmp_path: Path):
     with pytest.raises(CheckpointError, match=f"{tmp_path} has no checkpoint to resume from"):
         latest_checkpoint(tmp_path)
     (tmp_path / "checkpoints").mkdir()
@@ -183,7 +183,7 @@ def test_a_newer_format_is_refused(tmp_path: Path):
         {"format": FORMAT, "files": {}, "samples": "x"},
     ],
 )
-def test_a_summary_of_the_wrong_shape_is_damaged(summary, tmp_path: Path):
+def test_malformed_checkpoint_json_is_reported_as_corrupt(summary, tmp_path: Path):
     path = save(tmp_path, 64)
     (path / "checkpoint.json").write_text(json.dumps(summary))
     with pytest.raises(CheckpointError, match="is corrupt: ") as raised:
@@ -191,7 +191,7 @@ def test_a_summary_of_the_wrong_shape_is_damaged(summary, tmp_path: Path):
     assert "\n" not in str(raised.value)
 
 
-def test_a_summary_that_names_other_files_reads_none_of_them(tmp_path: Path):
+def test_checkpoint_json_cannot_refer_to_files_outside_its_directory(tmp_path: Path):
     path = save(tmp_path, 64)
     (tmp_path / "secret").write_text("x")
     summary = json.loads((path / "checkpoint.json").read_text())
@@ -228,25 +228,27 @@ def test_a_summary_that_names_other_files_reads_none_of_them(tmp_path: Path):
         (experiment(seed=1), "seed is 0 in the checkpoint and 1 in this run"),
     ],
 )
-def test_another_experiment_is_refused_by_field_and_values(other, text, tmp_path: Path):
+def test_different_experiment_is_rejected_with_the_setting_and_both_values(
+    other, text, tmp_path: Path
+):
     loaded = load_checkpoint(save(tmp_path, 64))
     with pytest.raises(CheckpointError, match=rf"64 is from a different experiment: {text}$"):
         loaded.require_same(other)
 
 
-def test_a_larger_budget_is_the_same_experiment(tmp_path: Path):
+def test_resume_accepts_a_larger_budget(tmp_path: Path):
     loaded = load_checkpoint(save(tmp_path, 64))
     loaded.require_same(experiment(steps=500, evaluate_every=7, threads=2))
 
 
-def test_a_node_that_is_not_there_is_named(tmp_path: Path):
+def test_missing_node_is_named_in_the_error(tmp_path: Path):
     with pytest.raises(CheckpointError, match="has no node 7"):
         load_checkpoint(save(tmp_path, 64)).node(7)
 
 
 @pytest.fixture
 def record(monkeypatch):
-    """What is asked of the system, in order: (call, name of the file)."""
+    """The fsync and rename calls in order, as (call, file name)."""
     calls: list[tuple[str, str]] = []
     names: dict[int, str] = {}
     real = {name: getattr(os, name) for name in ("open", "fsync", "rename")}
@@ -270,7 +272,7 @@ def record(monkeypatch):
     return calls
 
 
-def test_all_is_on_the_disk_before_it_gets_its_name(tmp_path: Path, record):
+def test_all_files_are_synced_before_the_checkpoint_is_renamed(tmp_path: Path, record):
     save(tmp_path, 64)
     at = record.index(("rename", "64"))
     files = {*(f"node-{rank}.safetensors" for rank in NODES), "experiment.yaml"}
@@ -306,14 +308,14 @@ def test_a_full_disk_loses_no_checkpoint(after: int, tmp_path: Path, monkeypatch
     assert kept(tmp_path) == ["100", "200"]
 
 
-def test_a_disk_that_takes_a_little_at_a_time(tmp_path: Path, monkeypatch):
+def test_short_writes_produce_a_complete_checkpoint(tmp_path: Path, monkeypatch):
     real = os.write
     monkeypatch.setattr(os, "write", lambda fd, data: real(fd, bytes(data[:100])))
     loaded = load_checkpoint(save(tmp_path, 64))
     assert {rank: loaded.node(rank) for rank in loaded.nodes} == NODES
 
 
-def test_a_really_full_disk(tmp_path: Path):
+def test_full_tmpfs_keeps_the_previous_checkpoint(tmp_path: Path):
     mounted = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=64k", "none", tmp_path], capture_output=True
     )
@@ -360,14 +362,14 @@ def test_a_writer_killed_at_any_moment_leaves_a_whole_checkpoint(tmp_path: Path,
             moments += 1
         monkeypatch.undo()
         seen.append(latest_checkpoint(tmp_path)[0].tickets)
-    # The earlier one up to some moment, then the later one.
+    # The old checkpoint is loaded up to some point, and the new one after it.
     assert seen == sorted(seen)
     assert set(seen) == {4, 5}
     assert len(seen) > 13
     assert kept(tmp_path) == ["100"]
 
 
-def test_the_settings_of_a_checkpoint_are_the_yaml_form(tmp_path: Path):
+def test_experiment_yaml_matches_the_loaded_settings(tmp_path: Path):
     path = save(tmp_path, 64)
     assert (
         yaml.safe_load((path / "experiment.yaml").read_text()) == load_checkpoint(path).experiment

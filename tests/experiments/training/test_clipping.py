@@ -88,7 +88,7 @@ def plain_loop(planned, *, clip=None, is_local=False, warmup=STEPS):
         ),
     ],
 )
-def test_a_run_equals_a_plain_loop(method, clip_mean, loop):
+def test_clipped_run_equals_a_plain_loop(method, clip_mean, loop):
     planned = replace(experiment(1), method=method, clip_norm=NORM, clip_mean=clip_mean)
     expected = plain_loop(planned, **loop)
     torch.testing.assert_close(simulated(planned).vector, expected, rtol=0, atol=1e-12)
@@ -130,7 +130,7 @@ def wide_network():
     return nn.Sequential(nn.Flatten(), nn.Linear(32, 10_000), nn.Linear(10_000, 3)).double()
 
 
-def test_the_settings_reach_a_saved_run_and_defaults_are_not_saved(tmp_path):
+def test_clipping_options_reach_the_run_and_their_defaults_are_not_saved(tmp_path):
     command = "simulate --method AllReduceSGD --workers 2 --budget.samples 64 --clip_norm 0.1"
     assert main([*command.split(), "--clip_mean", "--out", str(tmp_path)]) == 0
     settings = {"cluster": offbeat.Cluster(workers=2), "budget": offbeat.Budget(samples=64)}
@@ -152,7 +152,7 @@ def test_the_settings_reach_a_saved_run_and_defaults_are_not_saved(tmp_path):
         (SparseLoCo(outer_warmup=-1), {}, "outer_warmup is -1"),
     ],
 )
-def test_invalid_settings(method, settings, message):
+def test_invalid_clipping_and_warmup_settings_are_rejected(method, settings, message):
     with pytest.raises(ValueError, match=message):
         small_experiment(method, **settings)
 

@@ -52,7 +52,7 @@ def evaluators():
 
 @pytest.mark.parametrize("name", ["serial", "vmap", "pool"])
 @pytest.mark.parametrize("count", [1, 5, 130])
-def test_evaluators_compute_what_autograd_does(name, count):
+def test_gradient_backends_match_autograd(name, count):
     evaluator, asked = evaluators()[name], jobs(count)
     for job in asked:
         evaluator.ask(job)
@@ -93,7 +93,7 @@ def test_the_threads_of_a_pool_end_with_the_run():
     assert set(threading.enumerate()) <= before
 
 
-def test_equal_problems_and_seeds_share_their_programs():
+def test_equal_problems_and_seeds_share_traced_programs():
     assert programs_of(Digits(hidden=9), 0) is programs_of(Digits(hidden=9), 0)
     assert programs_of(Digits(hidden=9), 0) is not programs_of(Digits(hidden=9), 1)
     assert programs_of(Digits(hidden=9), 0) is not programs_of(Digits(hidden=10), 0)
@@ -123,7 +123,7 @@ def test_a_problem_that_cannot_be_hashed_shares_no_programs():
         functools.partial(torch.optim.ASGD, lr=0.1),
     ],
 )
-def test_steps_are_those_of_torch_to_the_bit(factory):
+def test_flat_optimizer_steps_are_bitwise_identical_to_torch(factory):
     module = PROBLEM.model()
     layout = Layout.of(module)
     vector = layout.flatten([p.detach() for p in module.parameters()])
@@ -158,7 +158,7 @@ def a_buffer(count):
 
 
 @pytest.mark.parametrize(("count", "copied"), [(10, True), (300_000, False)])
-def test_a_large_snapshot_is_held_and_a_small_one_copied(count, copied):
+def test_large_snapshot_is_used_in_place_and_a_small_one_copied(count, copied):
     buffer, module = a_buffer(count)
     own, snapshot = buffer.flat, torch.randn(count)
     kept = own.clone()
@@ -166,11 +166,11 @@ def test_a_large_snapshot_is_held_and_a_small_one_copied(count, copied):
     assert torch.equal(module.weight.detach().reshape(-1), snapshot)
     assert (module.weight.data_ptr() == own.data_ptr()) is copied
     assert (module.weight.data_ptr() == snapshot.data_ptr()) is not copied
-    # A copy goes to the buffer's own memory, never to what it held before.
+    # A copy goes to the buffer's own memory, never to a snapshot that it held.
     assert torch.equal(own, snapshot if copied else kept)
 
 
-def test_what_was_held_is_not_written_by_the_next_copy():
+def test_copying_a_snapshot_does_not_overwrite_the_previously_held_one():
     buffer, module = a_buffer(300_001)
     held = torch.randn(300_001)
     unaligned = torch.randn(300_002)[1:]
@@ -182,7 +182,7 @@ def test_what_was_held_is_not_written_by_the_next_copy():
     assert torch.equal(held, before)
 
 
-def test_what_is_held_twice_running_is_not_copied_again():
+def test_snapshot_passed_twice_in_a_row_is_used_in_place():
     buffer = EvaluationBuffer(PROBLEM.model())
     first, other = torch.ones_like(buffer.flat), torch.zeros_like(buffer.flat)
     at = buffer.parameters[0]
@@ -197,7 +197,7 @@ def test_what_is_held_twice_running_is_not_copied_again():
         assert torch.equal(buffer.flat, snapshot)
 
 
-def test_a_small_gradient_is_joined_at_once_where_nobody_else_needs_it():
+def test_small_gradient_is_flattened_immediately_without_the_allocator():
     made = []
     evaluator = SerialEvaluator(PROBLEM.model(), PROBLEM.loss, TRAIN, made.append)
     (job,) = jobs(1)
@@ -206,7 +206,7 @@ def test_a_small_gradient_is_joined_at_once_where_nobody_else_needs_it():
     assert not made
 
 
-def test_large_gradients_stay_in_pieces_and_are_joined_where_they_are_wanted(monkeypatch):
+def test_large_gradients_are_flattened_only_on_demand(monkeypatch):
     monkeypatch.setattr(gradient_backends, "COPIED", 0)
     made = []
 
@@ -241,7 +241,7 @@ class Repeated(nn.Module):
         return self.weight.sum() * inputs.mean()
 
 
-def test_a_gradient_that_is_no_piece_of_memory_is_joined(monkeypatch):
+def test_non_contiguous_gradient_is_flattened_immediately(monkeypatch):
     monkeypatch.setattr(gradient_backends, "COPIED", 0)
     train = Split(torch.ones(4, 2), torch.zeros(4))
     evaluator = SerialEvaluator(Repeated(), lambda out, _: out, train, torch.empty_like)
@@ -250,7 +250,7 @@ def test_a_gradient_that_is_no_piece_of_memory_is_joined(monkeypatch):
     assert torch.equal(job.vector, torch.ones(6))
 
 
-def test_parts_of_a_vector_in_pieces():
+def test_piecewise_vector_slices_match_the_flat_vector():
     layout = Layout(("a", "b", "c"), ((2, 3), (), (5,)))
     whole = torch.arange(12.0)
     pieces = PiecewiseVector(
@@ -268,8 +268,8 @@ def test_parts_of_a_vector_in_pieces():
     assert torch.equal(joined(pieces), whole)
 
 
-def test_freed_memory_is_kept_where_the_c_library_is_glibc():
-    # In a process of its own: it is for life.
+def test_keep_freed_memory_succeeds_only_with_glibc():
+    # Use a separate process, because the setting cannot be undone.
     code = "from offbeat.system.allocator import keep_freed_memory; print(keep_freed_memory())"
     told = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert told.stdout.strip() == str(platform.libc_ver()[0] == "glibc")

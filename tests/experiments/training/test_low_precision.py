@@ -60,13 +60,13 @@ def train(method, workers, steps, dtype=torch.bfloat16, runtime=offbeat.simulate
         (methods.DiLoCo(local_steps=2), torch.bfloat16, 20, "serial"),
     ],
 )
-def test_a_simulation_does_not_drift(method, dtype, steps, evaluator):
+def test_simulated_16_bit_model_does_not_drift(method, dtype, steps, evaluator):
     run = train(method, 8, steps, dtype, optimizer=FROZEN, evaluator=evaluator)
     assert torch.equal(run.vector.to(dtype), flat(network(dtype)))
 
 
 @pytest.mark.parametrize("name", methods.METHODS)
-def test_every_method_follows_its_float32_run(name):
+def test_every_method_in_bfloat16_is_close_to_its_float32_run(name):
     method, workers = methods.METHODS[name](), 1 if name == "SGD" else 4
     # Rounding flips some signs, and each flip moves a parameter by twice the learning rate.
     options = {"optimizer": partial(torch.optim.SGD, lr=0.01)} if name == "DeMo" else {}
@@ -85,7 +85,7 @@ def test_local_steps_use_the_model_dtype(optimizer):
     assert torch.equal(serial.float(), local)
 
 
-def test_a_real_run_does_not_drift(tmp_path):
+def test_bfloat16_model_does_not_drift_in_a_real_run(tmp_path):
     run = train(OVERLAP, 3, 30, runtime=offbeat.run, optimizer=FROZEN, directory=tmp_path)
     assert torch.equal(run.vector.bfloat16(), flat(network()))
     assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)

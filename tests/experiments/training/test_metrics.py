@@ -26,7 +26,7 @@ def test_staleness_includes_the_delay():
         assert run.staleness.tolist() == [3] * 5
 
 
-def test_a_random_delay_is_reported_as_each_gradient_waited():
+def test_staleness_matches_the_random_delay_of_each_gradient():
     run = simulated(small_experiment(SGD(), workers=1, steps=20, lr=0.01, delay=4, delay_std=3.0))
     marks = torch.zeros(60, requires_grad=True)
     optimizer = Delayed(torch.optim.SGD([marks], lr=1.0), NormalDelay(mean=4, std=3.0))
@@ -62,7 +62,7 @@ def test_tables_leave_out_figures_that_are_zero_by_construction(method, workers,
     assert {"staleness", "consensus"} - {title.split()[0] for title, _ in columns} == absent
 
 
-def test_a_worker_that_never_waits_is_not_idle_for_a_negative_time():
+def test_busy_fraction_never_exceeds_one():
     for steps in range(20, 30):
         assert simulated(small_experiment(SGD(), workers=1, steps=steps)).busy.max() <= 1
 

@@ -1,4 +1,4 @@
-"""Models, losses and data such as users bring: trained rightly, or refused in one line."""
+"""Users' own models, losses and data either train correctly or raise a clear error."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def trained(of: Supervised, workers: int = 4, samples: int = 800, evaluator: str
     return run
 
 
-# Only a part of the model learns
+# Partly frozen models
 
 
 class Tuned(nn.Module):
@@ -75,11 +75,11 @@ def test_frozen_parameters_stay_as_they_are():
         assert torch.equal(run.state_dict[name], value) == name.startswith("body"), name
 
 
-# What changes from call to call
+# Models that change between calls
 
 
 class Failing(nn.Module):
-    """Breaks down after some batches."""
+    """Raises after a few batches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ def test_an_error_in_a_pool_of_threads_ends_the_run():
         trained(problem(Failing, IMAGES), evaluator="pool")
 
 
-def test_an_error_in_a_real_run_says_where_it_was():
+def test_model_error_in_a_real_run_includes_its_source_location():
     run = offbeat.run(
         AllReduceSGD(),
         problem(Failing, IMAGES),
@@ -116,7 +116,7 @@ def network() -> nn.Module:
     return nn.Sequential(nn.Linear(8, WIDTH), ACTIVATION(), nn.Linear(WIDTH, 3))
 
 
-def test_a_model_that_was_changed_since_is_trained_as_it_is_now(monkeypatch: pytest.MonkeyPatch):
+def test_vmap_retraces_a_model_whose_code_has_changed(monkeypatch: pytest.MonkeyPatch):
     for name, value in ((None, None), ("ACTIVATION", nn.Tanh), ("WIDTH", 12)):
         if name is not None:
             monkeypatch.setitem(globals(), name, value)
@@ -126,7 +126,7 @@ def test_a_model_that_was_changed_since_is_trained_as_it_is_now(monkeypatch: pyt
 
 
 class Hidden(nn.Module):
-    """Dropout that is no layer."""
+    """Uses functional dropout instead of a layer."""
 
     def __init__(self, *, convolutional: bool) -> None:
         super().__init__()
@@ -140,7 +140,7 @@ class Hidden(nn.Module):
 
 
 @pytest.mark.parametrize("convolutional", [False, True])
-def test_dropout_repeats_wherever_it_hides(convolutional: bool):
+def test_functional_dropout_is_reproducible(convolutional: bool):
     make = functools.partial(Hidden, convolutional=convolutional)
     runs = [trained(problem(make, IMAGES if convolutional else INPUTS)) for _ in range(2)]
     assert torch.equal(runs[0].vector, runs[1].vector)
@@ -148,14 +148,14 @@ def test_dropout_repeats_wherever_it_hides(convolutional: bool):
 
 
 class Branching(nn.Linear):
-    """Goes one way or the other by what it has computed."""
+    """Branches on the values of its output."""
 
     def forward(self, inputs: Tensor) -> Tensor:
         found = super().forward(inputs)
         return found if found.sum() > 0 else 2 * found
 
 
-def test_what_cannot_be_computed_together_is_computed_one_by_one():
+def test_model_that_vmap_cannot_batch_falls_back_to_serial():
     make = functools.partial(Branching, 8, 3)
     run = trained(problem(make))
     assert run.resolved["evaluator"] == "serial"
@@ -164,8 +164,8 @@ def test_what_cannot_be_computed_together_is_computed_one_by_one():
         trained(problem(make), evaluator="vmap")
 
 
-def test_what_the_factory_keeps_stays_as_it_is():
-    """A backbone is loaded once, for all models; or it is always the same model."""
+def test_modules_reused_by_the_model_factory_are_not_modified():
+    """The factory may reuse a backbone, or always return the same model."""
     torch.manual_seed(0)
     backbone = nn.Sequential(nn.Linear(8, 8), nn.Dropout()).requires_grad_(False)
     kept = nn.Sequential(backbone, nn.Linear(8, 3))
@@ -178,14 +178,14 @@ def test_what_the_factory_keeps_stays_as_it_is():
     assert [p.requires_grad for p in kept.parameters()] == [False, False, True, True]
 
 
-def test_a_model_that_is_always_the_same_and_cannot_be_copied_is_refused():
+def test_reused_model_that_cannot_be_copied_is_rejected():
     kept = nn.Linear(8, 3)
     kept.lock = threading.Lock()  # pyright: ignore[reportAttributeAccessIssue]
     with pytest.raises(ValueError, match="the model factory reuses modules or parameters"):
         trained(problem(lambda: kept))
 
 
-def test_frozen_values_of_what_the_factory_keeps_are_in_one_place():
+def test_copies_of_a_reused_model_share_frozen_parameters():
     backbone = nn.Linear(8, 8).requires_grad_(False)
     of = problem(lambda: nn.Sequential(backbone, nn.Linear(8, 3)))
     models = Models(of, seed=0, device=torch.device("cpu"))
@@ -196,7 +196,7 @@ def test_frozen_values_of_what_the_factory_keeps_are_in_one_place():
 
 
 class Named(nn.Module):
-    """With a function that names the layer it is in."""
+    """Has a closure that refers to the module itself."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -207,7 +207,7 @@ class Named(nn.Module):
         return self.function(inputs)
 
 
-def test_functions_may_name_the_layers_they_are_in_if_these_are_new():
+def test_closure_over_a_module_works_only_if_the_factory_creates_new_modules():
     run = trained(problem(Named))
     assert run.metrics[-1].loss < 0.9 * run.metrics[0].loss
     kept = Named()
@@ -230,7 +230,7 @@ def test_one_output_for_two_classes_has_no_accuracy():
     assert torch.tensor([row.accuracy for row in run.metrics]).isnan().all()
 
 
-def test_a_loss_may_leave_out_any_class():
+def test_loss_can_ignore_an_out_of_range_class():
     mask = (IMAGES[:, 0] > 0).long()
     mask[:, 0] = 255
     loss = functools.partial(F.cross_entropy, ignore_index=255)
@@ -240,7 +240,7 @@ def test_a_loss_may_leave_out_any_class():
         trained(problem(functools.partial(nn.Conv2d, 1, 2, 1), IMAGES, mask))
 
 
-def test_whole_numbers_may_be_a_regression_s_targets():
+def test_integer_regression_targets_are_not_treated_as_classes():
     counts = (5 * INPUTS[:, 0].abs()).long()
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -264,7 +264,7 @@ def test_a_model_may_return_several_tensors():
     assert run.metrics[-1].loss < run.metrics[0].loss
 
 
-def test_data_that_is_none_is_named():
+def test_non_tensor_or_empty_data_is_rejected():
     with pytest.raises(ValueError, match="inputs of a split must be tensors, got list; convert"):
         Split([[1.0]], torch.ones(1))  # pyright: ignore[reportArgumentType]
     nothing = dataclasses.replace(
@@ -278,7 +278,7 @@ def test_data_that_is_none_is_named():
 
 
 class Typed(nn.Linear):
-    """Asks its own parameters what to compute with."""
+    """Casts its inputs to the dtype of its own parameters."""
 
     def forward(self, inputs: Tensor) -> Tensor:
         return super().forward(inputs.to(next(self.parameters()).dtype))
@@ -289,7 +289,7 @@ def test_a_frozen_layer_still_has_its_parameters():
 
 
 class Masked(nn.Linear):
-    """Makes its mask when it sees the first minibatch."""
+    """Creates its mask on the first minibatch."""
 
     def __init__(self, *, declared: bool) -> None:
         super().__init__(8, 3)
@@ -310,7 +310,7 @@ def test_a_buffer_may_be_made_at_the_first_minibatch(evaluator: str, declared: b
 
 
 class Trailing(nn.Linear):
-    """Keeps an average of its weight, or of its inputs from the first on."""
+    """Keeps a running average of its weight or of its inputs."""
 
     def __init__(self, what: str) -> None:
         super().__init__(8, 3)
@@ -328,14 +328,14 @@ class Trailing(nn.Linear):
 
 
 @pytest.mark.parametrize("what", ["target", "mean"])
-def test_what_changes_in_training_without_being_trained_is_refused(what: str):
+def test_buffer_or_frozen_parameter_that_changes_in_training_is_rejected(what: str):
     trained(problem(functools.partial(Trailing, "nothing")))
     with pytest.raises(ValueError, match=f"Supervised: {what} changes during training"):
         trained(problem(functools.partial(Trailing, what)))
 
 
 class Unready(nn.Linear):
-    """Makes its mask in training only."""
+    """Creates its mask only in training mode."""
 
     mask: Tensor | None = None
 
@@ -345,7 +345,7 @@ class Unready(nn.Linear):
         return super().forward(inputs * self.mask)  # pyright: ignore[reportOperatorIssue]
 
 
-def test_a_model_that_must_be_trained_to_be_evaluated_is_refused():
+def test_model_that_fails_in_eval_mode_before_training_is_rejected():
     with pytest.raises(ValueError, match=r"cannot take inputs of shape \(10, 8\) in eval mode"):
         trained(problem(functools.partial(Unready, 8, 3)))
 
@@ -358,7 +358,7 @@ def test_a_loss_may_need_a_whole_minibatch():
     trained(problem(functools.partial(nn.Linear, 8, 3), loss=hardest))
 
 
-def test_a_loss_that_is_no_tensor_is_refused():
+def test_loss_that_is_not_a_tensor_is_rejected():
     def loss(outputs: Tensor, targets: Tensor) -> float:
         return F.cross_entropy(outputs, targets).item()
 
@@ -373,7 +373,7 @@ class Buffered(nn.Linear):
 
 
 @pytest.mark.parametrize("constant", [torch.tensor(float("nan")), torch.eye(3).to_sparse()])
-def test_any_constant_may_be_a_buffer(constant: Tensor):
+def test_nan_and_sparse_buffers_are_accepted(constant: Tensor):
     trained(problem(functools.partial(Buffered, constant)))
 
 
@@ -402,10 +402,10 @@ def test_parameters_that_cannot_be_trained_are_named(make: Callable[[], nn.Modul
 
 
 class Größe(nn.Linear):
-    """Named as its author speaks."""
+    """Has a non-ASCII name."""
 
 
-def test_names_may_have_letters_of_any_language():
+def test_real_run_accepts_a_model_class_with_a_non_ascii_name():
     made = problem(functools.partial(Größe, 8, 3))
     run = offbeat.run(AllReduceSGD(), made, budget=offbeat.Budget(samples=40))
     assert run.error is None

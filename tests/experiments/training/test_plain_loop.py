@@ -160,7 +160,7 @@ REFUSED = {
     ("recurrent", "replicas"): "vmap cannot batch",
     ("unused parameter", "replicas"): "unused parameter spare",
 }
-# Every model meets every loss and every backend, and every loss meets every backend.
+# Covers every pairing of a model with a loss, a model with a backend, and a loss with a backend.
 CASES = [
     (model, [*LOSSES][(i + j) % len(LOSSES)], backend)
     for (i, model), (j, backend) in itertools.product(enumerate(MODELS), enumerate(BACKENDS))
@@ -254,7 +254,7 @@ def test_one_worker_equals_a_plain_loop(model, loss, backend):
             assert_equals_plain_loop(run, experiment)
 
 
-def test_a_real_run_equals_a_plain_loop_and_replays_by_its_own_rules(tmp_path):
+def test_real_run_equals_a_plain_loop_and_legacy_journals_replay_with_legacy_behavior(tmp_path):
     experiment = experiment_of(frozen_by_train, LOSSES["class weights"], full_batch=True)
     names = ("cluster", "optimizer", "budget", "full_batch")
     settings = {name: getattr(experiment, name) for name in names}
@@ -314,7 +314,7 @@ def with_accumulation_hook():
         (with_accumulation_hook, "weight has a post-accumulate-grad hook"),
     ],
 )
-def test_what_would_have_no_effect_is_refused_by_name(make, message):
+def test_parameter_writes_and_accumulation_hooks_are_rejected_by_name(make, message):
     with pytest.raises(ValueError, match=message):
         ExperimentSetup(experiment_of(make))
 
@@ -328,7 +328,7 @@ def test_reading_a_parameter_through_data_is_allowed():
 @pytest.mark.parametrize(
     "make", [with_hook, with_layer_hook, partial(Writing, lambda w: random.random())]
 )
-def test_vmap_is_not_chosen_for_what_a_trace_leaves_out(make):
+def test_vmap_is_not_chosen_for_models_with_untraceable_side_effects(make):
     assert (
         ExperimentSetup(experiment_of(make, cluster=offbeat.Cluster(workers=4))).evaluator_name()
         == "serial"

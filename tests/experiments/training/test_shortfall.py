@@ -1,4 +1,4 @@
-"""A run says when it did not do what was asked, and when a setting had no effect."""
+"""A run reports when it falls short of its goal, and when a setting has no effect."""
 
 import math
 from dataclasses import dataclass
@@ -34,7 +34,7 @@ def simulate(method, faults=(), workers=4, problem=None, **budget):
 
 
 @pytest.mark.parametrize("method", [FedAvg(), FedProx(), SCAFFOLD(), FedBuff()], ids=str)
-def test_a_federated_run_without_a_round_says_so(method):
+def test_federated_run_without_a_complete_round_is_marked_never_updated(method):
     run = simulate(method, workers=50, samples=1600)
     assert run.metrics[-1].loss == run.metrics[0].loss
     assert run.shortfall.label == "never updated"
@@ -67,7 +67,7 @@ def test_a_missed_target_is_reported():
     assert simulate(AllReduceSGD(), epochs=5, train_loss=2.25).shortfall is None
 
 
-def test_tables_captions_and_legends_mark_such_runs():
+def test_tables_captions_and_legends_mark_runs_that_fell_short():
     experiment = simulate(FedAvg(), workers=50, samples=1600).experiment
     result = compare([FedAvg(), AsyncSGD()], experiment, tune="none", seeds=[0, 1])
     table, (ranking,) = result.table(), rankings(result)

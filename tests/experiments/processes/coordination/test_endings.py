@@ -1,4 +1,4 @@
-"""How real runs end: what happens just then, and must not keep them or spoil what they bring."""
+"""Failures, departures and interrupts at the end of a real run must not hang it or lose results."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ __all__ = ["nothing_left_behind"]
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), SyncSGD()])
-def test_the_last_worker_is_lost_when_all_is_computed(
+def test_run_succeeds_if_all_workers_are_killed_after_the_last_gradient(
     method: Method, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     is_quiescent, killed = Members.is_quiescent, list[int]()
@@ -64,10 +64,10 @@ def test_the_last_worker_is_lost_when_all_is_computed(
 
 
 def lose_at_the_end(monkeypatch: pytest.MonkeyPatch, rank: int, *, written: bool) -> list[int]:
-    """Have a node killed, once, when the run's end has been `written` down, or is about to be.
+    """Kill a node once: after the final checkpoint if `written` is set, and otherwise before it.
 
     Returns:
-        The node, when that has been done.
+        A list to which the rank is appended when it is killed.
     """
     save_final, killed = Checkpointer.save_final, list[int]()
 
@@ -94,7 +94,7 @@ def fault_free(method: Method) -> torch.Tensor:
     [(LocalSGD(), False), (LocalSGD(), True), (SyncSGD(), False)],
     ids=["worker before", "worker after", "server before"],
 )
-def test_a_needed_process_is_lost_as_the_end_is_written_down(
+def test_killing_a_required_process_around_the_final_checkpoint_keeps_the_result(
     method: Method, written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     planned = experiment(method)
@@ -110,7 +110,9 @@ def test_a_needed_process_is_lost_as_the_end_is_written_down(
     assert_replays(run, tmp_path)
 
 
-def test_a_server_is_lost_when_time_is_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_run_recovers_if_the_server_is_killed_at_the_time_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     killed = lose_at_the_end(monkeypatch, 2, written=False)
     planned = replace(experiment(AsyncSGD()), budget=Budget(seconds=0.5))
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)
@@ -120,7 +122,7 @@ def test_a_server_is_lost_when_time_is_up(tmp_path: Path, monkeypatch: pytest.Mo
     assert_replays(run, tmp_path)
 
 
-def test_who_is_seen_to_be_lost_after_the_end_was_written_down_counts(
+def test_worker_lost_after_the_final_checkpoint_is_included_in_the_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     collect_results = lifecycle.collect_results
@@ -142,7 +144,9 @@ def test_who_is_seen_to_be_lost_after_the_end_was_written_down_counts(
     assert_replays(run, tmp_path)
 
 
-def test_who_leaves_as_the_run_is_stopped_has_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_worker_that_leaves_while_the_run_stops_is_noted_as_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     handle = Coordinator._handle_message
 
     def stopped_first(self: Coordinator, member, message) -> None:
@@ -160,7 +164,7 @@ def test_who_leaves_as_the_run_is_stopped_has_left(tmp_path: Path, monkeypatch: 
     assert_replays(run, tmp_path)
 
 
-def test_an_accuracy_that_is_lost_again_is_reached_again(
+def test_target_accuracy_is_reached_again_after_a_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     lose_at_the_end(monkeypatch, 1, written=False)
@@ -168,12 +172,12 @@ def test_an_accuracy_that_is_lost_again_is_reached_again(
     run = run_processes(replace(planned, evaluate_every=320), tmp_path, checkpoint_every=20.0)
     assert (run.error, run.stop) == (None, "accuracy")
     assert any("all nodes rolled back to 0.00 s" in note for note in run.notes)
-    # The last row is of the end, some steps later.
+    # The last row is the final evaluation, a few steps after the target was reached.
     assert max(row.accuracy for row in run.metrics) >= 0.8
     assert_replays(run, tmp_path)
 
 
-def test_an_interrupt_while_results_come_home_loses_none(
+def test_interrupt_during_result_collection_loses_no_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     collect_results = lifecycle.collect_results
@@ -189,7 +193,7 @@ def test_an_interrupt_while_results_come_home_loses_none(
     assert_replays(run, tmp_path)
 
 
-def test_an_interrupt_before_all_have_gone_back_finds_them_where_they_are(
+def test_interrupt_before_a_rollback_keeps_the_progress_of_survivors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     add, added = Recovery._restart, list[int]()
@@ -212,7 +216,7 @@ def test_an_interrupt_before_all_have_gone_back_finds_them_where_they_are(
     assert_replays(run, tmp_path)
 
 
-def test_a_run_is_no_success_if_nothing_is_left_of_it(
+def test_run_fails_if_time_runs_out_after_a_rollback_to_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     lose_at_the_end(monkeypatch, 2, written=False)
@@ -225,7 +229,7 @@ def test_a_run_is_no_success_if_nothing_is_left_of_it(
     )
 
 
-def test_whoever_was_to_leave_after_the_end_is_there_at_the_end(
+def test_leave_scheduled_after_the_time_limit_has_no_effect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     is_quiescent = Members.is_quiescent
@@ -241,7 +245,7 @@ def test_whoever_was_to_leave_after_the_end_is_there_at_the_end(
 
 
 @pytest.mark.parametrize("method", [ADPSGD(), AsyncSGD()])
-def test_all_are_lost_when_the_end_is_written_down(
+def test_results_survive_killing_all_processes_after_the_final_checkpoint(
     method: Method, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     stop_run = Coordinator._stop
@@ -280,7 +284,7 @@ def test_a_run_that_is_interrupted_twice_can_be_replayed(
     assert replay_run(run.experiment, tmp_path / "journals").metrics[-1].samples > 0
 
 
-def test_a_run_is_replayed_with_those_alone_whose_results_came_home(
+def test_replay_uses_only_the_workers_that_returned_results(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def having(members: Members, timeout: float) -> None:
@@ -300,7 +304,7 @@ def test_a_run_is_replayed_with_those_alone_whose_results_came_home(
 
 
 @pytest.mark.parametrize("written", [False, True], ids=["lost", "final checkpoint"])
-def test_who_brings_no_results_home_is_named(
+def test_process_that_returns_no_results_is_named_in_a_note(
     written: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     planned, collect_results = experiment(LocalSGD()), lifecycle.collect_results
@@ -321,7 +325,9 @@ def test_who_brings_no_results_home_is_named(
     assert_replays(run, tmp_path)
 
 
-def test_who_was_about_to_join_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_shutdown_does_not_wait_for_a_joining_worker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     add = Members.start
 
     def adding(self: Members, member) -> None:
@@ -339,7 +345,7 @@ def test_who_was_about_to_join_is_not_waited_for(tmp_path: Path, monkeypatch: py
 
 
 def stop(members: Members, host: int) -> None:
-    """Let a process neither hear nor do anything more."""
+    """Freeze a process with SIGSTOP."""
     process = members.spawner._children[host].process
     assert process.pid is not None
     os.kill(process.pid, signal.SIGSTOP)

@@ -1,4 +1,4 @@
-"""Evaluations of a real run: what its coordinator counts of members that are lost."""
+"""How the evaluations of a real run count the work of lost processes."""
 
 from offbeat.experiments.training.experiment_setup import ExperimentSetup
 from offbeat.methods import Hogwild
@@ -14,7 +14,7 @@ def status(computed: int) -> Status:
     )  # fmt: skip
 
 
-def test_a_row_counts_no_less_of_a_lost_member_than_the_row_before():
+def test_sample_count_does_not_decrease_when_a_process_is_lost():
     setup = ExperimentSetup(small_experiment(Hogwild(), workers=2))
     seats = [Member(host=rank, ranks=[rank]) for rank in range(2)]
     evaluations = Evaluations(setup, None)
@@ -28,7 +28,7 @@ def test_a_row_counts_no_less_of_a_lost_member_than_the_row_before():
         member.update(control.Report(status=status(5)))
     evaluations.begin_if_due(gradients=1_000, seconds=1.0)
     for member in seats:
-        # A report is due four times a second; this answer comes between two.
+        # Reports are sent four times a second; this answer arrives between two of them.
         message = control.Snapshots(request_id=1, nodes=(held[member.host],), status=status(9))
         member.update(message)
         evaluations.receive(member.host, message)

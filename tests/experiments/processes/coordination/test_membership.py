@@ -121,7 +121,7 @@ def test_results_are_awaited_while_they_are_being_received():
     assert hung.snapshots is None
 
 
-def test_journals_are_awaited_for_longer_than_agents_take_unless_interrupted(tmp_path: Path):
+def test_journal_timeout_outlasts_agent_shutdown_and_an_interrupt_ends_the_wait(tmp_path: Path):
     assert HEARTBEAT_TIMEOUT > agent.EXIT_TIMEOUT + spawning.KILL_TIMEOUT
     coordinator = mocked(ADPSGD(), tmp_path)
     state, members = coordinator.state, coordinator.members

@@ -197,7 +197,7 @@ def test_a_machine_that_joins_late_takes_over_a_failing_worker(tmp_path, monkeyp
     assert ElasticRun(run=run, seconds=0, journals=tmp_path / "journals").wrong() == []
 
 
-def test_errors_name_the_options(tmp_path):
+def test_worker_loss_errors_name_the_relevant_options(tmp_path):
     where = FaultInjector.parse("0:gradient:3")
     error = run_killed(planned(DiLoCo(), 2), where, tmp_path).run.error
     assert "--method.min_workers" in error

@@ -1,4 +1,4 @@
-"""Real processes: every method runs, replays to the bit, and faults are met as promised."""
+"""Real runs: methods train and replay bitwise identically, and faults are handled as documented."""
 
 from __future__ import annotations
 
@@ -49,14 +49,14 @@ from tests.support.real_runs import nothing_left_behind as nothing_left_behind
 from tests.support.runtime import Members, coordinator, lifecycle, run_processes
 
 
-# test_several_machines.py runs all other methods. On one machine, even those whose workers wait for
-# each other at the end of the budget compute all of it.
+# test_several_machines.py runs all other methods. On one machine, the whole budget is used even by
+# methods whose workers wait for each other at its end.
 @pytest.mark.parametrize(
     "name",
     [*ARITHMETIC_VARIANTS, "BackupSyncSGD", "RoundRobinSGD", "StaleSynchronousSGD", "FedAvg"],
 )
 def test_a_method_spends_its_budget_and_replays(name: str, tmp_path: Path):
-    # At so small a rate also gradients that a busy machine has made very stale do not do harm.
+    # At this learning rate, even gradients that a busy machine makes very stale do no harm.
     planned = experiment(METHODS[name](), lr=0.02, schedule=Cosine(total=3200))
     run = run_processes(planned, tmp_path)
     assert run.error is None
@@ -93,7 +93,7 @@ def test_the_others_finish_when_a_worker_is_killed(method: Method, tmp_path: Pat
 
 
 def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
-    run_processes(experiment(SGD(), 1, samples=16))  # Starting up is not what is timed.
+    run_processes(experiment(SGD(), 1, samples=16))  # A warm-up, so that startup is not timed.
     began = time.monotonic()
     crash = Fault(kind="crash", rank=2, at=0.05)
     run = run_processes(experiment(AsyncSGD(), samples=160_000, faults=(crash,)), tmp_path)
@@ -107,7 +107,7 @@ def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
 
 
 def assert_speaks_of_one_model(run: Run) -> None:
-    """What is saved has the loss that is said last."""
+    """Assert that the returned model has the loss of the last evaluation."""
     assert ExperimentSetup(run.experiment).evaluate(run.vector)["loss"] == run.metrics[-1].loss
 
 
@@ -125,7 +125,7 @@ def test_a_synchronous_method_names_the_worker_it_lost(tmp_path: Path):
     assert "worker 1 is gone" in replayed.error
 
 
-def test_a_worker_leaves_and_the_others_go_on(tmp_path: Path):
+def test_the_others_continue_when_a_worker_leaves(tmp_path: Path):
     leave = Fault(kind="leave", rank=1, at=0.05)
     run = run_processes(experiment(AsyncSGD(), 3, samples=8000, faults=(leave,)), tmp_path)
     assert run.error is None
@@ -148,20 +148,20 @@ class Never:
 
 @dataclass(frozen=True, kw_only=True)
 class Stuck(Method):
-    """Every worker awaits a message that none sends."""
+    """Every worker awaits a message that is never sent."""
 
     async def step(self, node: Node) -> None:
         await node.gradient()
         await node.recv(Never, source=1 - node.rank)
 
 
-def test_outages_are_refused_for_now():
+def test_outages_are_rejected_in_real_runs():
     outage = Outage(isolated=(0,), at=0.0, until=1.0)
     with pytest.raises(ValueError, match=r"cluster.outages is only supported in the simulator"):
         offbeat.run(SGD(), cluster=Cluster(workers=2, outages=(outage,)))
 
 
-def test_an_experiment_that_cannot_be_sent_is_refused_in_one_line():
+def test_unpicklable_experiment_raises_a_clear_error():
     lock = threading.Lock()
     split = Split(torch.ones(40, 2), torch.ones(40, 1))
     problem = Supervised(
@@ -175,7 +175,7 @@ def test_an_experiment_that_cannot_be_sent_is_refused_in_one_line():
         offbeat.run(SGD(), problem, cluster=Cluster(workers=2))
 
 
-def test_problems_may_hold_any_number_of_tensors_and_nothing_of_them_stays():
+def test_problem_with_many_tensors_runs_without_leaking_descriptors():
     split = Split(torch.randn(400, 2), torch.randn(400, 2))
     layers = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(150)))
     problem = Supervised(
@@ -214,7 +214,7 @@ class Failing(Method):
             raise KeyError("third round")
 
 
-def test_an_exception_in_a_role_ends_the_run_in_one_line():
+def test_exception_in_a_role_ends_the_run_with_a_short_located_error():
     run = run_processes(experiment(Failing()))
     assert run.error is not None
     assert "Failing on node" in run.error
@@ -222,7 +222,7 @@ def test_an_exception_in_a_role_ends_the_run_in_one_line():
     assert "\n" not in run.error
 
 
-def test_a_diverging_run_says_where_and_keeps_what_it_has():
+def test_diverging_run_reports_the_worker_and_keeps_its_metrics():
     planned = experiment(SGD(), 1, samples=16_000)
     hot = functools.partial(torch.optim.SGD, lr=1e30)
     run = run_processes(Experiment(**{**planned.__dict__, "optimizer": hot}))
@@ -252,7 +252,7 @@ def test_asynchronous_methods_compute_exactly_the_budget():
 
 
 def started(folder: Path, begun: str, seconds: float) -> Command:
-    """A long `offbeat run`, so many seconds after the folder has what `begun` says."""
+    """Start a long `offbeat run`, and return `seconds` after a path matches the glob `begun`."""
     options = ["--method", "ADPSGD", "--budget.samples", "10000000", "--out", "run"]
     job = Command("run", *options, cwd=folder)
     job.come_to(begun)
@@ -260,7 +260,7 @@ def started(folder: Path, begun: str, seconds: float) -> Command:
     return job
 
 
-# Before its processes are there, as they begin, and in the midst of their work.
+# Before the processes exist, during their startup, and during training.
 MOMENTS = [("run", 0.0), ("run", 0.1), ("run/journals/*.journal", 0.5)]
 
 
@@ -278,11 +278,11 @@ def test_ctrl_c_ends_a_run_at_once_and_quietly(begun: str, seconds: float, tmp_p
 def test_nothing_outlives_a_launcher_that_is_killed(begun: str, seconds: float, tmp_path: Path):
     job = started(tmp_path, begun, seconds)
     os.kill(job.pid, signal.SIGKILL)
-    job.finish(60)  # Until the last that holds its output has ended.
+    job.finish(60)  # Waits for every process that holds its output open.
     assert not folders_of(job.pid)
 
 
-def test_replay_notices_a_foreign_journal(tmp_path: Path):
+def test_replay_rejects_journals_of_another_method(tmp_path: Path):
     run_processes(experiment(AsyncSGD()), tmp_path)
     with pytest.raises(JournalError, match="node 0"):
         replay_run(experiment(AllReduceSGD()), tmp_path / "journals")
@@ -296,7 +296,9 @@ def test_replay_notices_a_foreign_journal(tmp_path: Path):
         (1, 0, Cause(Kind.GRADIENT), r"server awaits recv\(Push\), but the journal has gradient"),
     ],
 )
-def test_replay_names_an_entry_that_answers_nothing(rank, task, cause, line, tmp_path: Path):
+def test_replay_names_a_journal_entry_that_matches_no_await(
+    rank, task, cause, line, tmp_path: Path
+):
     for node in range(2):
         journal = Journal(tmp_path / f"node-{node}.journal")
         if node == rank:
@@ -334,13 +336,13 @@ def test_models_that_differ_are_named_with_parameter_and_both_shapes():
 
 
 def workers_of_this() -> list[int]:
-    """The processes of a run that goes on here: forked from a server that is this one's."""
+    """Return the PIDs of the current run's processes, which are children of our fork server."""
     family = parents()
     return [pid for pid, parent in family.items() if family.get(parent) == os.getpid()]
 
 
 def unhurried(seconds: float, method: Method | None = None) -> Experiment:
-    """Workers that rest most of the time."""
+    """Return an experiment whose workers sleep most of the time."""
     planned = experiment(method or ADPSGD(), budget=Budget(seconds=seconds), inject=True)
     cluster = replace(planned.cluster, compute=Constant(seconds=0.02))
     return replace(planned, cluster=cluster)
@@ -365,7 +367,7 @@ def assert_stopped_worker_is_named() -> None:
     assert not state.exists() or state.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
-def test_a_process_that_says_nothing_is_killed_where_the_run_can_go_on(
+def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     stopped: list[int] = []
@@ -385,7 +387,7 @@ def test_a_process_that_says_nothing_is_killed_where_the_run_can_go_on(
     assert_replays(run, tmp_path)
 
 
-def test_two_that_hang_one_after_the_other_are_both_replaced(
+def test_two_workers_that_hang_in_succession_are_both_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     stopped: list[int] = []
@@ -407,7 +409,7 @@ def test_two_that_hang_one_after_the_other_are_both_replaced(
 
 
 def kill_own_server() -> None:
-    """In a process with a server of its own."""
+    """Run the check in a process that has its own fork server."""
     forks._IMPORTED = forks.count_threads(), forks.count_open_files()
     forks.start_fork_server_early("cpu")
     assert_stopped_worker_is_named()
@@ -421,8 +423,8 @@ def test_a_silent_process_is_named_and_killed_even_without_its_fork_server():
     assert process.exitcode == 0
 
 
-def test_who_had_left_before_others_were_asked_for_their_results_has_left(monkeypatch):
-    """Though its connection has not ended, nor its process."""
+def test_worker_that_sent_results_before_collection_counts_as_left(monkeypatch):
+    """Its connection and its process have not ended yet."""
     begun = coordinator.Coordinator(experiment(ADPSGD()))
     first, second = begun.members.all
     first.snapshots = []
@@ -438,7 +440,7 @@ def test_who_had_left_before_others_were_asked_for_their_results_has_left(monkey
     assert (first.absence, second.absence) == ("left", None)
 
 
-def test_after_an_interrupt_nobody_waits_for_one_that_has_failed():
+def test_collection_after_an_interrupt_does_not_wait_for_a_failed_process():
     begun = coordinator.Coordinator(experiment(ADPSGD()))
     first, second = begun.members.all
     first.error, second.snapshots = "node 0: something is wrong", []
@@ -449,8 +451,8 @@ def test_after_an_interrupt_nobody_waits_for_one_that_has_failed():
     assert time.monotonic() - began < 5
 
 
-def test_a_daemon_of_multiprocessing_is_told_that_it_may_start_none(monkeypatch):
-    """As one of a Pool's, or a data loader's."""
+def test_run_from_a_daemonic_process_reports_that_it_cannot_start_workers(monkeypatch):
+    """Workers of a `Pool` or a `DataLoader` are daemonic."""
     monkeypatch.setitem(multiprocessing.current_process()._config, "daemon", True)
     error = run_processes(experiment(ADPSGD())).error
     assert error is not None

@@ -1,4 +1,4 @@
-"""Recovery of real runs: checkpoints, processes in the place of lost ones, late workers."""
+"""Recovery of real runs: checkpoints, restarts of lost processes and late joins."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ __all__ = ["nothing_left_behind"]
 
 @functools.cache
 def fault_free(name: str, workers: int) -> torch.Tensor:
-    """The parameters after an undisturbed run of 9,600 samples."""
+    """Return the parameters after a run of 9,600 samples without faults."""
     return run_processes(experiment(METHODS[name](), workers, samples=9600)).vector
 
 
@@ -64,7 +64,9 @@ def paced(planned: Experiment) -> Experiment:
     return replace(planned, cluster=cluster, inject=True)
 
 
-def test_a_run_goes_on_while_the_disk_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+def test_training_continues_while_a_checkpoint_is_written_slowly(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
     def save_slowly(*args: Any) -> Path:
         time.sleep(2)
         return save_checkpoint(*args)
@@ -78,11 +80,12 @@ def test_a_run_goes_on_while_the_disk_is_slow(tmp_path: Path, monkeypatch: pytes
     assert checkpoint.samples == 1600
 
 
-# With a server, a memory, local steps, an outer optimizer, neighbours, and what goes on meanwhile.
+# These cover a server, error feedback, local steps with an outer optimizer, gossip, and background
+# communication.
 @pytest.mark.parametrize("name", ["SyncSGD", "PowerSGD", "SlowMo", "ChocoSGD", "StreamingDiLoCo"])
 def test_a_resumed_synchronous_run_equals_the_uninterrupted_one(name: str, tmp_path: Path):
     whole = run_processes(experiment(METHODS[name](), samples=3200))
-    # Held after the first gradients, and then ended by a smaller budget, as if interrupted.
+    # The smaller budget stands in for an interrupt. Checkpoints begin after the first gradients.
     first = run_processes(
         experiment(METHODS[name](), samples=1600), tmp_path, checkpoint_every=0.003
     )
@@ -102,11 +105,12 @@ def test_a_resumed_synchronous_run_equals_the_uninterrupted_one(name: str, tmp_p
     [
         (AsyncSGD(), 2, 1600),
         (ADPSGD(), 2, 1600),
-        # Whoever waits for the second gradient at the end cannot be held: longer than till one is.
+        # A worker that awaits a second gradient at the end cannot be paused, so run for long enough
+        # to get an earlier checkpoint.
         (BackupSyncSGD(), 3, 4800),
     ],
 )
-def test_an_asynchronous_run_goes_on_with_what_it_had(
+def test_asynchronous_run_resumes_from_its_checkpoint(
     method: Method, workers: int, samples: int, tmp_path: Path
 ):
     first = experiment(method, workers, samples=samples)
@@ -123,8 +127,8 @@ def test_an_asynchronous_run_goes_on_with_what_it_had(
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), ADPSGD()])
-def test_a_run_that_the_clock_ends_has_a_checkpoint_of_its_end(method: Method, tmp_path: Path):
-    # Whose stop finds all in the middle of a round, as a rule.
+def test_run_that_reaches_its_time_limit_saves_a_final_checkpoint(method: Method, tmp_path: Path):
+    # The time limit usually falls in the middle of every worker's round.
     planned = replace(experiment(method, 3), budget=Budget(seconds=0.5))
     run = run_processes(planned, tmp_path, checkpoint_every=0.2)
     checkpoint, _ = latest_checkpoint(tmp_path)
@@ -134,7 +138,7 @@ def test_a_run_that_the_clock_ends_has_a_checkpoint_of_its_end(method: Method, t
 
 
 @pytest.mark.parametrize("at", [0.2, 0.5])
-def test_who_joins_as_time_is_up_does_not_keep_a_run_going(at: float, tmp_path: Path):
+def test_join_near_the_time_limit_does_not_prolong_the_run(at: float, tmp_path: Path):
     planned = experiment(ADPSGD(), 3, faults=(Fault(kind="join", rank=1, at=at),))
     run = run_processes(replace(planned, budget=Budget(seconds=0.6)), tmp_path, checkpoint_every=9)
     assert run.stop == "seconds"
@@ -160,12 +164,12 @@ def test_a_killed_server_is_restarted(tmp_path: Path):
     assert run.error is None
     assert any("was killed by SIGKILL" in note for note in run.notes)
     assert any("all nodes rolled back to" in note for note in run.notes)
-    # What was lost was computed again, to the bit.
+    # The lost steps were recomputed bitwise identically.
     assert torch.equal(run.vector, fault_free("SyncSGD", 2))
     assert_replays(run, tmp_path)
 
 
-def test_needed_processes_that_are_killed_at_once_come_back_together(tmp_path: Path):
+def test_required_processes_killed_together_are_all_restarted(tmp_path: Path):
     crashes = tuple(Fault(kind="crash", rank=rank, at=0.06) for rank in (1, 2))
     run = run_processes(
         experiment(AllReduceSGD(), 3, samples=9600, faults=crashes), tmp_path, checkpoint_every=0.02
@@ -175,7 +179,7 @@ def test_needed_processes_that_are_killed_at_once_come_back_together(tmp_path: P
     assert_replays(run, tmp_path)
 
 
-def test_all_processes_are_killed_at_once_and_come_back(tmp_path: Path):
+def test_run_recovers_when_all_processes_are_killed_together(tmp_path: Path):
     crashes = tuple(Fault(kind="crash", rank=rank, at=0.06) for rank in (0, 1))
     run = run_processes(
         experiment(AllReduceSGD(), samples=9600, faults=crashes), tmp_path, checkpoint_every=0.02
@@ -207,7 +211,7 @@ def test_a_run_ends_when_no_worker_is_left(tmp_path: Path):
     assert run.error.count("was killed by SIGKILL") == 2
 
 
-def test_an_asynchronous_server_comes_back_from_its_checkpoint(tmp_path: Path):
+def test_killed_asynchronous_server_is_restored_from_its_checkpoint(tmp_path: Path):
     crash = Fault(kind="crash", rank=2, at=0.1)
     run = run_processes(
         experiment(AsyncSGD(), samples=16_000, faults=(crash,)), tmp_path, checkpoint_every=0.02
@@ -221,7 +225,7 @@ def test_an_asynchronous_server_comes_back_from_its_checkpoint(tmp_path: Path):
 def run_until_node_1_computes(
     planned: Experiment, directory: Path, resume: Checkpoint | None = None
 ) -> Run:
-    """The run, interrupted when the process that joins as node 1 has computed."""
+    """Run until the process that joins as node 1 has computed a gradient, then interrupt."""
     interrupted = False
 
     def look(_: Metrics) -> None:
@@ -242,7 +246,7 @@ def run_until_node_1_computes(
 @pytest.mark.parametrize(
     "method", [AsyncSGD(), ADPSGD(), StochasticGradientPush(), BackupSyncSGD()]
 )
-def test_a_worker_joins_late_with_the_present_model(method: Method, tmp_path: Path):
+def test_a_worker_joins_late_with_the_current_model(method: Method, tmp_path: Path):
     join = Fault(kind="join", rank=1, at=0.3)
     run = run_until_node_1_computes(experiment(method, 3, faults=(join,)), tmp_path)
     computed = run.trace.gradients["node"] == 1
@@ -252,7 +256,7 @@ def test_a_worker_joins_late_with_the_present_model(method: Method, tmp_path: Pa
 
 
 def kill_when_told(monkeypatch: pytest.MonkeyPatch, *, newcomer: bool) -> list[int]:
-    """Kill who comes, or another, when all are told where the others are; its host, once done."""
+    """Kill the new process, or a live one, once the states are sent. Return a list for its host."""
     tell, killed = Recovery._send_states, list[int]()
 
     def telling(self: Recovery, restore) -> None:
@@ -267,7 +271,7 @@ def kill_when_told(monkeypatch: pytest.MonkeyPatch, *, newcomer: bool) -> list[i
 
 
 @pytest.mark.parametrize("lost", ["another worker", "who comes in its place"])
-def test_a_process_is_lost_while_another_comes_back(
+def test_run_recovers_from_a_second_failure_during_a_restart(
     lost: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     killed = kill_when_told(monkeypatch, newcomer=lost != "another worker")
@@ -286,7 +290,7 @@ def test_a_process_is_lost_while_another_comes_back(
 
 
 @pytest.mark.parametrize("lost", ["another worker", "who joins"])
-def test_a_worker_is_lost_while_one_joins(
+def test_run_survives_a_worker_failure_during_a_join(
     lost: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     killed = kill_when_told(monkeypatch, newcomer=lost != "another worker")
@@ -299,7 +303,7 @@ def test_a_worker_is_lost_while_one_joins(
     assert_replays(run, tmp_path)
 
 
-def test_a_server_is_lost_after_a_worker_has_joined_and_before_the_next_checkpoint(tmp_path: Path):
+def test_rollback_to_a_checkpoint_from_before_a_join_keeps_the_new_worker(tmp_path: Path):
     method = SyncSGD()
     late = paced(experiment(method, 3, samples=320, faults=(Fault(kind="join", rank=1, at=600.0),)))
     run_processes(late, tmp_path, checkpoint_every=60.0)
@@ -324,14 +328,14 @@ def test_a_server_is_lost_after_a_worker_has_joined_and_before_the_next_checkpoi
     assert_replays(run, tmp_path)
 
 
-def test_a_run_whose_late_worker_never_came_can_be_replayed(tmp_path: Path):
+def test_run_whose_late_worker_never_joined_can_be_replayed(tmp_path: Path):
     never = Fault(kind="join", rank=1, at=600.0)
     run = run_processes(experiment(ADPSGD(), 3, faults=(never,)), tmp_path)
     assert run.error is None
     assert_replays(run, tmp_path)
 
 
-def test_a_killed_worker_comes_back_by_a_late_join(tmp_path: Path):
+def test_killed_worker_rejoins_at_a_scheduled_join(tmp_path: Path):
     faults = (Fault(kind="crash", rank=1, at=0.2), Fault(kind="join", rank=1, at=0.4))
     run = run_until_node_1_computes(experiment(AsyncSGD(), 3, faults=faults), tmp_path)
     assert [("killed" in note, "joined" in note) for note in run.notes] == [
@@ -342,14 +346,14 @@ def test_a_killed_worker_comes_back_by_a_late_join(tmp_path: Path):
 
 
 def rendezvous(slots: int) -> RendezvousSettings:
-    """Of this machine alone; as over several, its processes hold gradients in store."""
+    """Return settings for this machine alone. Its processes then prefetch budget tokens."""
     return RendezvousSettings(
         listen="tcp:127.0.0.1:0", slots=slots, secret=b"0123456789abcdef", timeout=20.0
     )
 
 
 @pytest.mark.parametrize("slots", [None, 3], ids=["alone", "with slots for the others"])
-def test_a_worker_that_joined_before_the_checkpoint_is_there_after_it(
+def test_worker_that_joined_before_the_checkpoint_is_present_on_resume(
     slots: int | None, tmp_path: Path
 ):
     run_processes(experiment(AsyncSGD(), 3), tmp_path, checkpoint_every=60.0)
@@ -373,7 +377,9 @@ def test_a_worker_that_joined_before_the_checkpoint_is_there_after_it(
     ],
     ids=str,
 )
-def test_who_comes_and_goes_at_once_does_both(faults, notes: list[str], tmp_path: Path):
+def test_join_and_departure_in_quick_succession_both_take_effect(
+    faults, notes: list[str], tmp_path: Path
+):
     plan = tuple(Fault(kind=kind, rank=1, at=at) for kind, at in faults)
     once = iter([signal.SIGINT])
 
@@ -393,18 +399,18 @@ def test_who_comes_and_goes_at_once_does_both(faults, notes: list[str], tmp_path
         assert text in note
 
 
-def test_a_join_that_a_checkpoint_came_before_is_brought_about_after_it(tmp_path: Path):
+def test_join_that_was_pending_at_the_checkpoint_happens_on_resume(tmp_path: Path):
     late = experiment(AsyncSGD(), 3, faults=(Fault(kind="join", rank=1, at=600.0),))
     run_processes(late, tmp_path, checkpoint_every=60.0)
     checkpoint, _ = latest_checkpoint(tmp_path)
     assert 1 not in checkpoint.nodes
-    # As when its process was still starting.
+    # As if its process had still been starting at the checkpoint.
     due = Fault(kind="join", rank=1, at=checkpoint.seconds / 2)
     planned = experiment(AsyncSGD(), 3, faults=(due,))
     assert_replays(run_until_node_1_computes(planned, tmp_path, checkpoint), tmp_path)
 
 
-def test_gradients_in_store_at_a_checkpoint_are_computed_after_it(tmp_path: Path):
+def test_tokens_prefetched_at_a_checkpoint_are_not_lost_on_resume(tmp_path: Path):
     first = experiment(ADPSGD(), budget=Budget(seconds=0.5))
     run_processes(first, tmp_path, rendezvous=rendezvous(2), checkpoint_every=60.0)
     checkpoint, _ = latest_checkpoint(tmp_path)
@@ -415,7 +421,7 @@ def test_gradients_in_store_at_a_checkpoint_are_computed_after_it(tmp_path: Path
     assert run.metrics[-1].samples == checkpoint.samples + 3200
 
 
-def test_gradients_in_store_when_a_worker_joins_are_computed(tmp_path: Path):
+def test_tokens_prefetched_during_a_join_are_not_lost(tmp_path: Path):
     join = Fault(kind="join", rank=1, at=0.05)
     planned = experiment(AsyncSGD(), 3, samples=24_000, faults=(join,))
     run = run_processes(planned, tmp_path, rendezvous=rendezvous(4))
@@ -424,7 +430,7 @@ def test_gradients_in_store_when_a_worker_joins_are_computed(tmp_path: Path):
     assert run.metrics[-1].samples == 24_000
 
 
-def test_gradients_refused_before_the_count_of_them_went_back_are_asked_for_again():
+def test_leased_tokens_are_requested_again_after_a_reset():
     tickets = LeasedTokens(lambda count: asked.append(count), lambda: None)
     asked: list[int] = []
     tickets.granted((7,), last=True)
@@ -436,7 +442,7 @@ def test_gradients_refused_before_the_count_of_them_went_back_are_asked_for_agai
     assert asked
 
 
-def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
+def test_run_resumes_bitwise_identically_after_its_launcher_is_killed(tmp_path: Path):
     options = ["--method", "AllReduceSGD", "--budget.samples", "3200"]
     options += ["--optimizer.momentum", "0.9", "--optimizer.lr", "0.01"]
     slowly = ["--inject", "--cluster.compute", "Constant(seconds=0.1)"]
@@ -479,7 +485,7 @@ def test_a_run_whose_launcher_is_killed_is_resumed_to_the_bit(tmp_path: Path):
         ),
     ],
 )
-def test_bad_options_are_one_line(
+def test_invalid_checkpoint_and_resume_options_print_one_error(
     options: list[str],
     text: str,
     tmp_path: Path,

@@ -1,4 +1,4 @@
-"""Replicas: workers of one machine that hold the same parameters keep them once, and step parts."""
+"""Workers of a replicated method on one machine share the parameters, and each updates a shard."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.support.runtime import may_share, run_processes
 __all__ = ["nothing_left_behind"]
 
 
-# What may be shared
+# When parameters are shared
 
 
 def test_large_models_of_replicated_methods_are_shared():
@@ -59,12 +59,12 @@ def test_large_models_of_replicated_methods_are_shared():
     ],
     ids=str,
 )
-def test_others_are_not(other):
+def test_ineligible_experiments_do_not_share_parameters(other):
     assert not may_share(ExperimentSetup(experiment(**other)))
 
 
 def clipping(parameters):
-    """An optimizer that looks at all gradients before each step."""
+    """An optimizer that clips the norm of all gradients before each step."""
     optimizer = torch.optim.SGD(parameters, lr=0.1)
     optimizer.register_step_pre_hook(
         lambda self, args, kwargs: nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1.0)
@@ -72,11 +72,11 @@ def clipping(parameters):
     return optimizer
 
 
-def test_an_optimizer_with_hooks_steps_the_whole():
+def test_optimizer_with_hooks_prevents_parameter_sharing():
     assert not may_share(ExperimentSetup(experiment(optimizer=clipping)))
 
 
-# Optimizers of parts
+# Sharded optimizers
 
 SETTINGS = {
     "SGD": [
@@ -95,7 +95,7 @@ shapes = st.lists(st.lists(st.integers(1, 23), max_size=2).map(tuple), min_size=
 
 
 @given(shapes, st.integers(1, 9))
-def test_even_spans_cover_all_and_cut_tensors_at_multiples(layout: Layout, parts: int):
+def test_even_spans_cover_the_vector_and_cut_tensors_at_aligned_offsets(layout: Layout, parts: int):
     spans = layout.even_spans(parts)
     assert [spans[0].start, spans[-1].stop] == [0, layout.size]
     assert all(a.stop == b.start for a, b in pairwise(spans))
@@ -115,7 +115,7 @@ def test_even_spans_cover_all_and_cut_tensors_at_multiples(layout: Layout, parts
     dtype=st.sampled_from([torch.float32, torch.float64, torch.bfloat16]),
     data=st.data(),
 )
-def test_steps_of_parts_are_the_step_of_the_whole(kind, layout, parts, before, dtype, data):
+def test_stepping_shards_equals_stepping_the_whole_vector(kind, layout, parts, before, dtype, data):
     chosen = data.draw(st.sampled_from(SETTINGS.get(kind.__name__, [{}])))
     generator = torch.Generator().manual_seed(0)
 
@@ -124,14 +124,15 @@ def test_steps_of_parts_are_the_step_of_the_whole(kind, layout, parts, before, d
 
     start = draw()
     whole, *others = [start.clone() for _ in range(parts + 1)]
-    with mock.patch.object(flat_optimizer, "COPIED", -1):  # As if it were as large as those are.
+    # Treat the model as large, as shared ones are.
+    with mock.patch.object(flat_optimizer, "COPIED", -1):
         optimizers = [
             ParameterOptimizer(
                 x, layout, lambda named: kind([p for _, p in named], lr=0.1, **chosen)
             )
             for x in (whole, *others)
         ]
-    # Of those the last few numbers get other bits than the rest.
+    # Fused bfloat16 kernels round the last few elements differently from the rest.
     not_alike = dtype is torch.bfloat16 and "fused" in chosen
     assert steps_alike(optimizers[0].inner, threads=1) != not_alike
     if not_alike:
@@ -146,12 +147,12 @@ def test_steps_of_parts_are_the_step_of_the_whole(kind, layout, parts, before, d
             optimizer.step(gradient if optimizer.part is None else gradient[span], scale)
     for x, span in zip(others, spans, strict=True):
         assert torch.equal(x[span], whole[span])
-    # What they remember is nobody else's.
+    # The shards' optimizer states do not overlap.
     kept = [sum(p.numel() for p in optimizer.inner.state) for optimizer in optimizers]
     assert sum(kept[1:]) == kept[0]
 
 
-def test_an_optimizer_of_a_part_leaves_the_rest_alone():
+def test_sharded_optimizer_updates_only_its_shard():
     layout = Layout(("a", "b"), ((100, 2), (70,)))
     x = torch.zeros(270)
     optimizer = ParameterOptimizer(
@@ -173,7 +174,7 @@ def test_a_run_equals_the_simulated_one_and_replays(optimizer: str, workers: int
     assert run.error is None
     assert torch.equal(run.vector, Simulation(same).run().vector)
     assert_replays(run, tmp_path)
-    # Nobody sent a part of the mean, which the others would have applied.
+    # No worker sent its shard of the mean, which the others would have had to apply.
     d = ExperimentSetup(same).layout.size
     sizes = run.trace.messages["bytes"]
     assert sizes.max() < 1.01 * 4 * d / workers
@@ -181,7 +182,7 @@ def test_a_run_equals_the_simulated_one_and_replays(optimizer: str, workers: int
 
 
 def halving(parameters):
-    """An optimizer whose user halves the gradients where they lie, before each step."""
+    """An optimizer with a hook that halves the gradients in place before each step."""
     optimizer = torch.optim.SGD(list(parameters), lr=0.05)
     optimizer.register_step_pre_hook(
         lambda sgd, *_: [p.grad.mul_(0.5) for g in sgd.param_groups for p in g["params"]] and None
@@ -189,7 +190,7 @@ def halving(parameters):
     return optimizer
 
 
-def test_a_hook_may_write_to_the_mean():
+def test_optimizer_hook_can_modify_the_mean_gradient_in_place():
     same = experiment(workers=3, optimizer=halving, steps=6, threads=1)
     assert not may_share(ExperimentSetup(same))
     run = run_processes(same)
@@ -199,14 +200,14 @@ def test_a_hook_may_write_to_the_mean():
 
 @dataclass(frozen=True, kw_only=True)
 class JudgedByOne(AllReduceSGD):
-    """Its model is one worker's copy; the mean of two may be of copies made a step apart."""
+    """Evaluates one worker's snapshot, since two snapshots may be taken a step apart."""
 
     def model(self, nodes):
         return nodes[0].parameters
 
 
-def test_copies_for_evaluation_are_of_one_moment():
-    """Each is what a worker held between two steps, though others step while it waits."""
+def test_evaluation_snapshots_never_mix_two_steps():
+    """Each snapshot holds the parameters between two steps, although peers update them too."""
     steps, per_step = 100, 2 * 8
     every = experiment(JudgedByOne(), steps=steps, evaluate_every=per_step, threads=1)
     losses = {row.loss for row in Simulation(every).run().metrics}
@@ -217,13 +218,13 @@ def test_copies_for_evaluation_are_of_one_moment():
     assert {row.loss for row in run.metrics} <= losses
 
 
-def test_a_run_goes_on_from_a_checkpoint_and_alone(tmp_path: Path):
+def test_checkpoint_resumes_with_and_without_shared_parameters(tmp_path: Path):
     whole = run_processes(experiment(optimizer="AdamW", steps=40))
     first = run_processes(experiment(optimizer="AdamW", steps=20), tmp_path, checkpoint_every=0.003)
     assert first.error is None
     checkpoint, notes = latest_checkpoint(tmp_path)
     assert not notes
-    # Whoever is lent none of the others' memory goes on from the same files.
+    # Workers that do not share their parameters resume from the same files.
     for all_reduce in ("ring", "whole-ring"):
         same = experiment(optimizer="AdamW", steps=40, all_reduce=all_reduce)
         assert may_share(ExperimentSetup(same)) == (all_reduce == "ring")
@@ -236,8 +237,8 @@ def test_a_run_goes_on_from_a_checkpoint_and_alone(tmp_path: Path):
 
 
 @pytest.mark.parametrize("optimizer", ["AdamW", "momentum"])
-def test_a_run_without_a_further_step_keeps_its_checkpoint(optimizer: str, tmp_path: Path):
-    """Its workers hold what they were given, and have not stepped since."""
+def test_resuming_without_taking_a_step_keeps_the_checkpoint_intact(optimizer: str, tmp_path: Path):
+    """Its workers hold the restored state, and have not stepped since."""
     same = experiment(optimizer=optimizer, steps=4, threads=1)
     first = run_processes(same, tmp_path, checkpoint_every=60.0)
     for _ in range(2):
@@ -251,7 +252,7 @@ def test_a_run_without_a_further_step_keeps_its_checkpoint(optimizer: str, tmp_p
     assert torch.equal(run.vector, Simulation(further).run().vector)
 
 
-def test_a_killed_worker_comes_back(tmp_path: Path):
+def test_killed_worker_is_restarted_with_the_same_result(tmp_path: Path):
     whole = run_processes(experiment(steps=150))
     crash = Fault(kind="crash", rank=1, at=0.1)
     run = run_processes(experiment(steps=150, faults=(crash,)), tmp_path, checkpoint_every=0.03)
@@ -266,7 +267,7 @@ def test_without_checkpoints_a_killed_worker_ends_the_run():
         raise RunError(run_processes(experiment(steps=4000, faults=(crash,))).error)
 
 
-def test_a_budget_of_seconds_ends_it_between_two_steps():
+def test_time_budget_stops_all_workers_at_the_same_step():
     run = run_processes(
         experiment(workers=3, budget=Budget(seconds=0.7), evaluate_every=1, threads=1)
     )
@@ -275,12 +276,12 @@ def test_a_budget_of_seconds_ends_it_between_two_steps():
     assert len({(steps["node"] == rank).sum() for rank in range(3)}) == 1
 
 
-# What a method must not do
+# Methods that wrongly declare `replicated`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mistaken(AllReduceSGD):
-    """Says that it is replicated, and steps alone."""
+    """Declares `replicated`, but applies its own gradient without averaging."""
 
     replicated: ClassVar[bool] = True
 
@@ -288,7 +289,7 @@ class Mistaken(AllReduceSGD):
         node.apply(await node.gradient())
 
 
-def test_a_subclass_with_a_step_of_its_own_promises_nothing():
+def test_overriding_step_resets_the_replicated_flag():
     class Own(AllReduceSGD):
         async def step(self, node: Node) -> None:
             node.apply(await node.gradient())
@@ -315,7 +316,7 @@ def test_a_subclass_with_a_step_of_its_own_promises_nothing():
 
 @dataclass(frozen=True, kw_only=True)
 class Hasty(AllReduceSGD):
-    """Takes the next gradient while the step along the last is under way."""
+    """Requests the next gradient while the previous step is still in progress."""
 
     replicated: ClassVar[bool] = True
 
@@ -333,7 +334,7 @@ class Hasty(AllReduceSGD):
         (Hasty(), "during node.apply_mean"),
     ],
 )
-def test_a_replicated_method_that_breaks_its_promise_is_refused_everywhere(method, text):
+def test_method_that_violates_replication_fails_in_simulated_and_real_runs(method, text):
     for run in (lambda e: Simulation(e).run(), run_processes):
         found = None
         try:
@@ -348,7 +349,7 @@ def test_a_replicated_method_that_breaks_its_promise_is_refused_everywhere(metho
 
 @dataclass(frozen=True, kw_only=True)
 class Halting(AllReduceSGD):
-    """In some round worker 1 asks for no further gradient until the run is over."""
+    """In round 5, worker 1 sleeps until after the run is over."""
 
     replicated: ClassVar[bool] = True
 
@@ -358,8 +359,8 @@ class Halting(AllReduceSGD):
         await super().step(node)
 
 
-def test_copies_that_never_come_are_not_awaited_at_the_end():
-    """Worker 0 is in a step that worker 1 never makes, and was asked for a copy in its midst."""
+def test_run_ends_without_waiting_for_the_snapshot_of_a_blocked_worker():
+    """Worker 0 is asked for a snapshot during a step that worker 1 never takes."""
     budget = Budget(seconds=1.0)
     run = run_processes(experiment(Halting(), budget=budget, evaluate_every=1, threads=1))
     assert run.error is None
@@ -374,7 +375,7 @@ class Word:
 
 @dataclass(frozen=True, kw_only=True)
 class Waiting(AllReduceSGD):
-    """In some round worker 1 awaits what nobody sends."""
+    """In round 20, worker 1 awaits a message that is never sent."""
 
     replicated: ClassVar[bool] = True
 
@@ -384,7 +385,7 @@ class Waiting(AllReduceSGD):
         await super().step(node)
 
 
-def test_a_deadlock_is_seen_though_a_copy_is_awaited():
+def test_deadlock_is_detected_while_a_snapshot_is_pending():
     run = run_processes(experiment(Waiting(), steps=4000, evaluate_every=1, threads=1))
     assert run.error is not None
     assert "deadlock" in run.error

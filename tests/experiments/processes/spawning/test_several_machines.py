@@ -1,4 +1,4 @@
-"""Runs over several machines, each an agent of its own; here all on loopback."""
+"""Runs on several machines, each represented by an agent on the loopback interface."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ TORCHRUN = Path(torch.distributed.__file__).with_name("run.py")
 
 
 def started(*options: str, cwd: Path, secret: str | None = SECRET, **environment: str) -> Command:
-    """`offbeat run` with these options, in the background."""
+    """Start `offbeat run` with these options in the background."""
     known = {k: v for k, v in os.environ.items() if k != "OFFBEAT_SECRET"}
     if secret is not None:
         known["OFFBEAT_SECRET"] = secret
@@ -84,7 +84,7 @@ def started(*options: str, cwd: Path, secret: str | None = SECRET, **environment
 
 
 def most_in(seconds: float, trace: Trace) -> int:
-    """The most gradients that one worker has begun within so many seconds."""
+    """Return the most gradients that one worker started in any window of `seconds`."""
     found = 0
     for rank in set(trace.gradients["node"].tolist()):
         starts = np.sort(trace.gradients["start_ns"][trace.gradients["node"] == rank])
@@ -104,7 +104,7 @@ def test_every_method_runs_over_machines_and_replays(name: str, tmp_path: Path):
     reached: queue.SimpleQueue[str] = queue.SimpleQueue()
 
     def run_agent() -> str:
-        # An agent is a machine, wherever it is: what crosses between them goes over TCP.
+        # An agent counts as another machine, so its traffic uses TCP even on this one.
         joining = AgentSettings(
             coordinator=reached.get(timeout=60), slots=3, secret=SECRET.encode()
         )
@@ -118,8 +118,8 @@ def test_every_method_runs_over_machines_and_replays(name: str, tmp_path: Path):
         run = run_processes(planned, tmp_path, rendezvous=rendezvous)
         assert agent.result(timeout=60) == "samples"
     assert run.error is None
-    # Where workers may wait for one another when the budget ends, one of them may do so on a
-    # machine that has been granted gradients in advance.
+    # If workers wait for each other at the end of the budget, the tokens that a waiting worker has
+    # prefetched may stay unused.
     waits = name in ("BackupSyncSGD", "RoundRobinSGD", "StaleSynchronousSGD")
     waits |= issubclass(METHODS[name], METHODS["FedAvg"])
     granted = workers * (1 + most_in(LeasedTokens.PREFETCH_SECONDS, run.trace)) if waits else 0
@@ -131,8 +131,8 @@ def test_every_method_runs_over_machines_and_replays(name: str, tmp_path: Path):
         assert torch.equal(run.vector, Simulation(alone).run().vector)
 
 
-def test_nobody_takes_the_names_of_processes_that_are_yet_to_start(monkeypatch):
-    """Those of who has started them can be seen in /proc/net/unix."""
+def test_socket_names_of_new_processes_cannot_be_guessed_from_their_parent(monkeypatch):
+    """The socket names of the coordinator and the agents are visible in /proc/net/unix."""
     reached: queue.SimpleQueue[str] = queue.SimpleQueue()
     planned = experiment(AllReduceSGD())
     enter, start = ControlChannel.__enter__, Spawner.start
@@ -193,7 +193,7 @@ def test_no_machine_waits_while_the_coordinator_evaluates(tmp_path: Path):
     assert run.trace.gradients["end_ns"].max() / 1e9 < 1.8
 
 
-def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
+def test_two_machines_complete_a_run_that_replays(port: int, tmp_path: Path):
     options = ["--method", "AsyncSGD", *SMALL, "--join", f"127.0.0.1:{port}", "--slots", "2"]
     jobs = [started(*options, "--out", name, cwd=tmp_path) for name in ("a", "b")]
     results = [job.finish() for job in jobs]
@@ -209,7 +209,9 @@ def test_two_machines_carry_out_a_run_that_replays(port: int, tmp_path: Path):
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
-def test_machines_with_certificates_of_one_authority_meet(port: int, tmp_path: Path):
+def test_only_machines_with_certificates_from_the_same_authority_can_join(
+    port: int, tmp_path: Path
+):
     ours, theirs = authority(tmp_path / "ours", "ca"), authority(tmp_path / "theirs", "ca")
     for ca in (ours, theirs):
         member(ca, "a")
@@ -225,7 +227,7 @@ def test_machines_with_certificates_of_one_authority_meet(port: int, tmp_path: P
     assert coordinator.finish()[0] == 0
 
 
-def test_torchrun_s_ranks_end_together_at_an_interrupt_and_keep_what_was_learnt(tmp_path: Path):
+def test_interrupt_under_torchrun_stops_all_ranks_and_saves_a_checkpoint(tmp_path: Path):
     command = ["--standalone", "--nproc-per-node", "2", "-m", "offbeat", "run", "--workers", "2"]
     command += ["--method", "AllReduceSGD", "--budget.seconds", "100", "--checkpoint", "0.2"]
     job = Command(*command, "--out", "run", script=TORCHRUN, cwd=tmp_path)
@@ -239,9 +241,7 @@ def test_torchrun_s_ranks_end_together_at_an_interrupt_and_keep_what_was_learnt(
     assert last.samples == run.metrics[-1].samples
 
 
-def test_torchrun_s_agents_start_a_job_anew_though_only_one_of_them_counts_it(
-    port: int, tmp_path: Path
-):
+def test_torchrun_restart_resumes_although_only_one_agent_counts_it(port: int, tmp_path: Path):
     agent = ["--nnodes", "2", "--max-restarts", "1"]
     agent += ["--nproc-per-node", "1", "--rdzv-backend", "c10d"]
     agent += ["--rdzv-endpoint", f"127.0.0.1:{port}", "-m", "offbeat", "run", "--method", "ADPSGD"]
@@ -252,7 +252,7 @@ def test_torchrun_s_agents_start_a_job_anew_though_only_one_of_them_counts_it(
     while not list(tmp_path.glob("run/checkpoints/[0-9]*")):
         assert all(agent.code is None for agent in agents)
         time.sleep(0.02)
-    # The method goes on without that worker, until its agent wants all to begin together.
+    # The method continues without that worker, until its torchrun agent restarts all ranks.
     for child in Path(f"/proc/{agents[1].pid}/task").glob("*/children"):
         for pid in child.read_text().split():
             os.kill(int(pid), signal.SIGKILL)
@@ -262,13 +262,13 @@ def test_torchrun_s_agents_start_a_job_anew_though_only_one_of_them_counts_it(
 
 
 def as_ranks(*options: str, cwd: Path, port: int) -> list[tuple[int, str, str]]:
-    """How both ranks of `offbeat run` with these options end, started as torchrun does it."""
+    """Start two ranks of `offbeat run` as torchrun does. Return each (code, stdout, stderr)."""
     job = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     ranks = [Command("run", *options, cwd=cwd, env=job | {"RANK": rank}) for rank in "01"]
     return [rank.finish() for rank in ranks]
 
 
-def test_ranks_carry_out_a_run(port: int, tmp_path: Path, monkeypatch):
+def test_two_ranks_complete_a_run(port: int, tmp_path: Path, monkeypatch):
     monkeypatch.setenv("OFFBEAT_SECRET", SECRET)
     monkeypatch.setenv("OFFBEAT_TLS", str(member(authority(tmp_path, "ca"), "a").cert.parent))
     options = ["--method", "AllReduceSGD", *SMALL, "--out", "run"]
@@ -280,12 +280,12 @@ def test_ranks_carry_out_a_run(port: int, tmp_path: Path, monkeypatch):
 
 
 def torchrun_s(port: int) -> dict[str, str]:
-    """What it sets for the only rank of a job."""
+    """Return the environment that torchrun sets for a job with one rank."""
     address = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
     return {"RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_RUN_ID": "none", **address}
 
 
-def test_ranks_that_are_started_anew_begin_where_they_have_failed_and_nowhere_else(
+def test_restarted_ranks_reuse_only_the_directory_of_their_own_failed_job(
     port: int, tmp_path: Path
 ):
     options = ["--method", "SGD", *SMALL, "--workers", "1", "--out", "run"]
@@ -294,7 +294,7 @@ def test_ranks_that_are_started_anew_begin_where_they_have_failed_and_nowhere_el
         code, _, errors = started(*failing, cwd=tmp_path, **torchrun_s(port)).finish()
         assert (code, "was killed by SIGKILL" in errors) == (1, True), errors
     mark = tmp_path / "run" / "torchrun-job"
-    mark.write_text("none 1")  # As if by a script of its own.
+    mark.write_text("none 1")  # As if another script had written it.
     code, _, errors = started(*options, cwd=tmp_path, **torchrun_s(port)).finish()
     assert (code, errors) == (2, "offbeat: --out run is not empty; choose another directory\n")
     counted = torchrun_s(port) | {"TORCHELASTIC_RESTART_COUNT": "1"}
@@ -307,7 +307,7 @@ def test_ranks_that_are_started_anew_begin_where_they_have_failed_and_nowhere_el
     assert contents(tmp_path) == before
 
 
-def test_a_start_that_fails_early_leaves_a_failed_job_its_directory(
+def test_early_startup_failure_keeps_the_restart_directory_of_a_failed_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     for name, value in torchrun_s(1).items():
@@ -325,8 +325,8 @@ def test_a_start_that_fails_early_leaves_a_failed_job_its_directory(
     assert restart_directory(str(tmp_path)) is None
 
 
-def test_who_departed_before_the_checkpoint_comes_back_with_the_ranks(port: int, tmp_path: Path):
-    # As when a rank is lost, and the others go on and write one before torchrun has ended them.
+def test_departed_worker_rejoins_when_ranks_resume(port: int, tmp_path: Path):
+    # As if a rank was lost, and the others wrote a checkpoint before torchrun ended them.
     crash = Fault(kind="crash", rank=1, at=0.02)
     planned = experiment(ADPSGD(), samples=8000, faults=(crash,))
     run_processes(planned, tmp_path / "run", checkpoint_every=0.05)
@@ -341,7 +341,7 @@ def test_who_departed_before_the_checkpoint_comes_back_with_the_ranks(port: int,
     assert_replays(run, tmp_path / "run")
 
 
-def test_whoever_comes_for_a_run_that_is_over_is_told_so(port: int, tmp_path: Path):
+def test_resuming_a_finished_run_tells_every_machine_that_it_ended(port: int, tmp_path: Path):
     run_processes(experiment(ADPSGD()), tmp_path / "run", checkpoint_every=60.0).save(
         tmp_path / "run"
     )
@@ -363,7 +363,7 @@ def test_whoever_comes_for_a_run_that_is_over_is_told_so(port: int, tmp_path: Pa
     assert contents(tmp_path) == before
 
 
-def test_the_number_of_ranks_must_be_that_of_the_processes(port: int, tmp_path: Path):
+def test_rank_count_must_match_the_process_count(port: int, tmp_path: Path):
     options = ["--method", "AsyncSGD", *SMALL, "--out", "run"]
     ended = as_ranks(*options, cwd=tmp_path, port=port)
     text = (
@@ -389,7 +389,7 @@ def test_a_rendezvous_timeout_says_why_a_machine_was_rejected():
         remote.is_waiting(rendezvous, since=time.monotonic() - 10)
 
 
-def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
+def test_late_joins_are_rejected_under_a_launcher(port: int, tmp_path: Path):
     late = "[{kind: join, rank: 1, at: 0.5}]"
     options = ["--method", "ADPSGD", *SMALL, "--cluster.faults", late, "--out", "run"]
     ended = as_ranks(*options, cwd=tmp_path, port=port)
@@ -404,7 +404,7 @@ def test_ranks_are_all_there_from_the_start(port: int, tmp_path: Path):
     assert not (tmp_path / "run").exists()
 
 
-def test_machines_with_other_experiments_are_refused_by_name(port: int, tmp_path: Path):
+def test_machines_with_another_experiment_or_secret_are_rejected(port: int, tmp_path: Path):
     join = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}", "--patience", "90"]
     coordinator = started(*join, "--out", "a", cwd=tmp_path)
     coordinator.come_to("a")
@@ -421,13 +421,13 @@ def test_machines_with_other_experiments_are_refused_by_name(port: int, tmp_path
     assert errors.startswith("offbeat: cannot join the run at tcp:127.0.0.1:")
     assert "handshake refused (do both ends use the same secret?)" in errors
     assert errors.count("\n") == 1
-    # The run is unharmed, and takes the one that fits.
+    # The run is unaffected, and accepts a machine that matches.
     code, _, errors = started(*join, cwd=tmp_path).finish()
     assert code == 0, errors
     assert coordinator.finish()[0] == 0
 
 
-def test_a_needed_machine_that_is_lost_ends_the_run_in_one_line(port: int, tmp_path: Path):
+def test_losing_a_required_machine_ends_the_run_with_a_clear_error(port: int, tmp_path: Path):
     options = ["--method", "AllReduceSGD", "--workers", "2", "--budget.seconds", "60"]
     options += ["--join", f"127.0.0.1:{port}"]
     coordinator = started(*options, "--checkpoint", "0.2", "--out", "a", cwd=tmp_path)
@@ -444,7 +444,7 @@ def test_a_needed_machine_that_is_lost_ends_the_run_in_one_line(port: int, tmp_p
     assert "Traceback" not in errors
 
 
-def test_a_machine_that_never_comes_is_named(port: int, tmp_path: Path):
+def test_rendezvous_timeout_names_the_node_without_a_machine(port: int, tmp_path: Path):
     options = ["--method", "AllReduceSGD", *SMALL, "--join", f"127.0.0.1:{port}"]
     code, _, errors = started(*options, "--patience", "0.5", "--out", "a", cwd=tmp_path).finish()
     assert code == 1
@@ -458,12 +458,12 @@ def test_journals_of_any_length_arrive_whole(tmp_path: Path):
     sent, kept = tmp_path / "sent", tmp_path / "kept"
     sent.mkdir()
     kept.mkdir()
-    (sent / "node-0.journal").touch()  # Of one that was killed at once.
+    (sent / "node-0.journal").touch()  # As if its process was killed at once.
     for rank, count in enumerate([0, 1, CHUNK_BYTES // 32, CHUNK_BYTES // 16, CHUNK_BYTES // 4], 1):
         journal = Journal(sent / f"node-{rank}.journal")  # Never closed, as if killed.
         for index in range(count):
             journal.append(0, Cause(Kind.GRADIENT), index)
-        (kept / f"node-{rank}.journal").write_bytes(bytes(CHUNK_BYTES))  # Of an earlier run.
+        (kept / f"node-{rank}.journal").write_bytes(bytes(CHUNK_BYTES))  # Left by an earlier run.
     state = os.urandom(2 * CHUNK_BYTES + 5)
     (sent / "node-5.safetensors").write_bytes(state)
     remote = RemoteMachines(
@@ -479,11 +479,11 @@ def test_journals_of_any_length_arrive_whole(tmp_path: Path):
     for path in sorted(sent.glob("node-[1-5].journal")):
         arrived = kept / path.name
         assert read_journal(arrived) == read_journal(path)
-        # And nothing of the room that it had left.
+        # The journal's unused, preallocated space is not sent.
         assert arrived.stat().st_size < 100 + 32 * len(read_journal(path))
 
 
-def test_a_full_disk_costs_the_replay_and_not_the_run(tmp_path: Path, capsys):
+def test_full_disk_drops_the_affected_journals_without_raising(tmp_path: Path, capsys):
     for name in ("node-1.safetensors", "node-2.journal"):
         (tmp_path / name).symlink_to("/dev/full")
     remote = RemoteMachines(
@@ -493,7 +493,7 @@ def test_a_full_disk_costs_the_replay_and_not_the_run(tmp_path: Path, capsys):
         for start, last in ((0, False), (CHUNK_BYTES, True)):
             message = control.Journal(name=name, start=start, content=bytes(CHUNK_BYTES), last=last)
             remote.handle_message(1, message)
-    # Without the state that it went on from, a node's journal is of no use.
+    # A node's journal is useless without its starting state.
     assert remote.received == {"node-3.journal"}
     assert capsys.readouterr().err.splitlines() == [
         f"offbeat: cannot write {tmp_path}/{name}: No space left on device"
@@ -501,7 +501,7 @@ def test_a_full_disk_costs_the_replay_and_not_the_run(tmp_path: Path, capsys):
     ]
 
 
-def test_who_leaves_before_the_end_waits_for_no_coordinator_that_is_silent(monkeypatch):
+def test_interrupted_agent_does_not_wait_for_a_silent_coordinator(monkeypatch):
     coordinator = Host(COORDINATOR, "tcp:127.0.0.1:0", SECRET.encode())
     gates: list[threading.Event] = []
 
@@ -527,7 +527,7 @@ def test_who_leaves_before_the_end_waits_for_no_coordinator_that_is_silent(monke
         coordinator.transport.abort()
 
 
-def test_who_takes_part_says_what_is_wrong_and_ends_when_nothing_is_heard_any_more(
+def test_agent_reports_channel_errors_and_exits_when_the_connection_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     said: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -562,13 +562,13 @@ def test_who_takes_part_says_what_is_wrong_and_ends_when_nothing_is_heard_any_mo
     assert it.scratch.parent == tmp_path, "where TMPDIR says"
 
 
-def test_every_login_shell_reads_the_line_that_starts_a_machine(tmp_path: Path, monkeypatch):
+def test_remote_start_command_works_in_every_login_shell(tmp_path: Path, monkeypatch):
     here = tmp_path / "it's here!"
     here.mkdir()
     monkeypatch.chdir(here)
     show = "import os, sys; print(os.getcwd(), os.environ['OFFBEAT_LIFELINE'], *sys.argv[1:])"
     line = nodes_file._shell_line([sys.executable, "-c", show, "{a: b}", "c!d", "$e"])
-    # csh, which is not on every machine, knows no `NAME=value command`, and no `!` in quotes.
+    # csh, which may not be installed, supports neither `NAME=value command` nor `!` in quotes.
     assert "&& exec env OFFBEAT_LIFELINE=0 " in line
     assert line.count("!") == line.count("'\\!'") == 2
     for shell in filter(shutil.which, ("sh", "bash", "zsh", "csh", "tcsh")):
@@ -590,8 +590,8 @@ def test_machines_are_told_an_address_that_all_can_reach(names, found, monkeypat
     assert nodes_file._address_for(names) == found
 
 
-def test_settings_travel_as_text_whatever_they_are(tmp_path: Path):
-    """Among them faults, whose end is infinite."""
+def test_settings_round_trip_through_the_remote_command_line(tmp_path: Path):
+    """This includes faults, whose end time is infinite."""
     parser = experiment_parser("offbeat")
     options = [
         "--method",
@@ -633,8 +633,8 @@ def test_a_host_file_starts_a_run_and_resumes_it_on_machines_without_its_files(t
     assert "resumed from run/checkpoints/1600" in output
 
 
-def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: Path):
-    """At once, and not one after the other."""
+def test_interrupt_during_rendezvous_stops_the_waiting_machines(tmp_path: Path):
+    """They are stopped concurrently, not one after the other."""
     (tmp_path / "machines").write_text("localhost\n127.0.0.1\n127.0.0.2\n")
     shell = tmp_path / "shell"
     shell.write_text(
@@ -646,14 +646,14 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
     job = started(*options, "--out", "run", cwd=tmp_path, secret=None)
     for sign in ("up", "up-127.0.0.1", "up-127.0.0.2"):
         job.come_to(sign)
-    time.sleep(1.0)  # Torch is being imported, and nobody answers.
+    time.sleep(1.0)  # The agents are importing torch, and no coordinator answers them.
     began = time.monotonic()
     job.send(signal.SIGINT)
     code, _, errors = job.finish()
     assert code == 130, errors
     seconds = time.monotonic() - began
     assert seconds < nodes_file.EXIT_TIMEOUT + 5
-    if seconds < nodes_file.EXIT_TIMEOUT:  # Else imports took so long that they were killed.
+    if seconds < nodes_file.EXIT_TIMEOUT:  # Otherwise they were killed during slow imports.
         assert errors.count("ended during startup") == 2
 
 
@@ -667,9 +667,7 @@ def test_an_interrupt_while_machines_are_awaited_ends_those_that_wait(tmp_path: 
         ("", "--rsh is empty; specify a command such as ssh"),
     ],
 )
-def test_a_remote_shell_that_makes_no_sense_is_named(
-    rsh, line, tmp_path: Path, monkeypatch, capsys
-):
+def test_invalid_rsh_option_is_reported(rsh, line, tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("machines").write_text("localhost slots=3\n")
     assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 2
@@ -677,7 +675,9 @@ def test_a_remote_shell_that_makes_no_sense_is_named(
 
 
 @pytest.mark.parametrize(("rsh", "code"), [("false", 1), ("sh -c 'sleep 0.5; exit 255'", 255)])
-def test_a_remote_shell_that_ends_is_named(rsh, code, tmp_path: Path, monkeypatch, capsys):
+def test_remote_shell_that_exits_is_reported_with_its_exit_code(
+    rsh, code, tmp_path: Path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     Path("machines").write_text("localhost slots=2\nlocalhost\n")
     assert main(["run", "--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", rsh]) == 1
@@ -687,8 +687,10 @@ def test_a_remote_shell_that_ends_is_named(rsh, code, tmp_path: Path, monkeypatc
     assert told in line
 
 
-def test_who_takes_part_never_coordinates(tmp_path: Path, monkeypatch, capsys):
-    """Whom `--nodes` starts may come when the run is over, and find the address free."""
+def test_machine_started_with_take_part_never_becomes_the_coordinator(
+    tmp_path: Path, monkeypatch, capsys
+):
+    """A machine that `--nodes` starts may arrive after the run, and find the address free."""
     monkeypatch.chdir(tmp_path)
     Path("machines").write_text("localhost slots=3\n")
     Path("shell").write_text('#!/bin/sh\nread secret\necho "$2" > started\n')
@@ -728,7 +730,7 @@ def test_who_takes_part_never_coordinates(tmp_path: Path, monkeypatch, capsys):
         (["--tls", "here"], "--tls requires --join HOST:PORT; omit it for a single-machine run"),
     ],
 )
-def test_bad_options_are_one_line(
+def test_invalid_multi_machine_options_print_one_error(
     options: list[str],
     text: str,
     tmp_path: Path,
@@ -744,7 +746,7 @@ def test_bad_options_are_one_line(
     assert not list(tmp_path.iterdir())
 
 
-def test_an_input_that_is_no_secret_is_named(
+def test_invalid_secret_on_stdin_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     secret = tmp_path / "secret"
@@ -752,7 +754,7 @@ def test_an_input_that_is_no_secret_is_named(
     no_text = "the secret in the first line of stdin is not valid UTF-8"
     with secret.open(encoding="utf-8") as strict, secret.open(errors="surrogateescape") as lenient:
         for given, line in (
-            # As Python finds an input that was closed before it began.
+            # Python sets stdin to None if it was closed at startup.
             (None, "the secret in the first line of stdin has 0 characters"),
             (strict, no_text),
             (lenient, no_text),
@@ -765,15 +767,15 @@ def test_an_input_that_is_no_secret_is_named(
             assert errors.count("\n") == 1
 
 
-def test_a_secret_of_the_environment_that_is_no_text_is_named(monkeypatch, capsys):
+def test_non_utf8_secret_in_the_environment_is_reported(monkeypatch, capsys):
     monkeypatch.setitem(os.environb, b"OFFBEAT_SECRET", b"0123456789abcdef\xff")
     assert main(["run", "--method", "SGD", "--join", "127.0.0.1:29400"]) == 2
     errors = capsys.readouterr().err
     assert errors == "offbeat: the secret in OFFBEAT_SECRET is not valid UTF-8\n"
 
 
-def test_what_a_remote_shell_started_does_not_outlive_the_run(tmp_path: Path, monkeypatch):
-    """Else a wrapper's own children would go on, and keep the command's output open."""
+def test_children_of_the_remote_shell_do_not_outlive_the_run(tmp_path: Path, monkeypatch):
+    """Otherwise a wrapper script's children would keep the command's output open."""
     monkeypatch.chdir(tmp_path)
     Path("machines").write_text("localhost slots=3\n")
     Path("shell").write_text("#!/bin/sh\nsleep 600 &\necho $! > started\nwait\n")
@@ -790,7 +792,7 @@ def test_what_a_remote_shell_started_does_not_outlive_the_run(tmp_path: Path, mo
 
 
 @pytest.mark.parametrize("how", ["join", "coordinate", "first rank", "second rank"])
-def test_a_device_that_is_not_there_is_named_on_every_machine(
+def test_missing_device_is_reported_on_every_machine(
     how: str,
     port: int,
     tmp_path: Path,

@@ -1,4 +1,4 @@
-"""Tickets: a count that processes share, bounded or not."""
+"""Budget tokens: a counter that processes share, with or without a limit."""
 
 import math
 import os
@@ -23,7 +23,7 @@ def _take(tokens: BudgetTokens, most: int, taken) -> None:
 
 @contextmanager
 def processes(tokens: BudgetTokens, count: int, most: int) -> Iterator[list[int]]:
-    """So many have taken what they could, and then are killed; yields what each has taken."""
+    """Yield the number of tokens that each of `count` processes took, and then kill them."""
     context = start_fork_server()
     pipes = [context.Pipe(duplex=False) for _ in range(count)]
     started = [context.Process(target=_take, args=(tokens, most, pipe[1])) for pipe in pipes]
@@ -39,7 +39,7 @@ def processes(tokens: BudgetTokens, count: int, most: int) -> Iterator[list[int]
             process.close()
 
 
-def test_of_a_bounded_number_each_is_taken_once() -> None:
+def test_each_token_of_a_limited_budget_is_taken_once() -> None:
     tokens = BudgetTokens(3000, taken=100)
     with processes(tokens, 3, most=10**9) as taken:
         assert sum(taken) == 2900
@@ -52,7 +52,7 @@ def test_of_a_bounded_number_each_is_taken_once() -> None:
     tokens.close()
 
 
-def test_without_a_bound_none_is_lost_though_takers_are_killed() -> None:
+def test_unlimited_counter_keeps_the_tokens_of_killed_processes() -> None:
     tokens = BudgetTokens(math.inf, taken=7)
     for _ in range(2):
         with processes(tokens, 2, most=5000) as taken:
@@ -74,7 +74,7 @@ class _Duplicate:
         return self._fd
 
 
-def test_who_comes_when_all_cells_are_had_shares_one() -> None:
+def test_processes_use_the_shared_cell_when_private_cells_run_out() -> None:
     first = BudgetTokens(math.inf)
     others = [module._attach(_Duplicate(first), math.inf) for _ in range(module._CELLS)]
     for tokens in (first, *others):

@@ -1,4 +1,4 @@
-"""Real runs whose gradients take as long as the cluster says."""
+"""Real runs whose gradients are padded to the cluster's compute times."""
 
 import functools
 import threading
@@ -25,7 +25,7 @@ BATCH = SETTINGS["problem"].batch_size
 
 
 def lasted(run, rank):
-    """Seconds of each of that worker's gradients in turn."""
+    """Return the duration of each of a worker's gradients, in seconds."""
     rows = run.trace.gradients[run.trace.gradients["node"] == rank]
     return (rows["end_ns"] - rows["start_ns"]) / 1e9
 
@@ -37,10 +37,10 @@ def delays(**settings):
     )
 
 
-# What is injected
+# Real runs
 
 
-def test_real_gradients_last_as_long_as_the_simulated_ones_at_least():
+def test_real_gradients_take_at_least_the_simulated_time():
     settings = SETTINGS | {
         "cluster": Cluster(workers=2, compute=Lognormal(seconds=0.03, sigma=0.3), slow={1: 2.0}),
         "budget": Budget(samples=BATCH * 60),
@@ -57,7 +57,7 @@ def test_real_gradients_last_as_long_as_the_simulated_ones_at_least():
     assert 0.9 < real.seconds / simulated.seconds < 2.0
 
 
-def test_a_slow_fault_stretches_what_is_injected():
+def test_slow_fault_multiplies_the_injected_time():
     slow = Fault(kind="slow", rank=0, at=0.0, factor=6.0)
     cluster = Cluster(workers=2, compute=Constant(seconds=0.02), faults=(slow,))
     run = offbeat.run(
@@ -67,7 +67,7 @@ def test_a_slow_fault_stretches_what_is_injected():
     assert np.median(lasted(run, 1)) < 6 * 0.02
 
 
-def test_gradients_that_take_longer_than_injected_are_told():
+def test_gradients_slower_than_the_injected_time_are_reported():
     cluster = Cluster(workers=2, compute=Constant(seconds=1e-6))
     run = offbeat.run(
         SGD(), cluster=cluster, inject=True, budget=Budget(samples=BATCH * 20), **SETTINGS
@@ -78,30 +78,30 @@ def test_gradients_that_take_longer_than_injected_are_told():
     ]
 
 
-def test_without_injection_the_machine_sets_the_pace():
+def test_compute_times_are_ignored_without_injection():
     cluster = Cluster(workers=2, compute=Constant(seconds=3600.0))
     run = offbeat.run(SGD(), cluster=cluster, budget=Budget(samples=BATCH * 20), **SETTINGS)
     assert (run.error, run.notes, len(run.trace.gradients)) == (None, [], 20)
 
 
-def test_the_end_of_a_run_wakes_who_still_waits():
+def test_end_of_the_run_interrupts_injected_delays():
     cluster = Cluster(workers=2, compute=Constant(seconds=3600.0))
     run = offbeat.run(SGD(), cluster=cluster, inject=True, budget=Budget(seconds=0.2), **SETTINGS)
     assert (run.error, run.stop) == (None, "seconds")
     assert run.seconds < 60
 
 
-def test_the_simulator_knows_no_other_times():
+def test_inject_has_no_effect_on_a_simulation():
     settings = SETTINGS | {"cluster": Cluster(workers=2), "budget": Budget(samples=320)}
     experiment = offbeat.Experiment(method=SGD(), inject=True, **settings)
     injected = offbeat.api.simulate_experiment(experiment)
     assert injected.seconds == offbeat.simulate(SGD(), **settings).seconds
 
 
-# Pace
+# `DelayInjector`
 
 
-def test_the_pace_is_that_of_the_simulator():
+def test_injected_times_match_the_simulated_compute_times():
     drawn = Cluster(workers=2, slow={1: 3.0}).compute_times(1, seed=0)
     mine = delays(slow={1: 3.0})
     for _ in range(300):
@@ -110,7 +110,7 @@ def test_the_pace_is_that_of_the_simulator():
     assert mine.injected(1) == pytest.approx(5e9 * next(drawn), abs=1)
 
 
-def test_what_took_too_long_already_is_not_held_and_counted():
+def test_gradient_slower_than_its_injected_time_is_counted_as_late():
     mine = delays()
     mine.injected(0)
     mine.pad(0, took=2000, injected=1000)
@@ -118,7 +118,7 @@ def test_what_took_too_long_already_is_not_held_and_counted():
     assert mine.delay_counts == {0: DelayCounts(late=1, gradients=2)}
 
 
-def test_a_gradient_is_let_go_when_the_run_ends():
+def test_pad_returns_when_the_injector_ends():
     mine = delays()
     mine.injected(0)
     waiting = threading.Thread(target=mine.pad, args=(0, 0, 3600 * 10**9), daemon=True)
@@ -142,12 +142,12 @@ def test_a_gradient_is_let_go_when_the_run_ends():
         (["--inject", "false"], False),
     ],
 )
-def test_the_option_alone_means_true(options, inject):
+def test_inject_flag_without_a_value_means_true(options, inject):
     parser = experiment_parser("offbeat run")
     assert build(parser, parse(parser, ["--method", "SGD", *options])).inject is inject
 
 
-def test_an_injected_run_is_replayed_to_the_bit(tmp_path, monkeypatch, capsys):
+def test_injected_run_replays_bitwise_identically(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     argv = ["run", "--method", "AsyncSGD", "--problem", "LeastSquares", "--workers", "2"]
     argv += ["--cluster", "one-straggler", "--inject", "--budget.samples", "320", "--out", "real"]
