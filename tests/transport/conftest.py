@@ -12,7 +12,7 @@ from tests.support.hosts import STRIPED, Clock, Host, connect_all
 
 @pytest.fixture
 def hosts(tmp_path: Path, monkeypatch) -> Iterator[Callable[..., list[Host]]]:
-    """Makes meshes of hosts over Unix sockets or TCP, and aborts them afterwards."""
+    """Yield a factory for meshes of hosts over Unix sockets or TCP, and abort them afterwards."""
     made: list[Host] = []
 
     def make(count: int, *, tcp: bool = False, connect: bool = True, **options) -> list[Host]:
@@ -46,7 +46,7 @@ def run(request: pytest.FixtureRequest, hosts) -> Iterator[list[Host]]:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    """Stops the time for all transports."""
+    """Freeze the clock of all transports."""
     clock = Clock(time.monotonic())
     for module in (acceptor, egress, mesh, peer, reactor, stream):
         monkeypatch.setattr(module, "time", clock)

@@ -1,4 +1,4 @@
-"""Whoever does not belong to the run is refused, costs little, and disturbs nobody."""
+"""Invalid connections and frames are refused cheaply, without disturbing other peers."""
 
 import contextlib
 import logging
@@ -43,12 +43,12 @@ def read(sock: socket.socket, count: int) -> bytes:
 
 
 def challenge(sock: socket.socket) -> bytes:
-    """The acceptor's nonce."""
+    """Read the challenge and return the acceptor's nonce."""
     return read(sock, HEADER.size + NONCE_BYTES)[HEADER.size :]
 
 
 def assert_refused(sock: socket.socket, most: int = HEADER.size) -> None:
-    """It is closed at the other end, and says no more than that a number is taken."""
+    """Assert that the other end closes the connection after sending at most `most` bytes."""
     received = b""
     with contextlib.suppress(ConnectionResetError):
         while chunk := sock.recv(4096):
@@ -92,7 +92,7 @@ def answer(nonce: bytes, *, secret: bytes = SECRET, role="dial", host: int = 7, 
         "http",
     ],
 )
-def test_bad_answers_are_refused_and_logged(run, make, reason, caplog, clock) -> None:
+def test_invalid_handshake_answers_are_refused_and_logged(run, make, reason, caplog, clock) -> None:
     caplog.set_level(logging.WARNING)
     with raw_socket(run[0]) as sock:
         sock.sendall(make(challenge(sock)))
@@ -104,8 +104,7 @@ def test_bad_answers_are_refused_and_logged(run, make, reason, caplog, clock) ->
     assert run[0].errors == []
 
 
-def test_what_was_overheard_opens_nothing(run) -> None:
-    """A whole handshake, recorded and played again."""
+def test_replayed_handshake_is_refused(run) -> None:
     with raw_socket(run[0]) as first:
         recorded = answer(challenge(first))
         first.sendall(recorded)
@@ -118,19 +117,19 @@ def test_what_was_overheard_opens_nothing(run) -> None:
 
 
 def memory() -> int:
-    """Bytes that this process takes up now."""
+    """Return this process's resident memory, in bytes."""
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return pages * resource.getpagesize()
 
 
-def test_hundreds_of_half_open_connections_cost_little(run, clock) -> None:
+def test_many_half_open_connections_use_little_memory_and_time_out(run, clock) -> None:
     before, files = memory(), len(os.listdir("/proc/self/fd"))
     with contextlib.ExitStack() as stack:
         strangers = [stack.enter_context(raw_socket(run[0])) for _ in range(150)]
         for sock in strangers:
             challenge(sock)
             sock.send(header(Kind.ANSWER, 7, 64)[: len(strangers) % HEADER.size])
-        # A host that belongs comes in all the same.
+        # A legitimate peer can still connect.
         member(run[0], 9).close()
         run[0].wait(lambda: run[0].lost() == [(9, False)])
         assert memory() - before < 64 << 20
@@ -141,7 +140,9 @@ def test_hundreds_of_half_open_connections_cost_little(run, clock) -> None:
     assert len(os.listdir("/proc/self/fd")) == files
 
 
-def test_who_belongs_comes_in_however_many_others_knock(run, monkeypatch, caplog) -> None:
+def test_legitimate_peer_connects_while_stalled_handshakes_fill_the_limit(
+    run, monkeypatch, caplog
+) -> None:
     monkeypatch.setattr(acceptor, "MAX_HANDSHAKES", 5)
     monkeypatch.setattr(acceptor, "EVICTION_SECONDS", 0.1)
     began = time.monotonic()
@@ -156,7 +157,7 @@ def test_who_belongs_comes_in_however_many_others_knock(run, monkeypatch, caplog
     assert "5 handshakes are already in progress" in caplog.text
 
 
-def test_nobody_has_to_make_room_at_once(run, monkeypatch) -> None:
+def test_recent_handshakes_are_not_evicted_when_the_limit_is_reached(run, monkeypatch) -> None:
     monkeypatch.setattr(acceptor, "MAX_HANDSHAKES", 2)
     with contextlib.ExitStack() as stack:
         socks = [stack.enter_context(raw_socket(run[0])) for _ in range(4)]
@@ -166,7 +167,7 @@ def test_nobody_has_to_make_room_at_once(run, monkeypatch) -> None:
     run[0].wait(lambda: sorted(dict(run[0].lost())) == [10, 11, 12, 13])
 
 
-def test_a_crowd_of_strangers_does_not_fill_the_log(run, clock, monkeypatch, caplog) -> None:
+def test_logging_of_refused_connections_is_rate_limited(run, clock, monkeypatch, caplog) -> None:
     caplog.set_level(logging.INFO)
     monkeypatch.setattr(acceptor, "MAX_LOGGED", 3)
     for _ in range(30):
@@ -241,7 +242,7 @@ def referring(where: int, buffer: int, token: int, offset: int, length: int) -> 
         "name",
     ],
 )
-def test_a_member_that_breaks_the_rules_is_dropped_with_a_reason(run, sent, reason) -> None:
+def test_peer_that_violates_the_protocol_is_dropped_with_a_reason(run, sent, reason) -> None:
     before = memory()
     with member(run[0]) as sock:
         sock.sendall(sent)
@@ -252,7 +253,7 @@ def test_a_member_that_breaks_the_rules_is_dropped_with_a_reason(run, sent, reas
     assert memory() - before < 64 << 20
 
 
-def test_a_long_frame_takes_up_memory_only_as_it_comes(run) -> None:
+def test_large_frame_uses_memory_only_as_its_data_arrives(run) -> None:
     before = memory()
     with member(run[0]) as sock:
         sock.sendall(header(Kind.DATA, 7, 4 << 30) + bytes(100_000))
@@ -263,14 +264,14 @@ def test_a_long_frame_takes_up_memory_only_as_it_comes(run) -> None:
 
 @pytest.mark.parametrize("run", ["unix"], indirect=True)
 @pytest.mark.parametrize("count", [1, DESCRIPTORS_PER_READ + 1, 100])
-def test_descriptors_that_do_not_belong_are_closed(run, count: int) -> None:
+def test_unexpected_file_descriptors_are_closed(run, count: int) -> None:
     with contextlib.ExitStack() as stack:
         files = len(os.listdir("/proc/self/fd"))
         descriptors = [os.open("/dev/null", os.O_RDONLY) for _ in range(count)]
         for fd in descriptors:
             stack.callback(os.close, fd)
         with raw_socket(run[0]) as outside, member(run[0]) as inside:
-            # Before the handshake nothing is taken in at all.
+            # No descriptors are accepted before the handshake.
             socket.send_fds(outside, [b"x"], descriptors)
             content = ANNOUNCEMENT.pack(1, MIN_BUFFER_SIZE)
             frame = header(Kind.BUFFER, 7, len(content)) + content
@@ -284,14 +285,14 @@ def test_descriptors_that_do_not_belong_are_closed(run, count: int) -> None:
     assert len(os.listdir("/proc/self/fd")) == files
 
 
-def test_nobody_listens_beyond_this_machine_unasked(run) -> None:
+def test_transport_listens_only_on_the_requested_local_addresses(run) -> None:
     for host in run:
         for address in host.transport.addresses:
             assert address.startswith(("unix:", "tcp:127.0.0.1:"))
 
 
 class Replay:
-    """A socket that gives what it was told, in pieces."""
+    """A fake socket that returns `content` in pieces of the given sizes."""
 
     def __init__(self, content: bytes, sizes: list[int]) -> None:
         self.content, self.sizes = content, sizes
@@ -318,7 +319,7 @@ frames = st.one_of(
 
 @settings(max_examples=300)
 @given(st.lists(frames, max_size=5), st.lists(st.integers(1, 70)), st.sampled_from([0, 100]))
-def test_any_bytes_are_frames_or_an_error(
+def test_arbitrary_bytes_parse_as_bounded_frames_or_raise_an_error(
     pieces: list[bytes], sizes: list[int], ahead: int
 ) -> None:
     reader, sock = FrameReader(50, ahead=ahead), Replay(b"".join(pieces), sizes)
@@ -334,7 +335,7 @@ def test_any_bytes_are_frames_or_an_error(
     st.lists(st.integers(1, 70)),
     st.sampled_from([0, 30, 100]),
 )
-def test_frames_come_whole_and_in_order_however_they_arrive(
+def test_frames_are_reassembled_in_order_however_the_reads_are_split(
     contents: list[bytes], sizes: list[int], ahead: int
 ) -> None:
     sent = b"".join(header(Kind.DATA, 7, len(content)) + content for content in contents)
@@ -348,7 +349,7 @@ def test_frames_come_whole_and_in_order_however_they_arrive(
             assert ahead or not reader.has_staged
             if frame is not None:
                 received.append(frame.payload)
-    # Looked at in the end: nobody has written to them since.
+    # Check only at the end, to detect payloads that later reads overwrote.
     assert [bytes(payload) for payload in received] == contents
 
 
@@ -362,7 +363,7 @@ def no_loan(token: int) -> None:
 
 @settings(max_examples=300)
 @given(st.lists(st.binary(max_size=200), max_size=6))
-def test_parts_come_back_as_they_were_composed(parts: list[bytes]) -> None:
+def test_split_is_the_inverse_of_compose(parts: list[bytes]) -> None:
     payload = bytearray(b"".join(compose([memoryview(part) for part in parts])))
     assert [bytes(part) for part in split(memoryview(payload), refuse, no_loan)] == parts
 
@@ -373,7 +374,7 @@ def test_parts_come_back_as_they_were_composed(parts: list[bytes]) -> None:
     st.lists(st.tuples(st.integers(0, 10_000), st.integers(0, 255)), max_size=8),
     st.integers(-80, 80),
 )
-def test_damaged_payloads_are_parts_within_or_an_error(parts, damage, change) -> None:
+def test_corrupted_payload_yields_in_bounds_parts_or_an_error(parts, damage, change) -> None:
     payload = bytearray(b"".join(compose([memoryview(part) for part in parts])))
     for place, value in damage:
         payload[place % min(len(payload), 200)] = value
@@ -383,7 +384,7 @@ def test_damaged_payloads_are_parts_within_or_an_error(parts, damage, change) ->
         assert sum(map(len, found)) <= len(payload)
 
 
-def test_noise_never_opens_a_door(run) -> None:
+def test_random_bytes_never_pass_the_handshake(run) -> None:
     noise = random.Random(0)
     for _ in range(20):
         with raw_socket(run[0]) as sock:

@@ -1,4 +1,4 @@
-"""Large frames to several machines leave one after the other, and are read so."""
+"""Large frames between machines are sent and read one at a time on a saturated link."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ from tests.support.hosts import (
 from tests.support.namespaces import Network, left_over, skip_reason
 
 FRAME = bytes(2_000_000)
-"""0.16 s at 100 Mbit/s."""
+"""A frame that takes 0.16 s at 100 Mbit/s."""
 
 
 class Connection:
-    """Has a frame to write, again and again, on a line of its own behind the host's.
+    """A simulated connection that sends frames repeatedly, over the host's link and then its own.
 
-    The system takes the beginning of a frame at once, and more as that leaves.
+    The kernel buffers the start of a frame immediately, and the rest as the buffer drains.
 
     Args:
-        rate: bytes per second that its own line takes.
-        frame: bytes.
-        every: seconds from one frame to the next, at least.
+        rate: the bandwidth of the connection's own link, in bytes per second.
+        frame: the frame size, in bytes.
+        every: the minimum interval between frames, in seconds.
     """
 
     def __init__(self, rate: float, frame: float = 1e6, every: float = 0.0) -> None:
@@ -47,7 +47,7 @@ class Connection:
         self.left = self.on_its_way = self.due = self.asked = 0.0
         self.writes = False
         self.took: list[float] = []
-        """Seconds from wanting to send a frame until it had arrived."""
+        """Each frame's seconds from the request to send until its arrival."""
 
     @property
     def arrived(self) -> int:
@@ -73,7 +73,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 def send(
     clock: Clock, shared: LinkScheduler, among: Sequence[Connection], line: float, seconds: float
 ):
-    """Have them write for so long over a line of so many bytes per second."""
+    """Simulate the connections for `seconds` over a shared link of `line` bytes per second."""
     for connection in among:
         connection.took.clear()
     end = clock.now + seconds
@@ -100,17 +100,17 @@ def send(
         shared.tick(clock.now)
 
 
-def test_on_a_line_that_is_full_the_first_frame_arrives_early(clock: Clock):
+def test_first_frame_arrives_early_on_a_saturated_link(clock: Clock):
     shared, both = LinkScheduler(), [Connection(12e6, every=1.0) for _ in range(2)]
     send(clock, shared, both, line=12e6, seconds=4)
     send(clock, shared, both, line=12e6, seconds=20)
     first, second = (statistics.median(connection.took) for connection in both)
-    assert first < 0.6 * second  # Of its end a part leaves beside the beginning of the other.
+    assert first < 0.6 * second  # The end of the first frame overlaps the start of the second.
     assert second == pytest.approx(2 / 12, rel=0.05)
 
 
-def test_what_the_system_takes_at_once_does_not_count(clock: Clock):
-    """Of small models it is half, so that any line would seem to take more of several."""
+def test_bytes_buffered_by_the_kernel_do_not_count_as_throughput(clock: Clock):
+    """The kernel buffers half of a small frame, so concurrent writers would always seem faster."""
     shared, both = LinkScheduler(), [Connection(12e6, frame=0.3e6, every=0.1) for _ in range(2)]
     send(clock, shared, both, line=12e6, seconds=4)
     send(clock, shared, both, line=12e6, seconds=20)
@@ -118,37 +118,37 @@ def test_what_the_system_takes_at_once_does_not_count(clock: Clock):
     assert first < 0.8 * second
 
 
-def test_frames_that_go_on_for_ever_are_taken_in_turns(clock: Clock):
+def test_continuous_senders_share_the_link_fairly_and_fully(clock: Clock):
     shared, several = LinkScheduler(), [Connection(12e6) for _ in range(3)]
     send(clock, shared, several, line=12e6, seconds=20)
     assert len({len(connection.took) for connection in several}) <= 2
     assert sum(connection.written for connection in several) > 0.98 * 12e6 * 20
 
 
-def test_slow_lines_are_written_to_together(clock: Clock):
-    """A server with a fast line, and workers without."""
+def test_slow_links_are_written_to_concurrently(clock: Clock):
+    """This models a server with a fast link and workers with slow links."""
     shared, workers = LinkScheduler(), [Connection(2e6) for _ in range(8)]
     send(clock, shared, workers, line=100e6, seconds=20)
     assert sum(connection.written for connection in workers) > 0.97 * 8 * 2e6 * 20
 
 
-def test_a_slow_line_holds_nobody_up(clock: Clock):
+def test_slow_link_does_not_delay_a_fast_one(clock: Clock):
     shared = LinkScheduler()
     slow, fast = Connection(1e6, frame=100e6), Connection(100e6, frame=0.2e6, every=0.05)
     send(clock, shared, [slow, fast], line=100e6, seconds=30)
     assert max(fast.took) < 0.01
 
 
-def test_a_connection_that_is_stuck_holds_nobody_up(clock: Clock):
+def test_stuck_connection_does_not_delay_the_others(clock: Clock):
     shared, several = LinkScheduler(), [Connection(12e6) for _ in range(3)]
     send(clock, shared, several, line=12e6, seconds=10)
     several[0].rate = 0.0
     send(clock, shared, several, line=12e6, seconds=20)
     assert not several[0].took
-    assert max(several[1].took + several[2].took) < 0.3  # They share the line: 0.17 s.
+    assert max(several[1].took + several[2].took) < 0.3  # Sharing the link takes 0.17 s.
 
 
-def test_nobody_is_silent_for_long(clock: Clock):
+def test_wait_for_a_turn_to_write_is_bounded(clock: Clock):
     shared, several = LinkScheduler(), [Connection(12e6, frame=1e6) for _ in range(2)]
     send(clock, shared, several, line=12e6, seconds=10)
     several[0].frame = 1e9
@@ -156,7 +156,7 @@ def test_nobody_is_silent_for_long(clock: Clock):
     assert max(several[1].took) < MAX_WAIT + 1
 
 
-def test_at_the_end_nobody_waits(clock: Clock):
+def test_disabling_the_scheduler_admits_all_writers(clock: Clock):
     shared, both = LinkScheduler(), [Connection(12e6) for _ in range(2)]
     send(clock, shared, both, line=12e6, seconds=10)
     assert sum(connection.writes for connection in both) == 1
@@ -165,12 +165,12 @@ def test_at_the_end_nobody_waits(clock: Clock):
 
 
 @pytest.mark.parametrize("leaving", ["sender", "receiver"])
-def test_a_frame_that_waits_arrives_though_somebody_leaves(
+def test_frame_waiting_for_its_turn_arrives_when_either_end_closes(
     hosts, monkeypatch: pytest.MonkeyPatch, leaving: str
 ):
     monkeypatch.setattr(LinkScheduler, "_is_saturated", lambda scheduler, now: True)
     monkeypatch.setattr(egress, "MAX_WAIT", PATIENCE)
-    short = bytes(MIN_SCHEDULED_BYTES)  # It leaves at one go.
+    short = bytes(MIN_SCHEDULED_BYTES)  # Small enough for a single write.
     a, busy, other = hosts(3, tcp=True)
     gate = held(busy)
     a.transport.send(1, bytes(20_000_000))
@@ -179,7 +179,9 @@ def test_a_frame_that_waits_arrives_though_somebody_leaves(
 
     def resume() -> None:
         if leaving == "sender":
-            other.wait(lambda: other.frames(0) == [short])  # While the large one is written.
+            other.wait(
+                lambda: other.frames(0) == [short]
+            )  # The large frame is still being written.
         else:
             a.wait(lambda: (2, True) in a.lost())
         gate.set()
@@ -190,8 +192,10 @@ def test_a_frame_that_waits_arrives_though_somebody_leaves(
     assert a.transport.close(PATIENCE)
 
 
-def test_who_is_told_to_go_on_at_once_does(hosts, monkeypatch: pytest.MonkeyPatch):
-    """Before it knows that it waits: its thread has lost its core just then."""
+def test_writer_admitted_before_it_starts_waiting_still_resumes(
+    hosts, monkeypatch: pytest.MonkeyPatch
+):
+    """Its thread is preempted after `acquire` returns False, before it records that it waits."""
     acquire = LinkScheduler.acquire
 
     def preempted(shared: LinkScheduler, writer: egress.Writer) -> bool:
@@ -237,16 +241,16 @@ def apart() -> Iterator[list[Host]]:
 
 
 def first_comes_early(share: Callable[[int], float]) -> int:
-    """Send two frames at a time until the first has come early in three of five rounds.
+    """Send pairs of frames until the first frame arrives early in three of five rounds.
 
-    Frames that share a line never do; those that take turns do not while others keep this
-    machine's cores busy, which may last.
+    That never happens if the frames share the link. If they take turns, it can still fail for a
+    while when other programs keep this machine's cores busy.
 
     Args:
-        share: sends the two of a round, and returns what part of the time the first has taken.
+        share: sends one pair, and returns the first frame's time divided by the second's.
 
     Returns:
-        How many rounds that took.
+        The number of rounds.
     """
     shares: list[float] = []
     while sum(share < 0.75 for share in shares[-5:]) < 3:
@@ -255,7 +259,7 @@ def first_comes_early(share: Callable[[int], float]) -> int:
     return len(shares)
 
 
-def test_the_first_of_two_arrives_in_half_the_time(apart: list[Host]):
+def test_first_of_two_outgoing_frames_arrives_early_over_a_real_link(apart: list[Host]):
     a, *others = apart
 
     def share(count: int) -> float:
@@ -275,8 +279,8 @@ def test_the_first_of_two_arrives_in_half_the_time(apart: list[Host]):
     assert [host.frames(0) for host in others] == [[FRAME] * rounds] * 2
 
 
-def test_the_first_of_two_from_two_machines_is_here_in_two_thirds_of_the_time(apart: list[Host]):
-    """Both are here in 0.32 s; the second, which begins later, may have filled the buffer."""
+def test_first_of_two_incoming_frames_arrives_early_over_a_real_link(apart: list[Host]):
+    """Both take 0.32 s. The first takes two thirds of that, as the second may fill its buffer."""
     target, *senders = apart
 
     def share(count: int) -> float:
@@ -295,12 +299,12 @@ def test_the_first_of_two_from_two_machines_is_here_in_two_thirds_of_the_time(ap
 
 @pytest.fixture
 def full(hosts, monkeypatch: pytest.MonkeyPatch) -> list[Host]:
-    """Three hosts that take their lines for full, whatever gets through."""
+    """Three hosts that always consider their links saturated."""
     monkeypatch.setattr(LinkScheduler, "_is_saturated", lambda scheduler, now: True)
     return hosts(3, tcp=True)
 
 
-def test_nobody_waits_for_ever_where_all_send_to_all(full: list[Host]):
+def test_all_to_all_sends_on_saturated_links_do_not_deadlock(full: list[Host]):
     frames = [bytes([number]) * 3_000_000 for number in range(10)]
     for frame in frames:
         for host in full:
@@ -313,15 +317,15 @@ def test_nobody_waits_for_ever_where_all_send_to_all(full: list[Host]):
         assert [host.frames(other) for other in others] == [frames] * 2
 
 
-def test_the_end_of_who_is_not_read_just_now_is_noticed(
+def test_loss_of_a_peer_is_detected_while_reading_from_it_is_paused(
     full: list[Host], monkeypatch: pytest.MonkeyPatch
 ):
-    """Before it there is data that has to be read."""
+    """Unread data precedes the end of the connection."""
     monkeypatch.setattr(egress, "MAX_WAIT", 0.5)
     target, _, other = full
     mesh = target.transport._mesh
     with member(target) as slow:
-        # It has its turn, and stops in the middle.
+        # This peer gets the turn, and stalls mid-frame.
         slow.sendall(header(Kind.DATA, 7, 2 * len(FRAME)) + FRAME)
         wait_until(lambda: bool(mesh._ingress._writing))
         other.transport.send(0, bytes(40_000_000))
@@ -330,7 +334,7 @@ def test_the_end_of_who_is_not_read_just_now_is_noticed(
         target.wait(lambda: target.events == [("lost", 2, False)])
 
 
-def test_what_was_sent_by_who_leaves_while_another_is_read_arrives(full: list[Host]):
+def test_frames_of_a_closing_peer_arrive_while_another_peer_has_the_turn(full: list[Host]):
     target, _, other = full
     with member(target) as slow:
         slow.sendall(header(Kind.DATA, 7, len(FRAME)) + FRAME[: 2 * MIN_SCHEDULED_BYTES])
@@ -341,10 +345,10 @@ def test_what_was_sent_by_who_leaves_while_another_is_read_arrives(full: list[Ho
         target.wait(lambda: target.events == [("frame", 2, FRAME)] * 8 + [("lost", 2, True)])
 
 
-def test_who_is_gone_while_it_waits_for_both_turns_is_missed_at_once(
+def test_reset_is_detected_immediately_while_both_directions_wait_for_a_turn(
     full: list[Host], monkeypatch: pytest.MonkeyPatch
 ):
-    """The system tells of it again and again, until it is read."""
+    """Otherwise epoll would report the hangup repeatedly, until the socket is read."""
     monkeypatch.setattr(egress, "MAX_WAIT", 10 * PATIENCE)
     target = full[0]
     mesh = target.transport._mesh
@@ -360,22 +364,22 @@ def test_who_is_gone_while_it_waits_for_both_turns_is_missed_at_once(
         gone.sendall(header(Kind.DATA, 8, len(FRAME)) + FRAME[: 2 * MIN_SCHEDULED_BYTES])
         wait_until(lambda: mesh.peers[8].stream.paused)
         target.transport.send(8, FRAME)
-        # Closed with no time to linger, it is reset.
+        # Closing with a linger time of zero resets the connection.
         gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("@ii", 1, 0))
         gone.close()
         target.wait(lambda: target.events == [("lost", 8, False)])
 
 
-def test_what_is_offered_to_the_other_end_grows_with_the_buffer():
-    """On a long line no more is on its way at once than that; the rest waits for there and back."""
+def test_advertised_tcp_window_grows_with_the_receive_buffer():
+    """The window limits the bytes in flight per round trip, which matters on a long link."""
     ours, theirs = tcp_pair()
     with ours, theirs:
         arrivals = Ingress(ours, LinkScheduler(), lambda: None)
-        arrivals._set_buffer(1.5 * MIN_BUFFERED)  # As much as any system gives.
+        arrivals._set_buffer(1.5 * MIN_BUFFERED)  # Every system allows this size.
         assert ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_WINDOW_CLAMP) >= 1.5 * MIN_BUFFERED
 
 
-def test_buffers_that_were_asked_for_remain():
+def test_explicit_receive_buffer_size_is_kept():
     ours, theirs = tcp_pair()
     with ours, theirs:
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, MIN_BUFFERED // 4)

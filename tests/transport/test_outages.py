@@ -1,4 +1,4 @@
-"""Machines apart, in network namespaces: they find each other, and a line may be down."""
+"""Runs across network namespaces, with and without a link outage."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.skipif(skip_reason() is not None, reason=str(skip_reaso
 
 JOB = Path(__file__).parents[1] / "support" / "outage_job.py"
 OUTAGE = 2.0
-"""Seconds."""
+"""The duration of an outage, in seconds."""
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +37,7 @@ def machines(hosts: list[NetworkHost]) -> Iterator[Machines]:
 
 
 def ranked(rank: int, hosts: list[NetworkHost]) -> dict[str, str]:
-    """The environment of a rank. As Debian has it, the first machine's own name is loopback."""
+    """Return a rank's environment. As on Debian, the first machine's own name is loopback."""
     return os.environ | {
         "RANK": str(rank),
         "WORLD_SIZE": str(len(hosts)),
@@ -46,7 +46,7 @@ def ranked(rank: int, hosts: list[NetworkHost]) -> dict[str, str]:
     }
 
 
-def test_a_line_that_was_down_for_seconds_ends_nothing(hosts: list[NetworkHost]):
+def test_training_loop_survives_a_link_outage(hosts: list[NetworkHost]):
     ranks = [
         Command("StochasticGradientPush", script=JOB, host=host, env=ranked(rank, hosts))
         for rank, host in enumerate(hosts)
@@ -71,7 +71,9 @@ def test_a_line_that_was_down_for_seconds_ends_nothing(hosts: list[NetworkHost])
     assert said[0][-2:] == said[1][-2:]
 
 
-def test_ranks_carry_out_a_run_over_machines(hosts: list[NetworkHost], tmp_path: Path):
+def test_run_command_works_with_ranks_on_separate_machines(
+    hosts: list[NetworkHost], tmp_path: Path
+):
     command = ["run", "--method", "AllReduceSGD", "--workers", "2", "--patience", "20"]
     command += ["--problem", "LeastSquares", "--budget.samples", "640", "--out", "run"]
     started = [
@@ -83,7 +85,7 @@ def test_ranks_carry_out_a_run_over_machines(hosts: list[NetworkHost], tmp_path:
 
 
 def wait_for_traffic(host: NetworkHost, size: int) -> None:
-    """Until the host has received so many bytes more: its nodes are at work."""
+    """Wait until the host has received `size` more bytes, which shows that training has begun."""
     command = ["cat", "/sys/class/net/eth0/statistics/rx_bytes"]
     deadline = time.monotonic() + 120
     least = int(host.run(command).stdout) + size
@@ -92,7 +94,7 @@ def wait_for_traffic(host: NetworkHost, size: int) -> None:
         time.sleep(0.05)
 
 
-def test_a_run_over_machines_rides_out_an_outage(
+def test_multi_machine_run_survives_a_link_outage(
     hosts: list[NetworkHost], machines: Machines, tmp_path: Path
 ):
     # The first machine has both workers, and the second the server.
@@ -108,6 +110,6 @@ def test_a_run_over_machines_rides_out_an_outage(
     run = load_run(tmp_path / "run")
     assert (run.error, run.notes, run.stop) == (None, [], "samples")
     ends = np.sort(run.trace.gradients["end_ns"]) / 1e9
-    # Everyone waited for the other machine, and all went on.
+    # Training paused during the outage, and then continued.
     assert OUTAGE / 2 < np.diff(ends).max() < run.seconds
     assert run.metrics[-1].samples == 24_000

@@ -1,4 +1,4 @@
-"""The reactor: who serves, and that there is always somebody who does."""
+"""The reactor's event loop, and its handover between the reactor thread and other threads."""
 
 import os
 import signal
@@ -14,11 +14,11 @@ from offbeat.transport.shm import queues
 from offbeat.transport.shm.queues import WAKE, QueueFile
 
 PATIENCE = 30.0
-"""Seconds after which a test that waits fails."""
+"""The timeout for each wait in these tests, in seconds."""
 
 
 class Served:
-    """A reactor that notes what it does, and in which thread."""
+    """A running reactor that records its callbacks and errors."""
 
     def __init__(self, tick: float = 1000.0, *, spins: bool = False) -> None:
         self.ticked, self.after, self.ended = (threading.Event() for _ in range(3))
@@ -36,7 +36,7 @@ class Served:
         self.reactor.start()
 
     def thread_of_call(self) -> int:
-        """The thread that serves now, by its number."""
+        """Return the ID of the thread that is running the event loop."""
         found: list[int] = []
         known = threading.Event()
         assert self.reactor.call_soon(lambda: (found.append(threading.get_ident()), known.set()))
@@ -48,7 +48,7 @@ class Served:
 
 
 class Guest(threading.Thread):
-    """A thread that serves in the reactor's stead."""
+    """A thread that runs the event loop in place of the reactor thread."""
 
     def __init__(self, reactor: Reactor, until) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ def served() -> Iterator[Served]:
     assert served.ended.is_set()
 
 
-def test_another_thread_serves_in_its_stead(served: Served) -> None:
+def test_serve_runs_the_loop_in_the_calling_thread(served: Served) -> None:
     own = served.thread_of_call()
     done = threading.Event()
     guest = served.serve_in_thread(done.is_set)
@@ -86,14 +86,14 @@ def test_another_thread_serves_in_its_stead(served: Served) -> None:
     assert guest.finish() is True
 
 
-def test_its_own_thread_comes_back_by_itself(served: Served) -> None:
+def test_reactor_thread_resumes_after_serve_returns(served: Served) -> None:
     own = served.thread_of_call()
     for _ in range(3):
         assert served.reactor.serve(lambda: True)
         assert served.thread_of_call() == own
 
 
-def test_a_wait_that_raises_leaves_the_work_to_its_own_thread(served: Served) -> None:
+def test_reactor_thread_resumes_if_the_serve_condition_raises(served: Served) -> None:
     own = served.thread_of_call()
 
     def until() -> bool:
@@ -104,19 +104,19 @@ def test_a_wait_that_raises_leaves_the_work_to_its_own_thread(served: Served) ->
     assert served.thread_of_call() == own
 
 
-def test_a_nudge_ends_the_sleep_of_whoever_serves(served: Served) -> None:
+def test_request_after_events_wakes_a_sleeping_loop(served: Served) -> None:
     for _ in range(20):
         served.thread_of_call()
-        time.sleep(0.01)  # It sleeps now.
+        time.sleep(0.01)  # Let the loop fall asleep.
         served.after.clear()
         served.reactor.request_after_events()
         assert served.after.wait(PATIENCE)
 
 
-def test_a_nudge_while_nobody_sleeps_is_heard_before_anybody_does(
+def test_after_events_requested_while_awake_runs_before_the_loop_sleeps(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # In the midst of a handler: after that.
+    # A request from within a handler runs after that handler.
     after: list[bool] = []
     done = threading.Event()
 
@@ -130,7 +130,7 @@ def test_a_nudge_while_nobody_sleeps_is_heard_before_anybody_does(
     assert done.wait(PATIENCE)
     assert after == [False]
     assert served.after.wait(PATIENCE)
-    # Between two turns: at the beginning of the next, which sleeps only then.
+    # A request between two calls to `serve` runs in the next one, without a wakeup.
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     assert served.reactor.serve(lambda: True)
     woken: list[None] = []
@@ -144,7 +144,7 @@ def test_a_nudge_while_nobody_sleeps_is_heard_before_anybody_does(
     served.reactor.hand_over()
 
 
-def test_between_two_turns_of_another_thread_nobody_is_woken(
+def test_reactor_thread_stays_idle_between_calls_to_serve(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = served.thread_of_call()
@@ -154,7 +154,7 @@ def test_between_two_turns_of_another_thread_nobody_is_woken(
 
 
 def assert_left_to_the_caller(served: Served, own: int) -> None:
-    """What is to be done waits for this thread to serve, until it hands over."""
+    """Assert that queued calls wait for this thread to call `serve`, until it hands over."""
     called = threading.Event()
     served.reactor.call_soon(called.set)
     assert not called.wait(0.2)
@@ -163,19 +163,19 @@ def assert_left_to_the_caller(served: Served, own: int) -> None:
     assert served.thread_of_call() == own
 
 
-def test_who_stands_by_is_left_what_arrives(
+def test_stand_by_defers_events_until_the_caller_runs_the_loop(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = served.thread_of_call()
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     served.reactor.stand_by()
-    # Its own thread may have been waiting for what comes next.
+    # The reactor thread may already be blocked, waiting for the next event.
     served.reactor.call_soon(lambda: None)
     time.sleep(0.05)
     assert_left_to_the_caller(served, own)
 
 
-def test_who_stands_by_for_ever_is_not_waited_for() -> None:
+def test_calls_and_ticks_run_even_if_stand_by_is_never_followed_by_serve() -> None:
     served = Served(tick=0.01)
     called = threading.Event()
     served.reactor.stand_by()
@@ -190,7 +190,7 @@ def test_who_stands_by_for_ever_is_not_waited_for() -> None:
     served.reactor.stop()
 
 
-def test_what_is_read_in_another_thread_is_read_once(served: Served) -> None:
+def test_serve_handles_each_event_once_in_the_calling_thread(served: Served) -> None:
     reading, writing = os.pipe()
     os.set_blocking(reading, False)
     got: list[tuple[int, bytes]] = []
@@ -199,7 +199,7 @@ def test_what_is_read_in_another_thread_is_read_once(served: Served) -> None:
         os.write(writing, bytes([number]))
         assert served.reactor.serve(lambda wanted=number + 1: len(got) >= wanted)
     assert [content for _, content in got] == [bytes([number]) for number in range(200)]
-    # The reactor's own thread may have been in the middle of it when the first byte came.
+    # The reactor thread may still have been polling when the first byte arrived.
     assert [thread for thread, _ in got[1:]] == [threading.get_ident()] * 199
     served.reactor.stop()
     os.close(reading)
@@ -212,7 +212,7 @@ needs_queues = pytest.mark.skipif(
 
 
 class Reader:
-    """A lane that a reactor watches, and a thread that serves it or does not."""
+    """Both ends of a shared-memory queue that a reactor watches."""
 
     def __init__(self, served: Served) -> None:
         self.reactor, self.taken = served.reactor, threading.Event()
@@ -228,7 +228,7 @@ class Reader:
         self.taken.set()
 
     def has_to_be_woken(self) -> bool:
-        """Send a frame, which arrives; whether its reader slept."""
+        """Send a frame and wait for its arrival. Return whether the reader was asleep."""
         self.taken.clear()
         woken = self._writer.write([b"frame"], 0) == WAKE
         if woken:
@@ -238,7 +238,7 @@ class Reader:
 
 
 def falls_asleep(reader: Reader) -> bool:
-    """Whether the thread that serves has to be woken at last."""
+    """Return whether the thread that runs the loop eventually sleeps between frames."""
     deadline = time.monotonic() + PATIENCE
     while not reader.has_to_be_woken():
         if time.monotonic() > deadline:
@@ -249,7 +249,7 @@ def falls_asleep(reader: Reader) -> bool:
 
 @needs_queues
 @pytest.mark.parametrize("spins", [True, False])
-def test_who_serves_keeps_its_core_awake_for_a_while(monkeypatch, spins: bool) -> None:
+def test_serve_spins_before_sleeping_only_if_enabled(monkeypatch, spins: bool) -> None:
     monkeypatch.setattr(module, "SPIN_SECONDS", 10 * PATIENCE)
     served = Served(spins=spins)
     reader, serves, over = Reader(served), threading.Event(), threading.Event()
@@ -269,7 +269,7 @@ def test_who_serves_keeps_its_core_awake_for_a_while(monkeypatch, spins: bool) -
 
 
 @needs_queues
-def test_its_own_thread_keeps_no_core_awake(monkeypatch) -> None:
+def test_reactor_thread_never_spins(monkeypatch) -> None:
     monkeypatch.setattr(module, "SPIN_SECONDS", 10 * PATIENCE)
     served = Served(spins=True)
     assert falls_asleep(Reader(served))
@@ -277,7 +277,7 @@ def test_its_own_thread_keeps_no_core_awake(monkeypatch) -> None:
 
 
 @needs_queues
-def test_frames_on_lanes_keep_nobody_from_descriptors() -> None:
+def test_busy_queue_does_not_starve_descriptors() -> None:
     served = Served()
     reader = Reader(served)
     # There is always one more frame.
@@ -290,11 +290,11 @@ def test_frames_on_lanes_keep_nobody_from_descriptors() -> None:
     served.reactor.stop()
 
 
-def test_what_is_put_off_is_done_before_it_waits_and_not_before_what_is_ready(
+def test_on_idle_runs_after_ready_work_and_before_waiting(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
-    # Its own thread stands by until the end.
+    # Keep the reactor thread idle for the rest of the test.
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     assert served.reactor.serve(lambda: True)
     served.reactor._on_idle = lambda: done.append("idle")
@@ -311,7 +311,7 @@ def test_what_is_put_off_is_done_before_it_waits_and_not_before_what_is_ready(
     assert done[2:] == ["idle", "third"]
 
 
-def test_ticks_go_on_whoever_serves() -> None:
+def test_ticks_continue_during_serve() -> None:
     served = Served(tick=0.01)
     served.reactor.serve(lambda: True)
     for _ in range(3):
@@ -320,7 +320,7 @@ def test_ticks_go_on_whoever_serves() -> None:
     served.reactor.stop()
 
 
-def test_to_stop_ends_whoever_serves(served: Served) -> None:
+def test_stop_makes_serve_return_false(served: Served) -> None:
     guest = served.serve_in_thread(lambda: False)
     while served.thread_of_call() != guest.ident:
         pass
@@ -331,14 +331,14 @@ def test_to_stop_ends_whoever_serves(served: Served) -> None:
     assert not served.reactor.call_soon(lambda: None)
 
 
-def test_a_handler_may_stop_it_in_another_thread(served: Served) -> None:
+def test_handler_can_stop_the_reactor_during_serve(served: Served) -> None:
     served.reactor.serve(lambda: True)
     served.reactor.call_soon(served.reactor.stop)
     assert served.reactor.serve(lambda: False) is False
     assert served.ended.wait(PATIENCE)
 
 
-def test_a_handler_that_fails_in_another_thread_ends_it_with_a_report(served: Served) -> None:
+def test_handler_error_during_serve_is_reported_and_stops_the_reactor(served: Served) -> None:
     def fail() -> None:
         raise ZeroDivisionError
 
@@ -357,7 +357,7 @@ class Alarm(Exception):
     pass
 
 
-def test_a_signal_s_exception_in_who_hands_over_leaves_nothing_locked() -> None:
+def test_signal_handler_exception_during_hand_over_leaves_no_lock_held() -> None:
     def strike(number: int, frame: object) -> None:
         raise Alarm
 

@@ -1,4 +1,4 @@
-"""The transport over real sockets: order, integrity, losses, refusals, nothing left behind."""
+"""The transport over real sockets: order, integrity, lost peers, authentication and cleanup."""
 
 import contextlib
 import ctypes
@@ -44,7 +44,7 @@ def random_frames(seed: int, sizes: list[int]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("tcp", [False, True, STRIPED])
-def test_frames_of_all_sizes_both_ways_at_once_arrive_in_order_and_intact(hosts, tcp: bool) -> None:
+def test_frames_of_all_sizes_sent_both_ways_arrive_in_order_and_intact(hosts, tcp: bool) -> None:
     generator = random.Random(1)
     sizes = [0, 1, HEADER.size, 20_000_000, 0, 65_536, 3_000_001]
     sizes += [int(10 ** generator.uniform(0, 5)) for _ in range(200)]
@@ -65,7 +65,7 @@ def test_frames_of_all_sizes_both_ways_at_once_arrive_in_order_and_intact(hosts,
         assert pair[i].errors == []
 
 
-def test_full_mesh_of_four(hosts) -> None:
+def test_four_hosts_exchange_frames_over_a_full_mesh(hosts) -> None:
     mesh = hosts(4)
     for a in range(4):
         for b in set(range(4)) - {a}:
@@ -78,9 +78,9 @@ def test_full_mesh_of_four(hosts) -> None:
 
 
 @pytest.mark.parametrize("tcp", [False, True, STRIPED])
-def test_partial_writes(hosts, tcp: bool) -> None:
+def test_frames_arrive_intact_after_partial_writes(hosts, tcp: bool) -> None:
     a, b = hosts(2, tcp=tcp, socket_buffer_bytes=4096)
-    # More buffers than one write takes, and none of them aligned with what the socket takes.
+    # More parts than fit in one write, with sizes that do not line up with the socket buffer.
     parts = random_frames(4, [1 + k % 3000 for k in range(0, 30_000, 97)])
     assert sum(map(len, parts)) > 100 * 4096
     for _ in range(3):
@@ -89,7 +89,7 @@ def test_partial_writes(hosts, tcp: bool) -> None:
     assert b.frames(0) == [b"".join(parts)] * 3
 
 
-def test_send_never_blocks_and_the_outbox_tells_what_is_queued(hosts) -> None:
+def test_send_never_blocks_and_outbox_bytes_counts_queued_data(hosts) -> None:
     a, b = hosts(2)
     gate = held(b)
     size = 10_000_000
@@ -105,8 +105,8 @@ def test_send_never_blocks_and_the_outbox_tells_what_is_queued(hosts) -> None:
 
 
 @pytest.mark.parametrize("tcp", [False, True, STRIPED])
-def test_frames_that_were_received_together_all_arrive(hosts, tcp: bool) -> None:
-    """Also those that the socket gave up with the first, of which no event tells."""
+def test_all_frames_from_one_read_are_delivered(hosts, tcp: bool) -> None:
+    """No further event announces the frames that were read along with the first."""
     a, b = hosts(2, tcp=tcp)
     busy = held(b)
     sent = [b"%d" % number for number in range(150)]
@@ -117,7 +117,7 @@ def test_frames_that_were_received_together_all_arrive(hosts, tcp: bool) -> None
     assert b.frames(0) == sent
 
 
-def test_parts_of_any_item_size_and_shape(hosts) -> None:
+def test_parts_can_have_any_item_size_and_shape(hosts) -> None:
     a, b = hosts(2, socket_buffer_bytes=4096)
     matrix = memoryview(random.Random(5).randbytes(800_000)).cast("d", (100, 1000))
     assert a.transport.send(1, matrix, memoryview((ctypes.c_double * 0)()))
@@ -125,7 +125,7 @@ def test_parts_of_any_item_size_and_shape(hosts) -> None:
     assert b.frames(0) == [matrix.tobytes()]
 
 
-def test_two_threads_interleave_whole_frames(hosts) -> None:
+def test_frames_sent_by_two_threads_stay_intact_and_in_order(hosts) -> None:
     a, b = hosts(2, socket_buffer_bytes=8192)
     count = 300
 
@@ -144,7 +144,7 @@ def test_two_threads_interleave_whole_frames(hosts) -> None:
 
 
 def _peer_with_child(listen: str, other: str, count: int) -> None:
-    """A process that forks as a data loader does, sends, and waits to be killed."""
+    """Fork as a data loader does, send frames, and wait to be killed. Runs in a child process."""
     started = threading.Event()
     transport = Transport(0, listen, SECRET, lambda *_: started.set(), lambda *_: None)
     transport.connect({1: other}, PATIENCE)
@@ -161,7 +161,7 @@ def _peer_with_child(listen: str, other: str, count: int) -> None:
     signal.pause()
 
 
-def test_a_killed_peer_is_lost_after_its_last_frame(hosts, tmp_path: Path) -> None:
+def test_killed_peer_is_reported_lost_after_its_last_frame(hosts, tmp_path: Path) -> None:
     survivor = hosts(2, connect=False)[1]
     listen = f"unix:{tmp_path}/killed.sock"
     context = start_fork_server()
@@ -178,7 +178,7 @@ def test_a_killed_peer_is_lost_after_its_last_frame(hosts, tmp_path: Path) -> No
         assert process.pid is not None
         os.kill(process.pid, signal.SIGKILL)
         survivor.wait(lambda: bool(survivor.lost()), timeout=1.0)
-        # The forked child lives on, and must not have kept the connection open.
+        # The forked child is still alive, and must not have kept the connection open.
         os.kill(grandchild, 0)
         assert survivor.events[-1] == ("lost", 0, False)
         assert [f[:4] for f in survivor.frames(0)[1:-1]] == [k.to_bytes(4) for k in range(50)]
@@ -222,13 +222,13 @@ def test_graceful_close_delivers_everything_first(hosts, tcp: bool) -> None:
     b.wait(lambda: bool(b.lost()))
     assert b.frames(0) == sent
     assert b.events[-1] == ("lost", 0, True)
-    # What was under way to the leaver reached it, and the one left behind was told once.
+    # Frames in flight to the closing host arrived, and its peer was notified once.
     assert a.frames(1) == sent
     assert b.transport.close(PATIENCE)
     assert b.lost() == [(0, True)]
 
 
-def test_all_closing_at_once_lose_nothing(hosts) -> None:
+def test_no_frames_are_lost_when_all_hosts_close_at_once(hosts) -> None:
     mesh = hosts(3)
     frame = random.Random(7).randbytes(2_000_000)
     gate = held(*mesh)
@@ -262,7 +262,9 @@ def test_close_gives_up_on_a_peer_that_does_not_read(hosts) -> None:
 
 
 @pytest.mark.parametrize("end", ["close", "abort"])
-def test_nothing_is_left_behind(hosts, tmp_path: Path, end: str) -> None:
+def test_close_and_abort_leak_no_threads_files_or_descriptors(
+    hosts, tmp_path: Path, end: str
+) -> None:
     threads, files = set(threading.enumerate()), len(os.listdir("/proc/self/fd"))
     mesh = hosts(3)
     assert len(set(threading.enumerate()) - threads) == 3
@@ -274,12 +276,12 @@ def test_nothing_is_left_behind(hosts, tmp_path: Path, end: str) -> None:
     assert len(os.listdir("/proc/self/fd")) == files
     assert mesh[0].transport.send(1, b"after the end") is False
     assert mesh[0].transport.call_soon(print) is False
-    for host in mesh:  # a second end is harmless
+    for host in mesh:  # Closing again is harmless.
         host.transport.close()
         host.transport.abort()
 
 
-def test_leaving_a_with_block_closes_or_aborts(hosts) -> None:
+def test_with_block_closes_on_success_and_aborts_on_an_exception(hosts) -> None:
     for fails in (False, True):
         a, b = hosts(2)
         with contextlib.suppress(ZeroDivisionError), a.transport:
@@ -292,7 +294,7 @@ def test_leaving_a_with_block_closes_or_aborts(hosts) -> None:
 
 
 def assert_dropped(sock: socket.socket) -> None:
-    """The other end closes, after nothing more than its challenge."""
+    """Assert that the other end closes the connection after sending only its challenge."""
     received = b""
     with contextlib.suppress(ConnectionResetError):
         while chunk := sock.recv(4096):
@@ -314,7 +316,7 @@ def assert_works(mesh: list[Host]) -> None:
         assert source.lost() == lost
 
 
-def test_a_stranger_with_the_wrong_secret_is_refused(
+def test_dialer_with_the_wrong_secret_is_refused(
     hosts, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     mesh = hosts(2)
@@ -326,7 +328,7 @@ def test_a_stranger_with_the_wrong_secret_is_refused(
         ):
             stranger.transport.connect({1: address}, PATIENCE)
         assert "offbeat refused a connection: wrong secret" in caplog.text
-        # Nor is an acceptor believed that cannot prove it knows the secret.
+        # An acceptor also drops a dialer whose proof is invalid.
         with raw_socket(stranger) as sock:
             sock.sendall(header(Kind.ANSWER, 0, 64) + bytes(64))
             assert_dropped(sock)
@@ -335,7 +337,7 @@ def test_a_stranger_with_the_wrong_secret_is_refused(
     assert_works(mesh)
 
 
-def test_an_acceptor_without_the_secret_is_not_believed(tmp_path: Path) -> None:
+def test_acceptor_without_the_secret_is_rejected(tmp_path: Path) -> None:
     address = f"unix:{tmp_path}/impostor.sock"
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{tmp_path}/impostor.sock")
@@ -376,7 +378,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("name", GARBAGE)
-def test_garbage_from_a_stranger_is_refused(hosts, name: str) -> None:
+def test_garbage_from_an_unauthenticated_client_is_refused(hosts, name: str) -> None:
     mesh = hosts(2)
     with raw_socket(mesh[0]) as sock:
         sock.sendall(GARBAGE[name][0])
@@ -385,7 +387,7 @@ def test_garbage_from_a_stranger_is_refused(hosts, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", GARBAGE)
-def test_garbage_from_a_peer_loses_it_with_an_error(hosts, name: str) -> None:
+def test_garbage_from_a_peer_disconnects_it_with_an_error(hosts, name: str) -> None:
     garbage, reason = GARBAGE[name]
     (host,) = (h for h in hosts(2, connect=False) if h.transport.host == 1)
     sock = dial(host.transport.address, host=0, to=1, secret=SECRET, timeout=PATIENCE)
@@ -399,7 +401,7 @@ def test_garbage_from_a_peer_loses_it_with_an_error(hosts, name: str) -> None:
     assert reason in str(error)
 
 
-def test_a_silent_stranger_holds_nobody_up_and_is_dropped(hosts, clock) -> None:
+def test_silent_client_blocks_no_peers_and_times_out(hosts, clock) -> None:
     mesh = hosts(2, connect=False)
     with raw_socket(mesh[1]) as sock:
         connect_all(mesh)
@@ -408,16 +410,16 @@ def test_a_silent_stranger_holds_nobody_up_and_is_dropped(hosts, clock) -> None:
         assert_dropped(sock)
 
 
-def test_a_host_number_is_used_once(hosts) -> None:
+def test_duplicate_process_id_is_refused(hosts) -> None:
     a, b = hosts(2)
     with pytest.raises(ConnectionError, match="process 0 is already connected"):
         dial(b.transport.address, host=0, to=1, secret=SECRET, timeout=PATIENCE)
     assert_works([a, b])
 
 
-def test_who_was_reached_before_another_refused_is_not_called_again(hosts, tmp_path: Path) -> None:
+def test_retrying_connect_does_not_redial_peers_that_were_reached(hosts, tmp_path: Path) -> None:
     a, b = hosts(2, connect=False)
-    gate = held(a)  # A new connection is taken in later than the next call fails.
+    gate = held(a)  # Delays registering the first connection until the second dial has failed.
     nobody = f"unix:{tmp_path}/nobody"
     with pytest.raises(ConnectionError, match="cannot connect to process 2"):
         a.transport.connect({1: b.transport.address, 2: nobody}, PATIENCE)
@@ -427,7 +429,7 @@ def test_who_was_reached_before_another_refused_is_not_called_again(hosts, tmp_p
     assert_works([a, b])
 
 
-def test_one_who_dials_while_connect_looks_around_is_not_awaited_again(hosts, monkeypatch) -> None:
+def test_connect_notices_a_peer_that_dials_in_concurrently(hosts, monkeypatch) -> None:
     a, b = hosts(2, connect=False)
     is_live = b.transport._mesh.is_live
     dialling = threading.Thread(target=a.transport.connect, args=(addresses([a, b]), PATIENCE))
@@ -445,7 +447,7 @@ def test_one_who_dials_while_connect_looks_around_is_not_awaited_again(hosts, mo
     assert_works([a, b])
 
 
-def test_connect_names_the_host_it_cannot_reach(hosts, tmp_path: Path) -> None:
+def test_connect_error_names_the_unreachable_host(hosts, tmp_path: Path) -> None:
     one = hosts(2, connect=False)[1].transport
     with pytest.raises(ConnectionError, match=f"process 1 .* process 2 at unix:{tmp_path}/nobody"):
         one.connect({2: f"unix:{tmp_path}/nobody"}, PATIENCE)
@@ -462,7 +464,7 @@ def test_connect_names_the_host_it_cannot_reach(hosts, tmp_path: Path) -> None:
         one.connect({3: f"unix:{tmp_path}/0.sock"}, PATIENCE)
 
 
-def test_one_host_is_reached_at_several_addresses(hosts, tmp_path: Path) -> None:
+def test_host_can_listen_at_several_addresses(hosts, tmp_path: Path) -> None:
     listen = [f"unix:{tmp_path}/both", "tcp:127.0.0.1:0", "tcp:[::1]:0"]
     both = Host(3, listen[: 3 if has_ipv6() else 2])
     try:
@@ -493,7 +495,7 @@ def test_nothing_stays_open_if_one_of_several_addresses_is_unusable(tmp_path: Pa
 
 
 @pytest.mark.parametrize("late", [0, 2])
-def test_a_host_that_comes_late_dials_all_others(hosts, late: int) -> None:
+def test_late_host_dials_all_others(hosts, late: int) -> None:
     mesh = hosts(3, connect=False)
     others = [host for host in mesh if host.transport.host != late]
     connect_all(others)
@@ -505,7 +507,7 @@ def test_a_host_that_comes_late_dials_all_others(hosts, late: int) -> None:
 
 @pytest.mark.parametrize("tcp", [False, True, STRIPED])
 @pytest.mark.parametrize("number", [0, 2])
-def test_a_lost_host_can_come_back_and_be_lost_again(
+def test_lost_host_can_reconnect_and_be_lost_again(
     hosts, tmp_path: Path, tcp: bool, number: int
 ) -> None:
     mesh = hosts(3, tcp=tcp)
@@ -533,7 +535,9 @@ def test_a_lost_host_can_come_back_and_be_lost_again(
         assert host.errors == []
 
 
-def test_one_who_comes_back_waits_until_its_end_is_noticed(hosts, tmp_path: Path) -> None:
+def test_reconnecting_host_retries_until_its_old_connection_is_dropped(
+    hosts, tmp_path: Path
+) -> None:
     a, b = hosts(2)
     gate = held(a)
     b.transport.abort()
@@ -542,7 +546,7 @@ def test_one_who_comes_back_waits_until_its_end_is_noticed(hosts, tmp_path: Path
         threading.Timer(0.0, gate.set).start()
         back.transport.connect({0: a.transport.address}, PATIENCE, there=[0])
         a.wait(lambda: a.joined == [1, 1])
-        # A third of that number finds the place taken, and is told so.
+        # A third process with the same ID is refused, with the reason.
         third = Host(1, f"unix:{tmp_path}/third")
         try:
             with pytest.raises(ConnectionError, match="process 1 is already connected"):
@@ -566,24 +570,26 @@ def test_one_who_comes_back_waits_until_its_end_is_noticed(hosts, tmp_path: Path
         ("pigeon:1", "invalid address"),
     ],
 )
-def test_unusable_addresses(listen: str, text: str) -> None:
+def test_invalid_listen_address_raises_value_error(listen: str, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         Host(0, listen)
 
 
-def test_an_address_in_use(hosts, tmp_path: Path) -> None:
+def test_listening_at_an_address_in_use_fails_and_keeps_its_socket_file(
+    hosts, tmp_path: Path
+) -> None:
     hosts(1, connect=False)
     with pytest.raises(OSError, match=f"cannot listen at unix:{tmp_path}/0.sock: Address already"):
         Host(0, f"unix:{tmp_path}/0.sock")
     assert (tmp_path / "0.sock").exists()
 
 
-def test_exceptions_of_callbacks_reach_the_owner_and_do_not_stop_the_thread(tmp_path: Path) -> None:
+def test_callback_exceptions_go_to_on_error_and_do_not_stop_the_thread(tmp_path: Path) -> None:
     errors: list[str] = []
     done = threading.Event()
 
     def fail(text: str) -> None:
-        raise SystemExit(text)  # worse than Exception: it would end the thread in silence
+        raise SystemExit(text)  # Unlike an Exception, this would end the thread silently.
 
     def on_error(error: BaseException) -> None:
         errors.append(str(error))
@@ -612,7 +618,7 @@ def test_exceptions_of_callbacks_reach_the_owner_and_do_not_stop_the_thread(tmp_
 
 
 @pytest.mark.parametrize("where", ["receive", "stop_receiving"])
-def test_a_thread_that_fails_loses_all_hosts(hosts, where: str) -> None:
+def test_failure_of_the_transport_thread_reports_all_peers_as_lost(hosts, where: str) -> None:
     a, b, c = hosts(3)
 
     def fail() -> None:
@@ -646,7 +652,7 @@ def test_ticks_and_calls_run_in_order_in_the_transport_thread(hosts) -> None:
     assert order == list(range(100))
 
 
-def test_abort_in_a_callback_ends_and_close_there_is_refused(hosts) -> None:
+def test_callback_may_call_abort_but_not_close(hosts) -> None:
     a, b = hosts(2)
     thread = next(t for t in threading.enumerate() if t.name == "offbeat-transport-0")
     a.transport.call_soon(a.transport.close)
@@ -658,7 +664,7 @@ def test_abort_in_a_callback_ends_and_close_there_is_refused(hosts) -> None:
     b.wait(lambda: b.lost() == [(0, False)])
 
 
-def test_bad_arguments(hosts, tmp_path: Path) -> None:
+def test_invalid_arguments_raise_value_error(hosts, tmp_path: Path) -> None:
     a, _ = hosts(2, max_frame_bytes=10)
     with pytest.raises(ValueError, match="process 0 is not connected to process 7"):
         a.transport.send(7, b"")
@@ -670,7 +676,7 @@ def test_bad_arguments(hosts, tmp_path: Path) -> None:
         Host(0, f"unix:{tmp_path}/x", secret=b"")
 
 
-def test_a_silent_machine_times_out_and_one_with_heartbeats_does_not(hosts, clock) -> None:
+def test_remote_peer_times_out_unless_it_sends_heartbeats(hosts, clock) -> None:
     (host,) = hosts(1, tcp=True, patience=2.9)
     with member(host, 5) as silent, member(host, 6) as alive:
         for _ in range(6):
@@ -682,7 +688,7 @@ def test_a_silent_machine_times_out_and_one_with_heartbeats_does_not(hosts, cloc
 
 
 @pytest.mark.parametrize("tcp", [True, False], ids=["another machine", "this machine"])
-def test_who_is_in_the_middle_of_a_long_frame_is_known(hosts, tcp: bool, clock) -> None:
+def test_receiving_lists_peers_with_a_partially_received_frame(hosts, tcp: bool, clock) -> None:
     (a,) = hosts(1, tcp=tcp)
     payload = b"".join(compose([memoryview(bytes(1 << 20))]))
     frame = header(Kind.DATA, 5, len(payload)) + payload
@@ -697,7 +703,7 @@ def test_who_is_in_the_middle_of_a_long_frame_is_known(hosts, tcp: bool, clock) 
         assert a.transport.receiving() == set()
 
 
-def test_what_cannot_take_its_descriptor_along_yet_is_sent_later(
+def test_descriptor_refused_by_the_kernel_is_retried_on_later_ticks(
     hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ticks: list[None] = []
@@ -716,12 +722,12 @@ def test_what_cannot_take_its_descriptor_along_yet_is_sent_later(
     assert a.transport.send(1, torch.frombuffer(bytearray(content), dtype=torch.uint8))
     b.wait(lambda: len(b.frames(0)) == 1)
     assert b.frames(0) == [content]
-    # Once a tick, and when something comes; as fast as it can, it would be thousands of times.
+    # Retries happen once per tick or event. A busy loop would retry thousands of times.
     assert 2 <= len(refusals) < 100, "it was tried again without a pause"
 
 
 @pytest.mark.parametrize(("files", "then"), [(1 << 16, 1 << 16), (1000, 1024)])
-def test_who_is_connected_may_open_more_files_and_never_fewer(
+def test_transport_raises_the_open_file_limit_but_never_lowers_it(
     files: int, then: int, hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mesh, "FILE_LIMIT", files)
@@ -734,7 +740,7 @@ def test_who_is_connected_may_open_more_files_and_never_fewer(
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_a_host_of_this_machine_may_be_silent(hosts, clock) -> None:
+def test_local_peer_has_no_liveness_timeout(hosts, clock) -> None:
     a, b = hosts(2, patience=0.01)
     for _ in range(5):
         clock.advance(0.5, a)
@@ -743,7 +749,7 @@ def test_a_host_of_this_machine_may_be_silent(hosts, clock) -> None:
 
 
 class TestLiveness:
-    """The rule by which a machine is given up, with a line that is told what is on it."""
+    """The liveness timeout, with a fake count of unacknowledged bytes."""
 
     @pytest.fixture
     def line(self, monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -763,9 +769,7 @@ class TestLiveness:
         assert tracker.silence(107.0) == 0
         assert tracker.timeout == 30
 
-    def test_the_deadline_follows_from_what_is_on_the_way_and_the_bandwidth(
-        self, tracker, line
-    ) -> None:
+    def test_timeout_depends_on_bytes_in_flight_and_bandwidth(self, tracker, line) -> None:
         tracker.wrote(10_000, 100.0)
         line[0] = 9_000
         tracker.measure(101.0)
@@ -774,18 +778,18 @@ class TestLiveness:
         line[0] = 6_000
         tracker.measure(102.0)
         assert tracker.bandwidth == 1000 + liveness.SMOOTHING * 2000
-        # An outage says nothing about the bandwidth, and does not prolong itself.
+        # An outage changes neither the bandwidth estimate nor the timeout.
         before = tracker.timeout
         for second in range(103, 120):
             tracker.measure(float(second))
         assert tracker.timeout == before
         assert tracker.silence(119.0) == 19
 
-    def test_signs_of_life_do_not_make_a_line_slow(self, tracker, line) -> None:
+    def test_heartbeats_do_not_lower_the_bandwidth_estimate(self, tracker, line) -> None:
         for second in range(101, 120):
             tracker.wrote(40, second - 0.9)
             tracker.measure(float(second))
-        # Large frames leave now, and the machine loses power: it is not waited for for hours.
+        # The peer loses power while large frames are in flight. The timeout must not grow to hours.
         tracker.wrote(4_000_000, 119.5)
         line[0] = 4_000_000
         tracker.measure(120.0)
@@ -793,7 +797,9 @@ class TestLiveness:
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_who_says_goodbye_and_reads_nothing_more_is_given_up(hosts, tcp: bool) -> None:
+def test_frames_for_a_peer_that_sends_goodbye_and_stops_reading_are_dropped(
+    hosts, tcp: bool
+) -> None:
     (a,) = hosts(1, tcp=tcp, connect=False, patience=0.5)
     with dial(a.transport.address, host=7, to=0, secret=SECRET, timeout=PATIENCE) as sock:
         a.wait(lambda: a.joined == [7])

@@ -221,7 +221,7 @@ class Acceptor:
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
             return
         except (EOFError, ssl.SSLEOFError):
-            # Port scanners and health checks do this, and clients that ask whether TLS is needed.
+            # Port scanners and health checks disconnect early, as do clients that probe for TLS.
             if not pending.challenged:
                 with contextlib.suppress(OSError):
                     os.write(pending.sock.fileno(), header(Kind.GOODBYE, self._host, 0))
@@ -237,6 +237,7 @@ class Acceptor:
             self._collect(frame.source, label, pending.sock)
 
     def _collect(self, host: int, label: Label, sock: socket.socket) -> None:
+        """Add a socket to its bundle, and pass the bundle to `on_host` once it is complete."""
         key = host, label.bundle, label.size
         _, sockets = self._incomplete.setdefault(key, (time.monotonic(), {}))
         if sockets.setdefault(label.place, sock) is not sock:

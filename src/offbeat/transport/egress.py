@@ -113,7 +113,7 @@ class LinkScheduler:
         self._waiting: deque[tuple[Writer, float]] = deque()
         """The queue of waiting writers and their arrival times."""
         self._ahead: dict[Writer, int] = {}
-        """Bytes delivered for each waiting writer, since the kernel may buffer some unread data."""
+        """Each waiting writer's delivered bytes, which can grow as the kernel buffers data."""
         self._alone, self._together = _Throughput(), _Throughput()
         self._current = _Throughput(SHORT_SAMPLE_SECONDS, 1)
         self._sampled_at = self._reset_at = time.monotonic()
@@ -153,6 +153,7 @@ class LinkScheduler:
         self.tick(time.monotonic())
 
     def _notify(self, admitted: set[Writer], caller: Writer | None = None) -> bool:
+        """Resume the admitted writers other than `caller`. Return whether `caller` is admitted."""
         for writer in admitted:
             if writer is not caller:
                 writer.resume()

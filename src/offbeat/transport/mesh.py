@@ -74,6 +74,7 @@ class Mesh:
         self.peers: dict[int, Peer] = {}
         """The latest connection to each process."""
         self.open: set[Peer] = set()
+        """The connections that are not closed yet, including those that are only flushing."""
         self.joined: Counter[int] = Counter()
         """The number of times that each process has connected."""
         self._connected: set[int] = set()
@@ -114,7 +115,7 @@ class Mesh:
 
     @property
     def stall(self) -> float:
-        """The seconds for which this thread was stalled, if that has only just ended."""
+        """The duration of this thread's current or just-ended stall, in seconds."""
         (seconds, end), now = self._pause, time.monotonic()
         return max(now - self._ticked, seconds if now - end < PAUSE_SECONDS else 0.0)
 

@@ -81,7 +81,7 @@ class Peer:
         self._known: set[int] = set()
         """Local buffers that count toward the peer's `BUFFER_LIMIT`."""
         self._announced: set[int] = set()
-        """The subset of `_known` whose descriptors have been sent."""
+        """The buffers in `_known` whose descriptors have been sent."""
         self.released: deque[int] = deque()
         """Tokens of borrowed buffers that were released but not yet reported to the peer."""
         self._on_release = on_release
@@ -289,7 +289,7 @@ class Peer:
                     self.stream.push(Kind.RELEASE, [b"".join(map(_NUMBER.pack, tokens))])
 
     def retire(self, buffers: set[int]) -> None:
-        """Tell the peer to unmap those of the retired buffers that it has received."""
+        """Tell the peer to unmap any of these retired buffers that were announced to it."""
         with self.stream.lock:
             announced = sorted(buffers & self._announced)
             self._known -= buffers

@@ -23,6 +23,16 @@ _IN, _OUT = select.EPOLLIN, select.EPOLLOUT
 class Stream:
     """A socket with ordered, non-blocking writes.
 
+    Bytes that the socket does not accept immediately wait in `outbox`. The stream starts open in
+    both directions, and three events close it:
+
+    - `send_goodbye` clears `sendable` and sets `leaving`. Flushing and reading continue.
+    - `abort`, after a failed write, clears `sendable` and drops the outbox. Reading continues.
+    - `end`, once the peer has left or is lost, clears both `sendable` and `reading`.
+
+    Independently, large remote frames take turns on the link. `paused` means that reading waits for
+    its turn. `_awaits_turn` and `_in_turn` track the turn to write.
+
     Args:
         sock: a connected socket. The stream takes ownership of it.
         own: the ID of this process, used as the source of frames.
@@ -50,6 +60,7 @@ class Stream:
         self.lock = threading.Lock()
         """Guards writes."""
         self.sendable = self.reading = True
+        """Whether new frames may be queued, and whether incoming frames are still read."""
         self.leaving = False
         """Whether this end has queued GOODBYE."""
         self.paused = False
@@ -74,6 +85,7 @@ class Stream:
         """The outbox size, and when it was last seen to change."""
         self._reactor, self._on_ready = reactor, on_ready
         self._interest = _IN
+        """The epoll events that the reactor currently watches for."""
         reactor.watch(sock, self._on_event)
 
     def _on_event(self) -> None:
@@ -205,6 +217,7 @@ class Stream:
         return False
 
     def _wrote(self, sent: int) -> bool:
+        """Update the state after writing `sent` bytes, and return True."""
         if self.liveness is not None:
             self.liveness.wrote(sent, time.monotonic())
         if self._in_turn and not self.outbox.nbytes:

@@ -355,7 +355,7 @@ class Transport:
         self._mesh.timeout_of = liveness_timeout
 
     def silence_before_loss(self, host: int) -> tuple[float, float]:
-        """Return for how long a peer that was just lost, and this process, had been silent."""
+        """Return the seconds that a just-lost peer was silent and that this process was stalled."""
         return self._mesh.silences.get(host, 0.0), self._mesh.stall
 
     def hurry(self, silence: float) -> None:

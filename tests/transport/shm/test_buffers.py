@@ -1,4 +1,4 @@
-"""Payloads in shared memory: read in place, by value for all, recycled, never leaked."""
+"""Payloads in shared memory: zero-copy reads, copy-on-write, buffer reuse and cleanup."""
 
 import ctypes
 import errno
@@ -39,9 +39,9 @@ def buffers_mapped() -> int:
     return Path("/proc/self/maps").read_text().count("memfd:offbeat")
 
 
-def test_what_was_received_and_what_is_one_s_own_are_joined_in_place(hosts) -> None:
+def test_received_and_local_tensors_are_concatenated_without_a_copy(hosts) -> None:
     a, b = hosts(2)
-    half = 64 * PAGE // 4  # numbers in so many whole pages
+    half = 64 * PAGE // 4  # the number of floats in 64 pages
     sent = a.pool.tensor(half, torch.float32)
     sent.copy_(torch.arange(half))
     a.transport.send(1, sent)
@@ -52,9 +52,9 @@ def test_what_was_received_and_what_is_one_s_own_are_joined_in_place(hosts) -> N
     assert whole is not None
     assert torch.equal(whole, torch.arange(2 * half, dtype=torch.float32))
     assert "memfd:offbeat" in mapped(whole)
-    # Ordinary memory is in no slot, and the same payload is found no more when it is garbage.
+    # A tensor in ordinary memory cannot be concatenated this way.
     assert b.transport.concatenate([received, torch.zeros(half)]) is None
-    # Lent until the whole is garbage, though the payload itself is not referred to.
+    # The loan lasts until the result is collected, even after the payload itself is deleted.
     del received
     gc.collect()
     settle(a.transport, b.transport)
@@ -65,7 +65,7 @@ def test_what_was_received_and_what_is_one_s_own_are_joined_in_place(hosts) -> N
     given_back(a)
 
 
-def test_a_slot_tensor_is_read_in_place_by_all(hosts) -> None:
+def test_all_receivers_read_a_pool_tensor_without_a_copy(hosts) -> None:
     a, b, c = hosts(3)
     sent = a.pool.tensor(LARGE, torch.float32)
     sent.copy_(torch.arange(LARGE))
@@ -77,12 +77,12 @@ def test_a_slot_tensor_is_read_in_place_by_all(hosts) -> None:
     assert torch.equal(at_c, sent[1000:])
     assert total_bytes(a.pool) == taken
     assert total_bytes(b.pool) == total_bytes(c.pool) == 0
-    # The very pages: a write that no sender may do shows with the receivers.
+    # The pages are shared: the receivers see a write by the sender, which is normally forbidden.
     sent[2000] = -1
     assert at_b[2000] == at_c[1000] == -1
 
 
-def test_what_a_receiver_writes_is_its_own(hosts) -> None:
+def test_writes_by_a_receiver_stay_private(hosts) -> None:
     a, b, c = hosts(3)
     sent = a.pool.tensor(LARGE, torch.float32)
     sent.fill_(1)
@@ -92,7 +92,7 @@ def test_what_a_receiver_writes_is_its_own(hosts) -> None:
     first.fill_(5)
     assert {float(x.sum()) for x in (sent, second, third)} == {LARGE}
     del first, second, third
-    # Nor does it shine through when that memory is used again, even if no tensor wrote it.
+    # Writes do not reappear when the mapping is reused, even if they bypassed torch.
     settle(b.transport, c.transport, a.transport)
     a.transport.send(1, sent)
     (again,) = b.take(1)
@@ -106,7 +106,7 @@ def test_what_a_receiver_writes_is_its_own(hosts) -> None:
 
 @pytest.mark.parametrize("tcp", [False, True])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.bool])
-def test_other_tensors_are_sent_by_value(hosts, tcp: bool, dtype: torch.dtype) -> None:
+def test_tensors_outside_the_pool_are_sent_by_value(hosts, tcp: bool, dtype: torch.dtype) -> None:
     a, b = hosts(2, tcp=tcp, keeps_tensors=False)
     generator = torch.Generator().manual_seed(0)
     for count in (0, 1, 100, LARGE):
@@ -121,7 +121,7 @@ def test_other_tensors_are_sent_by_value(hosts, tcp: bool, dtype: torch.dtype) -
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_memory_is_used_again(hosts, tcp: bool) -> None:
+def test_buffers_are_reused(hosts, tcp: bool) -> None:
     a, b = hosts(2, tcp=tcp)
     for k in range(50):
         made = a.pool.tensor(LARGE, torch.float32)
@@ -138,7 +138,7 @@ def test_memory_is_used_again(hosts, tcp: bool) -> None:
         assert total_bytes(host.pool) <= 4 * buffer_size(4 * LARGE)
 
 
-def test_a_slot_waits_for_its_last_reader(hosts) -> None:
+def test_buffer_is_reused_only_after_its_last_reader_releases_it(hosts) -> None:
     a, b, c = hosts(3)
     sent = a.pool.tensor(LARGE, torch.float32)
     sent.fill_(3)
@@ -158,7 +158,7 @@ def test_a_slot_waits_for_its_last_reader(hosts) -> None:
     assert address in [tensor.data_ptr() for tensor in found]
 
 
-def test_a_frame_takes_along_what_is_read_no_more(hosts, monkeypatch) -> None:
+def test_reply_frame_carries_the_release_of_a_buffer(hosts, monkeypatch) -> None:
     a, b = hosts(2)
     pushed = kinds_pushed(monkeypatch)
 
@@ -170,14 +170,14 @@ def test_a_frame_takes_along_what_is_read_no_more(hosts, monkeypatch) -> None:
     a.transport.send(1, torch.ones(LARGE))
     kept = a.take(1)
     assert not a.pool._loans
-    # Nobody sends anything now.
+    # With no further data frames, the release needs a frame of its own.
     del kept
     given_back(b)
     assert pushed == [Kind.RELEASE]
 
 
-def test_what_is_dropped_by_who_serves_is_given_back_at_once(hosts) -> None:
-    """Also after the last event that it has served, though no tick comes for an hour."""
+def test_payload_dropped_inside_serve_is_released_immediately(hosts) -> None:
+    """This holds after the last event that `serve` handles, without waiting for a tick."""
     a, b = hosts(2, tick=3600.0)
     a.transport.send(1, torch.ones(LARGE))
 
@@ -191,7 +191,7 @@ def test_what_is_dropped_by_who_serves_is_given_back_at_once(hosts) -> None:
     given_back(a)
 
 
-def test_a_small_loan_that_is_read_no_more_waits_for_the_next_frame_or_tick(
+def test_release_of_one_small_buffer_waits_for_the_next_frame_or_tick(
     hosts, clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pushed = kinds_pushed(monkeypatch)
@@ -205,13 +205,13 @@ def test_a_small_loan_that_is_read_no_more_waits_for_the_next_frame_or_tick(
     a.take(1)
     assert not a.pool._loans
     assert not pushed
-    # Of two none waits.
+    # Two releases are sent immediately.
     a.transport.send(1, torch.ones(small))
     a.transport.send(1, torch.ones(small))
     del b.take(2)[:]
     given_back(a)
     assert pushed == [Kind.RELEASE]
-    # Nor does one for longer than until the tick.
+    # A single release waits until the next tick at most.
     a.transport.send(1, torch.ones(small))
     del b.take(1)[:]
     settle(b.transport, a.transport)
@@ -221,7 +221,7 @@ def test_a_small_loan_that_is_read_no_more_waits_for_the_next_frame_or_tick(
 
 
 def kinds_pushed(monkeypatch: pytest.MonkeyPatch) -> list[Kind]:
-    """Of the frames that peers write beside those with payloads, from now on."""
+    """Return a list that records the kind of each control frame sent from now on."""
     pushed: list[Kind] = []
     push = Stream.push
 
@@ -234,11 +234,11 @@ def kinds_pushed(monkeypatch: pytest.MonkeyPatch) -> list[Kind]:
 
 
 def given_back(owner: Host) -> None:
-    """Wait until whoever was lent something has said that it reads it no more."""
+    """Wait until all of the owner's loans have been released."""
     wait_until(lambda: not owner.pool._loans)
 
 
-def test_what_was_lent_to_a_lost_host_stays_as_it_was(hosts) -> None:
+def test_buffer_lent_to_a_lost_peer_is_not_overwritten(hosts) -> None:
     a, b = hosts(2)
     sent = a.pool.tensor(LARGE, torch.float32)
     sent.fill_(3)
@@ -252,7 +252,7 @@ def test_what_was_lent_to_a_lost_host_stays_as_it_was(hosts) -> None:
     assert (kept == 3).all()
 
 
-def test_a_tensor_outlives_its_transport(hosts) -> None:
+def test_tensors_stay_valid_after_their_transport_closes(hosts) -> None:
     a, b = hosts(2)
     own = a.pool.tensor(LARGE, torch.float32).fill_(2)
     a.transport.send(1, own)
@@ -264,7 +264,7 @@ def test_a_tensor_outlives_its_transport(hosts) -> None:
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_a_write_after_the_send_is_found_out(hosts, tcp: bool) -> None:
+def test_modifying_a_tensor_after_sending_it_is_detected(hosts, tcp: bool) -> None:
     a, b = hosts(2, tcp=tcp)
     gate = held(b)
     sent = a.pool.tensor(20 * LARGE, torch.float32).fill_(1)
@@ -278,11 +278,11 @@ def test_a_write_after_the_send_is_found_out(hosts, tcp: bool) -> None:
     gate.set()
     b.take(1)
     settle(b.transport, a.transport)
-    # Once nobody reads it any more it may be written.
+    # The tensor may be modified once its receiver has released it.
     assert a.transport.changed_after_send() is None
 
 
-def test_tensors_of_inference_mode_are_sent(hosts) -> None:
+def test_inference_mode_tensors_can_be_sent(hosts) -> None:
     a, b = hosts(2)
     with torch.inference_mode():
         a.transport.send(1, a.pool.tensor(LARGE, torch.float32).fill_(2))
@@ -290,7 +290,7 @@ def test_tensors_of_inference_mode_are_sent(hosts) -> None:
     assert a.transport.changed_after_send() is None
 
 
-def test_many_tensors_at_once_arrive_whole_and_in_order(hosts) -> None:
+def test_burst_of_tensors_arrives_intact_and_in_order(hosts) -> None:
     a, b = hosts(2)
     rng = random.Random(3)
     sizes = [rng.choice([10, 9000, 20_000, 40_000]) for _ in range(3 * BUFFER_LIMIT)]
@@ -303,7 +303,7 @@ def test_many_tensors_at_once_arrive_whole_and_in_order(hosts) -> None:
     assert a.errors == b.errors == []
 
 
-def test_a_host_is_never_handed_more_slots_than_it_may_have(hosts) -> None:
+def test_sender_stays_within_the_buffer_limit_of_its_peer(hosts) -> None:
     a, b = hosts(2)
     made = [a.pool.tensor(LARGE, torch.float32).fill_(k) for k in range(BUFFER_LIMIT + 7)]
     assert a.transport.send(1, made[0])
@@ -313,24 +313,24 @@ def test_a_host_is_never_handed_more_slots_than_it_may_have(hosts) -> None:
     assert a.errors == b.errors == a.lost() == b.lost() == []
 
 
-def test_what_was_lent_to_a_host_that_is_lost_takes_up_no_memory_elsewhere(hosts) -> None:
+def test_other_peers_unmap_a_buffer_that_was_lent_to_a_lost_peer(hosts) -> None:
     a, b, c = hosts(3)
     sent = a.pool.tensor(LARGE, torch.float32).fill_(1)
     for other in (1, 2):
         a.transport.send(other, sent)
-    c.wait(lambda: len(c.received) == 1)  # It holds it until its end.
+    c.wait(lambda: len(c.received) == 1)  # c keeps the tensor until it aborts.
     del sent, b.take(1)[:]
     mappings = b.transport._mesh.peers[0].mappings
     assert len(mappings._buffers) == 1
     c.transport.abort()
     a.wait(lambda: a.lost() == [(2, False)])
     settle(b.transport, a.transport)
-    a.pool.tensor(LARGE, torch.float32)  # Then it is seen what is garbage.
+    a.pool.tensor(LARGE, torch.float32)  # Allocating makes the pool process collected tensors.
     wait_until(lambda: not (mappings._buffers or mappings._bytes))
     assert not a.transport._mesh.peers[1]._known
 
 
-def test_what_was_read_is_made_ready_for_the_next_loan_before_its_host_waits(hosts) -> None:
+def test_released_mapping_is_reset_for_reuse_when_the_receiver_is_idle(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, torch.ones(MIN_SHARED_BYTES // 4))
     del b.take(1)[:]
@@ -344,14 +344,14 @@ def test_what_was_read_is_made_ready_for_the_next_loan_before_its_host_waits(hos
 @pytest.mark.parametrize(
     "count", [MIN_SHARED_BYTES // 4, 2 * MAX_DEFERRED_BYTES // 4], ids=["small", "large"]
 )
-def test_what_was_written_takes_up_no_more_memory_though_there_is_never_time(
+def test_modified_mappings_are_reset_even_if_the_receiver_is_never_idle(
     hosts, clock, count: int
 ) -> None:
     a, b = hosts(2)
     for host in (a, b):
         host.transport._mesh.reactor._on_idle = lambda: None
     sent = a.pool.tensor(count, torch.float32).fill_(1)
-    for _ in range(20):  # So often the slot is mapped.
+    for _ in range(20):  # This creates 20 mappings of the buffer.
         a.transport.send(1, sent)
     del b.take(20)[:]
     settle(b.transport, a.transport)
@@ -359,7 +359,7 @@ def test_what_was_written_takes_up_no_more_memory_though_there_is_never_time(
     for _ in range(10):
         a.transport.send(1, sent)
         b.take(1)[0].add_(1)
-        b.transport.send(0, torch.ones(1))  # Which tells that it was read.
+        b.transport.send(0, torch.ones(1))  # This frame carries the release.
         a.take(1)
         settle(b.transport, a.transport)
         assert len(mappings._released) <= MAX_DEFERRED + 1
@@ -372,7 +372,7 @@ def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
-def test_no_descriptor_is_left(hosts) -> None:
+def test_closing_leaks_no_file_descriptors(hosts) -> None:
     before = descriptors()
     a, b = hosts(2)
     for size in (LARGE, 2 * LARGE):
@@ -384,7 +384,7 @@ def test_no_descriptor_is_left(hosts) -> None:
     assert descriptors() == before
 
 
-def test_no_descriptor_is_left_of_a_lost_host_whose_payload_is_dropped_later(hosts) -> None:
+def test_dropping_the_payload_of_a_lost_peer_closes_its_descriptors(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, torch.ones(LARGE))
     (kept,) = b.take(1)
@@ -398,19 +398,19 @@ def test_no_descriptor_is_left_of_a_lost_host_whose_payload_is_dropped_later(hos
 
 
 def files_shared() -> set[str]:
-    """Names in shared memory, but for semaphores: other programs come and go with theirs."""
+    """Return the names in /dev/shm, except semaphores, which other programs create and remove."""
     return {name for name in os.listdir("/dev/shm") if not name.startswith("sem.")}
 
 
 def _sender(listen: str, other: str) -> None:
-    """A process that lends a tensor, and waits to be killed."""
+    """Lend a tensor, then wait to be killed. Runs in a child process."""
     transport = Transport(0, listen, SECRET, lambda *_: None, lambda *_: None)
     transport.connect({1: other}, PATIENCE)
     transport.send(1, transport.pool.tensor(LARGE, torch.float32).fill_(4))
     signal.pause()
 
 
-def test_a_killed_sender_leaves_its_payloads_readable_and_nothing_else(hosts, tmp_path) -> None:
+def test_payload_of_a_killed_sender_stays_readable_and_leaks_nothing(hosts, tmp_path) -> None:
     shared, before = files_shared(), buffers_mapped()
     receiver = Host(1, f"unix:{tmp_path}/1", keeps_tensors=True)
     process = start_fork_server().Process(
@@ -425,7 +425,7 @@ def test_a_killed_sender_leaves_its_payloads_readable_and_nothing_else(hosts, tm
         assert "memfd:offbeat" in mapped(received)
         assert received.sum() == 4 * LARGE
         del received
-        # The transport's thread lets go of what it read last a moment after saying so.
+        # The transport thread drops its last reference shortly after it reports the loss.
         wait_until(lambda: buffers_mapped() == before)
         assert files_shared() == shared
     finally:
@@ -436,7 +436,7 @@ def test_a_killed_sender_leaves_its_payloads_readable_and_nothing_else(hosts, tm
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_without_slots_payloads_go_through_the_socket(
+def test_payloads_use_the_socket_if_no_buffer_can_be_allocated(
     hosts, tcp: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(name: str) -> int:
@@ -475,7 +475,9 @@ def sealed(size: int, seals: int = SEALS) -> int:
     ],
     ids=["size", "unsealed", "empty", "file", "pipe"],
 )
-def test_what_is_no_slot_is_refused(make: Callable[[], int], size: int) -> None:
+def test_invalid_buffer_descriptor_is_rejected_and_closed(
+    make: Callable[[], int], size: int
+) -> None:
     mappings, fd = Mappings(lambda token, length: None), make()
     with pytest.raises(FrameError, match=f"buffer 1 is not sealed memory of {size} bytes"):
         mappings.add(1, size, fd)
@@ -483,7 +485,7 @@ def test_what_is_no_slot_is_refused(make: Callable[[], int], size: int) -> None:
         os.fstat(fd)
 
 
-def test_bytes_beyond_a_slot_are_refused() -> None:
+def test_out_of_bounds_ranges_and_duplicate_buffers_are_rejected() -> None:
     mappings = Mappings(lambda token, length: None)
     mappings.add(1, MIN_BUFFER_SIZE, sealed(MIN_BUFFER_SIZE))
     for number, offset, length in [
@@ -501,7 +503,7 @@ def test_bytes_beyond_a_slot_are_refused() -> None:
     mappings.close()
 
 
-def test_a_host_has_only_so_many_slots() -> None:
+def test_buffers_beyond_the_limit_per_peer_are_rejected() -> None:
     mappings = Mappings(lambda token, length: None)
     for number in range(BUFFER_LIMIT):
         mappings.add(number, MIN_BUFFER_SIZE, sealed(MIN_BUFFER_SIZE))
@@ -510,7 +512,7 @@ def test_a_host_has_only_so_many_slots() -> None:
     mappings.close()
 
 
-def test_a_loan_is_given_back_by_its_reader_only() -> None:
+def test_only_the_borrower_can_release_a_loan_and_only_once() -> None:
     pool = Pool()
     loan = pool.lend(torch.ones(LARGE), host=3)
     assert not pool.release(loan.token, host=4)
@@ -519,7 +521,7 @@ def test_a_loan_is_given_back_by_its_reader_only() -> None:
     assert not pool.release(loan.token, host=3)
 
 
-def test_sizes_of_slots_waste_little() -> None:
+def test_buffer_sizes_are_page_aligned_and_waste_at_most_a_quarter() -> None:
     for size in (
         1,
         MIN_BUFFER_SIZE,
@@ -535,7 +537,7 @@ def test_sizes_of_slots_waste_little() -> None:
         assert buffer_size(rounded) == rounded
 
 
-def test_a_buffer_is_not_touched_before_it_is_written() -> None:
+def test_receive_buffer_uses_no_memory_until_it_is_written() -> None:
     pool = Pool()
     view = pool.buffer(1 << 30)
     address = ctypes.addressof(ctypes.c_char.from_buffer(view))

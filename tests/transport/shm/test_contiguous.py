@@ -1,4 +1,4 @@
-"""Pieces in several slots that are read as one tensor, and pages that writing has made private."""
+"""Mapping several buffers as one tensor, and detecting modified copy-on-write pages."""
 
 import ctypes
 import fcntl
@@ -21,7 +21,7 @@ from offbeat.transport.shm.pages import Pagemap
 
 
 def pieces_of(pool: Pool, sizes: list[int], dtype: torch.dtype = torch.float32):
-    """Pieces that begin in their pages where they will lie in the whole, each in its own slot."""
+    """Return consecutive pieces of a range, each in its own buffer at the required page offset."""
     pieces = []
     for start, stop in pairwise(accumulate(sizes, initial=0)):
         lead = padding(start * dtype.itemsize) // dtype.itemsize
@@ -37,7 +37,7 @@ def concatenate(mapper: ContiguousMapper, pool: Pool, pieces):
 
 
 @given(st.lists(st.integers(1, 9000), min_size=1, max_size=5), st.sampled_from((4, 8)))
-def test_the_whole_is_the_pieces_one_after_the_other(sizes, width):
+def test_mapped_tensor_equals_the_concatenated_pieces(sizes, width):
     dtype = {4: torch.float32, 8: torch.float64}[width]
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, sizes, dtype)
@@ -54,14 +54,14 @@ def test_whole_pages_are_not_copied():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [5 * PAGE, 5 * PAGE + 100])
     whole = concatenate(mapper, pool, pieces)
-    # Written after the join: who reads in place sees it.
+    # The result shares the pieces' pages, so it sees later writes to them.
     pieces[0][17] = -1.0
     pieces[1][PAGE] = -2.0
     assert whole[17] == -1.0
     assert whole[5 * PAGE + PAGE] == -2.0
 
 
-def test_writing_to_the_whole_changes_nobody_else_s_and_no_later_one():
+def test_writes_to_the_result_affect_neither_the_pieces_nor_later_results():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [40_000, 40_000])
     for _ in range(3):
@@ -74,7 +74,7 @@ def test_writing_to_the_whole_changes_nobody_else_s_and_no_later_one():
         del whole
 
 
-def test_pages_that_the_program_locks_do_not_keep_what_was_written():
+def test_writes_to_locked_pages_do_not_appear_in_later_results():
     pool, mapper = Pool(), ContiguousMapper()
     pieces = pieces_of(pool, [40_000, 40_000])
     for _ in range(3):
@@ -86,12 +86,12 @@ def test_pages_that_the_program_locks_do_not_keep_what_was_written():
 
 
 def lock(address: int, length: int) -> None:
-    """Lock pages in memory, as `mlockall` does all."""
+    """Lock a range of pages in memory, as `mlockall` does for the whole process."""
     if ctypes.CDLL(None).mlock(ctypes.c_void_p(address), ctypes.c_size_t(length)):
         pytest.skip("this user may not lock memory")
 
 
-def test_a_slot_whose_pages_the_program_locks_is_read_as_its_owner_wrote_it():
+def test_writes_to_a_locked_mapping_do_not_appear_in_later_payloads():
     fd = os.memfd_create("slot", os.MFD_ALLOW_SEALING)
     os.ftruncate(fd, 4 * PAGE)
     fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
@@ -106,7 +106,7 @@ def test_a_slot_whose_pages_the_program_locks_is_read_as_its_owner_wrote_it():
     mappings.close()
 
 
-def test_a_region_is_used_again_and_shows_what_the_slots_hold_now(monkeypatch):
+def test_reused_region_shows_the_current_contents_of_its_buffers(monkeypatch):
     made = []
     build = contiguous._Region.__init__
 
@@ -124,7 +124,7 @@ def test_a_region_is_used_again_and_shows_what_the_slots_hold_now(monkeypatch):
         assert torch.equal(whole, torch.arange(11_000.0) + k + 1)
         del whole
     assert len(made) == 1
-    # Two that live at once have a region each, and not too many are kept.
+    # Results that are alive at the same time get separate regions, and the cache is bounded.
     held = [concatenate(mapper, pool, pieces) for _ in range(contiguous.REGIONS_KEPT + 5)]
     assert all(torch.equal(one, held[0]) for one in held)
     del held
@@ -133,7 +133,7 @@ def test_a_region_is_used_again_and_shows_what_the_slots_hold_now(monkeypatch):
     assert len(mapper._idle) <= contiguous.REGIONS_KEPT
 
 
-def test_pieces_are_kept_while_the_whole_lives():
+def test_concatenated_tensor_keeps_its_pieces_alive():
     pool, mapper = Pool(), ContiguousMapper()
     whole = concatenate(mapper, pool, pieces_of(pool, [40_000, 40_000]))
     gc.collect()
@@ -142,7 +142,7 @@ def test_pieces_are_kept_while_the_whole_lives():
     assert torch.equal(whole, torch.arange(80_000.0))
 
 
-def test_a_slot_is_kept_as_long_as_a_region_goes_by_its_name():
+def test_cached_region_keeps_its_buffer_alive():
     class Name:
         pass
 
@@ -156,10 +156,12 @@ def test_a_slot_is_kept_as_long_as_a_region_goes_by_its_name():
     assert alive() is not None
 
 
-def test_what_cannot_be_mapped_is_left_to_others(monkeypatch):
+def test_concatenate_returns_none_for_pieces_that_cannot_be_mapped(monkeypatch):
     pool, mapper = Pool(), ContiguousMapper()
     first, second = pool.tensor(3000, torch.float32), pool.tensor(3000, torch.float32)
-    assert concatenate(mapper, pool, [first, second]) is None  # 3000 numbers are no whole pages.
+    assert (
+        concatenate(mapper, pool, [first, second]) is None
+    )  # 3000 floats do not fill whole pages.
     good = pieces_of(pool, [3000, 3000])
     places = [pool.place(piece) for piece in good]
     closed = os.memfd_create("closed")
@@ -171,7 +173,7 @@ def test_what_cannot_be_mapped_is_left_to_others(monkeypatch):
 
 
 @pytest.mark.parametrize("scans", [True, False])
-def test_a_written_page_is_found(scans):
+def test_pagemap_detects_a_modified_page(scans):
     size = 50 * PAGE
     fd = os.memfd_create("pages")
     os.ftruncate(fd, size)
@@ -180,7 +182,7 @@ def test_a_written_page_is_found(scans):
     pagemap = Pagemap()
     pagemap._scans = scans
     assert not pagemap.has_private(address, size)
-    assert sum(memory[::PAGE]) == 0  # All are there, and all are the file's.
+    assert sum(memory[::PAGE]) == 0  # Reading makes all pages resident, but still file-backed.
     assert not pagemap.has_private(address, size)
     memory[37 * PAGE + 5] = 1
     assert pagemap.has_private(address, size)
@@ -192,7 +194,7 @@ def test_a_written_page_is_found(scans):
     os.close(fd)
 
 
-def test_a_written_page_is_found_in_swap_and_in_the_last_page_too(monkeypatch):
+def test_pagemap_detects_modified_pages_that_are_swapped_or_last_in_the_range(monkeypatch):
     written, read, untouched = (
         (1 << 62).to_bytes(8, "little"),
         (5 << 61).to_bytes(8, "little"),
@@ -211,7 +213,7 @@ def test_a_written_page_is_found_in_swap_and_in_the_last_page_too(monkeypatch):
     pagemap.close()
 
 
-def test_where_the_system_does_not_say_every_page_counts_as_written(monkeypatch):
+def test_pages_count_as_modified_if_the_pagemap_is_unreadable(monkeypatch):
     def refuse(*arguments):
         raise PermissionError
 

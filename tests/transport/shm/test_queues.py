@@ -1,4 +1,4 @@
-"""QueuePair: small frames in shared memory, in order with those of the socket, and never lost."""
+"""Shared-memory queues: small frames are never lost, and stay in order with socket frames."""
 
 from __future__ import annotations
 
@@ -34,9 +34,9 @@ pytestmark = pytest.mark.skipif(
 )
 
 CELLS = 8
-"""Frames that a lane holds."""
+"""The number of frames that a queue holds."""
 SMALL, LARGE = 1000, COPIED
-"""Numbers of a tensor that goes on a lane, and of one that does not."""
+"""Element counts of a tensor that fits in a queue, and of one that does not."""
 
 
 def both_ends() -> tuple[queues.FrameQueue, queues.FrameQueue]:
@@ -54,7 +54,7 @@ parts = st.lists(st.binary(max_size=300), min_size=1, max_size=16)
 
 @settings(deadline=None)
 @given(st.lists(st.one_of(parts, st.none()), max_size=60))
-def test_frames_come_out_as_they_went_in(steps: list[list[bytes] | None]):
+def test_queue_returns_frames_unchanged_and_in_order(steps: list[list[bytes] | None]):
     writer, reader = both_ends()
     under_way: list[list[bytes]] = []
     for frame in steps:
@@ -70,7 +70,7 @@ def test_frames_come_out_as_they_went_in(steps: list[list[bytes] | None]):
     assert reader.take() is None
 
 
-def test_tensors_and_views_of_bytes_are_written_by_value():
+def test_queue_copies_tensors_and_byte_views():
     writer, reader = both_ends()
     x, packed = torch.arange(5.0), bytearray(b"abc")
     assert writer.write((b"", memoryview(packed), packed, x), 0)
@@ -81,11 +81,11 @@ def test_tensors_and_views_of_bytes_are_written_by_value():
     received = torch.frombuffer(numbers, dtype=torch.float32)
     assert received.tolist() == [0, 1, 2, 3, 4]
     assert received.data_ptr() % 64 == 0
-    received.add_(1)  # It is the receiver's own.
+    received.add_(1)  # The receiver may modify it.
     assert received.tolist() == [1, 2, 3, 4, 5]
 
 
-def test_what_is_still_referred_to_is_not_written_over():
+def test_referenced_frame_is_not_overwritten():
     writer, reader = both_ends()
     for k in range(CELLS):
         assert writer.write([bytes([k]) * SMALL, b"more"], 0)
@@ -106,7 +106,7 @@ def test_what_is_still_referred_to_is_not_written_over():
 
 
 @pytest.mark.parametrize("frame", [[], [bytes(2 * COPIED)], [b""] * 17, [bytes(COPIED)] * 2])
-def test_what_is_nothing_too_long_or_in_too_many_parts_has_no_room(frame: list[bytes]):
+def test_queue_refuses_empty_or_oversized_frames_and_too_many_parts(frame: list[bytes]):
     writer, reader = both_ends()
     assert not writer.write(frame, 0)
     assert reader.take() is None
@@ -121,7 +121,7 @@ def test_only_bytes_and_tensors_can_be_written(part: object):
     assert reader.take() is None
 
 
-def test_a_frame_waits_for_those_that_went_over_the_socket_before_it():
+def test_queued_frame_waits_for_earlier_socket_frames():
     writer, reader = both_ends()
     assert writer.write([b"second"], 1)
     assert not reader.ready
@@ -133,7 +133,7 @@ def test_a_frame_waits_for_those_that_went_over_the_socket_before_it():
     assert content(reader) == [b"second"]
 
 
-def test_who_writes_learns_once_that_the_receiver_sleeps():
+def test_only_the_first_write_to_a_sleeping_receiver_requests_a_wakeup():
     writer, reader = both_ends()
     assert writer.write([b"a"], 0) == 1
     assert not queues.fall_asleep([reader])
@@ -147,7 +147,7 @@ def test_who_writes_learns_once_that_the_receiver_sleeps():
     assert writer.write([b"d"], 0) == 1
 
 
-def test_watching_ends_with_a_frame_or_in_time():
+def test_watch_returns_when_a_frame_arrives_or_the_timeout_expires():
     writer, reader = both_ends()
     _, other = both_ends()
     began = time.monotonic()
@@ -160,7 +160,7 @@ def test_watching_ends_with_a_frame_or_in_time():
 
 
 @pytest.mark.parametrize("argument", [None, (), [None], [1, 2]])
-def test_only_lists_of_lanes_can_be_watched(argument: object):
+def test_only_lists_of_queues_can_be_watched(argument: object):
     for function in (
         queues.ready,
         queues.fall_asleep,
@@ -172,7 +172,7 @@ def test_only_lists_of_lanes_can_be_watched(argument: object):
 
 
 def test_two_processes_never_miss_a_frame():
-    """Each answers the other at once, asleep or awake; a missed wake would last for ever."""
+    """The processes reply immediately, whether asleep or awake. A missed wakeup would hang."""
     there, back = QueueFile(), QueueFile()
     ours, theirs = socket.socketpair()
     child = os.fork()
@@ -210,7 +210,7 @@ def _answer(questions: queues.FrameQueue, answers: queues.FrameQueue, bell: sock
             bell.send(b"!")
 
 
-def test_a_forked_child_has_a_copy_of_what_its_parent_reads():
+def test_forked_child_gets_a_private_copy_of_referenced_frames():
     writer, reader = both_ends()
     assert writer.write([b"kept" * SMALL], 0)
     assert writer.write([b"done"], 0)
@@ -226,7 +226,7 @@ def test_a_forked_child_has_a_copy_of_what_its_parent_reads():
         theirs.send(b"yes" if right else b"no")
         signal.pause()
     try:
-        # What the parent lets go, and what it gets in the same place, is nothing to the child.
+        # The parent frees and reuses a cell, which must not affect the child.
         del done
         for _ in range(2 * CELLS):
             assert writer.write([b"other" * SMALL], 0)
@@ -237,7 +237,7 @@ def test_a_forked_child_has_a_copy_of_what_its_parent_reads():
         assert kept == b"kept" * SMALL
         assert torch.frombuffer(kept, dtype=torch.uint8).data_ptr() == address
         del kept
-        # Its cell is a lane's again, in both processes that have it mapped.
+        # The cell is usable again, and both ends of the queue still share its memory.
         for k in range(CELLS):
             assert writer.write([bytes([k]) * SMALL], 0)
         assert [content(reader) for _ in range(CELLS)] == [
@@ -250,7 +250,7 @@ def test_a_forked_child_has_a_copy_of_what_its_parent_reads():
         theirs.close()
 
 
-def test_what_a_thread_writes_while_its_process_forks_is_not_lost():
+def test_writes_to_a_received_frame_during_a_fork_are_not_lost():
     writer, reader = both_ends()
     assert writer.write([torch.zeros(COPIED // 4)], 0)
     received = torch.frombuffer((reader.take() or [])[0], dtype=torch.float32)
@@ -275,7 +275,7 @@ def test_what_a_thread_writes_while_its_process_forks_is_not_lost():
     assert received.unique().tolist() == [len(counts)]
 
 
-# As part of a connection
+# Queues within a connection
 
 
 def sends_on_queue(host: Host, to: int) -> bool:
@@ -283,7 +283,7 @@ def sends_on_queue(host: Host, to: int) -> bool:
 
 
 def open_queue(sender: Host, to: int) -> None:
-    """The first small frame brings a lane for the others."""
+    """Send the first small frame, which makes the receiver offer a queue, and wait for it."""
     sender.transport.send(to, b"head", torch.zeros(1))
     wait_until(lambda: sends_on_queue(sender, to))
 
@@ -294,7 +294,7 @@ def send_numbers(host: Host, to: int, numbers: range) -> None:
 
 
 def numbers(host: Host, source: int) -> list[float]:
-    """The first number of each frame from there."""
+    """Return the first number of each frame received from `source`."""
     return [struct.unpack_from("f", frame, 4)[0] for frame in host.frames(source)]
 
 
@@ -315,11 +315,11 @@ def test_frames_of_all_sizes_keep_their_order(hosts, seed: int) -> None:
     assert b.frames(0) == sent
     assert sends_on_queue(a, 1)
     assert not sends_on_queue(b, 0)
-    # Some had to go over the socket, and were told apart.
+    # Some frames used the socket, and the others used the queue.
     assert 0 < a.transport._mesh.peers[1].queues.sent < len(sent)
 
 
-def test_what_a_killed_process_has_written_arrives(tmp_path: Path) -> None:
+def test_frames_written_by_a_killed_process_still_arrive(tmp_path: Path) -> None:
     host = Host(1, f"unix:{tmp_path}/1")
     try:
         process = start_fork_server().Process(target=_write_and_die, args=(str(tmp_path),))
@@ -341,7 +341,7 @@ def _write_and_die(folder: str) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_a_goodbye_comes_after_what_was_sent_before_it(hosts) -> None:
+def test_goodbye_arrives_after_earlier_frames(hosts) -> None:
     a, b = hosts(2)
     open_queue(a, 1)
     send_numbers(a, 1, range(50))
@@ -351,7 +351,7 @@ def test_a_goodbye_comes_after_what_was_sent_before_it(hosts) -> None:
     assert b.lost() == [(0, True)]
 
 
-def test_one_that_does_not_read_gets_the_rest_over_the_socket(hosts) -> None:
+def test_frames_use_the_socket_when_the_queue_is_full(hosts) -> None:
     a, b = hosts(2)
     open_queue(a, 1)
     gate = held(b)
@@ -362,7 +362,7 @@ def test_one_that_does_not_read_gets_the_rest_over_the_socket(hosts) -> None:
     assert numbers(b, 0) == [0, *range(100)]
 
 
-def test_an_interrupted_send_leaves_the_others_in_order(hosts, monkeypatch) -> None:
+def test_interrupted_send_keeps_later_frames_in_order(hosts, monkeypatch) -> None:
     a, b = hosts(2)
     open_queue(a, 1)
 
@@ -378,8 +378,8 @@ def test_an_interrupted_send_leaves_the_others_in_order(hosts, monkeypatch) -> N
     assert numbers(b, 0) == [0, *range(5)]
 
 
-def test_a_send_that_is_interrupted_half_way_ends_the_connection(hosts, monkeypatch) -> None:
-    """The receiver cannot know how much is missing: it would wait for that for ever."""
+def test_send_interrupted_while_writing_ends_the_connection(hosts, monkeypatch) -> None:
+    """The receiver cannot know how much is missing, and would otherwise wait forever."""
     a, b = hosts(2)
     open_queue(a, 1)
 
@@ -394,7 +394,7 @@ def test_a_send_that_is_interrupted_half_way_ends_the_connection(hosts, monkeypa
     a.wait(lambda: a.lost() == [(1, False)])
 
 
-def test_a_broken_frame_is_told_though_there_is_one_on_the_lane(hosts, monkeypatch) -> None:
+def test_invalid_socket_frame_is_reported_even_if_the_queue_has_a_frame(hosts, monkeypatch) -> None:
     a, b = hosts(2)
     open_queue(a, 1)
     b.wait(lambda: len(b.frames(0)) == 1)
@@ -409,7 +409,7 @@ def test_a_broken_frame_is_told_though_there_is_one_on_the_lane(hosts, monkeypat
     assert "no frame at all" in str(b.errors[0])
 
 
-def test_a_word_opens_a_lane_but_no_large_frame_and_nothing_from_another_machine(hosts) -> None:
+def test_only_a_small_frame_from_a_local_peer_opens_a_queue(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, b"head", torch.zeros(LARGE))
     b.wait(lambda: len(b.frames(0)) == 1)
@@ -425,7 +425,7 @@ def test_a_word_opens_a_lane_but_no_large_frame_and_nothing_from_another_machine
     assert b.transport._mesh.peers[0].queues.incoming is None
 
 
-def test_who_says_little_is_given_no_lane(hosts) -> None:
+def test_low_traffic_peer_is_offered_no_queue(hosts) -> None:
     a, b = hosts(2, terse=(0,))
     for host, to in ((a, 1), (b, 0)):
         host.transport.send(to, b"a word")
@@ -435,7 +435,7 @@ def test_who_says_little_is_given_no_lane(hosts) -> None:
     assert b.transport._mesh.peers[0].queues.incoming is None
 
 
-def test_no_longer_frames_than_are_accepted_otherwise(hosts) -> None:
+def test_no_queue_is_offered_if_it_would_exceed_the_frame_size_limit(hosts) -> None:
     a, b = hosts(2, max_frame_bytes=COPIED)
     a.transport.send(1, b"head", torch.ones(SMALL))
     b.wait(lambda: len(b.frames(0)) == 1)
@@ -444,7 +444,7 @@ def test_no_longer_frames_than_are_accepted_otherwise(hosts) -> None:
         a.transport.send(1, b"head", torch.zeros(COPIED // 4))
 
 
-def test_without_memory_all_goes_over_the_socket(hosts, monkeypatch) -> None:
+def test_frames_use_the_socket_if_no_queue_can_be_created(hosts, monkeypatch) -> None:
     a, b = hosts(2)
 
     def none_left(*_: object) -> int:
@@ -456,19 +456,19 @@ def test_without_memory_all_goes_over_the_socket(hosts, monkeypatch) -> None:
     assert b.transport._mesh.peers[0].queues.incoming is None
 
 
-def test_who_may_open_no_file_more_sends_all_over_the_socket(hosts, monkeypatch) -> None:
+def test_sender_that_is_out_of_file_descriptors_uses_the_socket(hosts, monkeypatch) -> None:
     a, b = hosts(2)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     make = queues.sealed_file
 
     def the_last(name: str, size: int) -> int:
-        """The receiver makes the lane's file, and the sender cannot be given it: none is free."""
+        """Create the queue's file, and leave no free descriptor for the sender to receive it."""
         made = make(name, size)
         resource.setrlimit(resource.RLIMIT_NOFILE, (made, limits[1]))
         return made
 
     monkeypatch.setattr(queues, "sealed_file", the_last)
-    gc.collect()  # Files that earlier tests have left in cycles would be closed in the midst.
+    gc.collect()  # Otherwise, garbage from earlier tests could free descriptors mid-test.
     try:
         send_numbers(a, 1, range(3))
         b.wait(lambda: len(b.frames(0)) == 3)
@@ -483,7 +483,7 @@ def test_who_may_open_no_file_more_sends_all_over_the_socket(hosts, monkeypatch)
     assert numbers(b, 0) == [*range(6)]
 
 
-def test_without_a_compiler_all_goes_over_the_socket(tmp_path: Path) -> None:
+def test_frames_use_the_socket_without_the_c_extension(tmp_path: Path) -> None:
     script = """
 import importlib.util, sys, threading
 sys.path.insert(0, sys.argv[2])
@@ -518,7 +518,7 @@ def queues_mapped() -> int:
     return Path("/proc/self/maps").read_text().count("offbeat-queue")
 
 
-def test_nothing_stays_mapped_or_open(hosts) -> None:
+def test_queues_leak_no_mappings_or_descriptors(hosts) -> None:
     a, b = hosts(2)
     gc.collect()
     files, before = len(os.listdir("/proc/self/fd")), queues_mapped()
@@ -532,10 +532,10 @@ def test_nothing_stays_mapped_or_open(hosts) -> None:
     assert queues_mapped() == before
 
 
-# What is none
+# Invalid queues and frames
 
 
-def test_what_is_no_lane_is_refused_and_closed(monkeypatch) -> None:
+def test_invalid_queue_descriptor_is_rejected_and_closed(monkeypatch) -> None:
     for fd in (
         sealed_file("too small", 4096),
         os.memfd_create("unsealed", os.MFD_ALLOW_SEALING),
@@ -549,7 +549,7 @@ def test_what_is_no_lane_is_refused_and_closed(monkeypatch) -> None:
     pair.accept(os.dup(file.fd))
     with pytest.raises(FrameError, match="invalid shared-memory queue"):
         pair.accept(os.dup(file.fd))
-    # Who was installed without a compiler lets the offer pass.
+    # A process without the C extension ignores the offer.
     monkeypatch.setattr(queues, "AVAILABLE", False)
     other = QueuePair()
     other.accept(os.dup(file.fd))
@@ -557,7 +557,7 @@ def test_what_is_no_lane_is_refused_and_closed(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("run", ["unix"], indirect=True)
-def test_a_member_that_hands_over_no_lane_is_dropped(run) -> None:
+def test_peer_that_offers_a_queue_without_a_descriptor_is_dropped(run) -> None:
     with member(run[0]) as inside:
         inside.sendall(header(Kind.QUEUE, 7, 0))
         run[0].wait(lambda: run[0].lost() == [(7, False)])
@@ -566,7 +566,7 @@ def test_a_member_that_hands_over_no_lane_is_dropped(run) -> None:
 
 @settings(deadline=None, max_examples=300)
 @given(st.integers(0, 2**32 - 1), st.integers(1, 64), st.booleans())
-def test_whatever_is_scribbled_into_a_lane_gives_a_frame_or_an_error(
+def test_corrupted_queue_yields_a_bounded_frame_or_an_error(
     seed: int, count: int, whole: bool
 ) -> None:
     pair = QueuePair()
@@ -587,7 +587,7 @@ def test_whatever_is_scribbled_into_a_lane_gives_a_frame_or_an_error(
                 part[:] = bytes(part)
 
 
-def test_a_frame_that_is_none_ends_the_connection(hosts, monkeypatch) -> None:
+def test_invalid_frame_in_a_queue_ends_the_connection(hosts, monkeypatch) -> None:
     a, b = hosts(2)
     open_queue(a, 1)
     b.wait(lambda: len(b.frames(0)) == 1)

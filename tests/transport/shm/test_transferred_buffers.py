@@ -1,4 +1,4 @@
-"""Payloads that are given, not lent: their receiver writes to them, and sends them back."""
+"""Transferred payloads, which the receiver may modify and send back."""
 
 import gc
 from dataclasses import dataclass
@@ -26,7 +26,7 @@ from tests.support.shared_buffers import LARGE, hosts, mapped
 __all__ = ["hosts"]
 
 
-def test_what_was_given_comes_back_without_a_copy(hosts) -> None:
+def test_transferred_tensor_is_sent_back_without_a_copy(hosts) -> None:
     a, b = hosts(2)
     sent = a.pool.tensor(1000 + LARGE, torch.float32, given=True)[1000:].fill_(1)
     taken = total_bytes(a.pool)
@@ -37,7 +37,7 @@ def test_what_was_given_comes_back_without_a_copy(hosts) -> None:
     b.transport.send(0, received)
     (back,) = a.take(1)
     assert back.eq(7).all()
-    # The very pages, of the one slot that there is.
+    # All three tensors share the pages of one buffer.
     received[3] = -1
     assert back[3] == sent[3] == -1
     assert (total_bytes(a.pool), total_bytes(b.pool)) == (taken, 0)
@@ -45,7 +45,7 @@ def test_what_was_given_comes_back_without_a_copy(hosts) -> None:
     assert b.transport.changed_after_send() is None
 
 
-def test_a_given_slot_waits_for_both(hosts) -> None:
+def test_transferred_buffer_is_reused_only_after_both_ends_release_it(hosts) -> None:
     a, b = hosts(2)
     sent = a.pool.tensor(LARGE, torch.float32, given=True).fill_(1)
     address = sent.data_ptr()
@@ -58,7 +58,7 @@ def test_a_given_slot_waits_for_both(hosts) -> None:
     del received, back
     settle(b.transport, a.transport)
     assert not a.pool._loans
-    # Only this host looks at it now, and only at what was sent back.
+    # The only remaining reference is a view of the returned payload.
     assert a.pool.tensor(LARGE, torch.float32).fill_(9).data_ptr() != address
     assert part.tolist() == [2] * 5
     del part
@@ -68,7 +68,7 @@ def test_a_given_slot_waits_for_both(hosts) -> None:
 
 
 @pytest.mark.parametrize("in_buffer", [False, True])
-def test_what_was_not_given_is_sent_back_by_value(hosts, in_buffer: bool) -> None:
+def test_tensor_that_was_not_transferred_is_sent_back_by_value(hosts, in_buffer: bool) -> None:
     a, b = hosts(2)
     sent = a.pool.tensor(LARGE, torch.float32) if in_buffer else torch.empty(LARGE)
     a.transport.send(1, sent.fill_(1))
@@ -83,7 +83,7 @@ def test_what_was_not_given_is_sent_back_by_value(hosts, in_buffer: bool) -> Non
     assert sent.eq(1).all()
 
 
-def test_what_came_back_is_not_given_again(hosts) -> None:
+def test_returned_tensor_is_not_transferred_again(hosts) -> None:
     a, b, c = hosts(3)
     a.transport.send(1, a.pool.tensor(LARGE, torch.float32, given=True).fill_(1))
     (received,) = b.take(1)
@@ -97,8 +97,8 @@ def test_what_came_back_is_not_given_again(hosts) -> None:
     assert at_c.eq(1).all()
 
 
-def test_memory_that_was_given_is_lent_again(hosts) -> None:
-    """And what its receiver writes then is its own."""
+def test_buffer_can_be_reused_for_both_transfers_and_loans(hosts) -> None:
+    """Writes by the receiver reach the sender only if the buffer was transferred."""
     a, b = hosts(2)
     for k in range(20):
         made = a.pool.tensor(LARGE, torch.float32, given=k % 2 == 0).fill_(k)
@@ -113,7 +113,7 @@ def test_memory_that_was_given_is_lent_again(hosts) -> None:
     assert len(a.pool._by_address) <= 2
 
 
-def test_what_came_back_is_joined_in_place(hosts) -> None:
+def test_returned_tensor_is_concatenated_without_a_copy(hosts) -> None:
     a, b = hosts(2)
     half = 64 * PAGE // 4
     sent = a.pool.tensor(half, torch.float32, given=True).fill_(1)
@@ -127,12 +127,12 @@ def test_what_came_back_is_joined_in_place(hosts) -> None:
         assert whole is not None
         assert "memfd:offbeat" in mapped(whole)
         assert torch.equal(whole, torch.cat(pieces))
-        # To write to the whole is nobody else's affair.
+        # Writes to the result do not affect the pieces.
         whole.zero_()
         assert back.eq(2).all()
 
 
-def test_a_part_of_it_or_over_tcp_it_is_sent_as_anything_else(hosts) -> None:
+def test_slice_of_a_transferred_tensor_is_sent_by_value(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, a.pool.tensor(2 * LARGE, torch.float32, given=True).fill_(1))
     (received,) = b.take(1)
@@ -143,7 +143,7 @@ def test_a_part_of_it_or_over_tcp_it_is_sent_as_anything_else(hosts) -> None:
     assert all(back.eq(1).all() for back in a.take(2))
 
 
-def test_over_tcp_nothing_is_given(hosts) -> None:
+def test_ownership_is_not_transferred_over_tcp(hosts) -> None:
     a, b = hosts(2, tcp=True)
     a.transport.send(1, a.pool.tensor(LARGE, torch.float32, given=True).fill_(1))
     (received,) = b.take(1)
@@ -154,7 +154,7 @@ def test_over_tcp_nothing_is_given(hosts) -> None:
 
 
 @pytest.mark.parametrize("leaver", [0, 1])
-def test_either_may_be_lost(hosts, leaver: int) -> None:
+def test_transferred_tensor_stays_valid_if_either_end_is_lost(hosts, leaver: int) -> None:
     a, b = pair = hosts(2)
     a.transport.send(1, a.pool.tensor(LARGE, torch.float32, given=True).fill_(1))
     (received,) = b.take(1)
@@ -168,8 +168,8 @@ def test_either_may_be_lost(hosts, leaver: int) -> None:
     assert received.eq(2).all()
 
 
-def test_what_was_received_from_elsewhere_is_passed_on_to_be_read_only() -> None:
-    """It may be passed on to several, in memory that was given before."""
+def test_reusing_a_transferred_buffer_to_receive_clears_its_transferred_flag() -> None:
+    """The new payload may be forwarded to several peers, so none of them may own it."""
     pool = Pool()
     loan = pool.lend(pool.tensor(LARGE, torch.float32, given=True), host=3)
     address = loan.buffer.address
@@ -180,7 +180,7 @@ def test_what_was_received_from_elsewhere_is_passed_on_to_be_read_only() -> None
     assert not pool.lend(received, host=4).transferred
 
 
-def test_only_what_was_given_is_taken_back() -> None:
+def test_pool_accepts_back_only_ranges_that_it_transferred() -> None:
     pool = Pool()
     tensor = pool.tensor(LARGE, torch.float32, given=True)
     loan = pool.lend(tensor[100:200], host=3)
@@ -202,7 +202,7 @@ def test_only_what_was_given_is_taken_back() -> None:
     assert pool.returned(lent.token, 3, lent.offset, lent.length) is None
 
 
-def test_who_returns_what_it_was_not_given_is_dropped(hosts) -> None:
+def test_peer_that_returns_a_buffer_it_only_borrowed_is_dropped(hosts) -> None:
     a, b = hosts(2)
     a.transport.send(1, a.pool.tensor(LARGE, torch.float32).fill_(1))
     kept = b.take(1)
@@ -228,7 +228,7 @@ numbers = st.integers(0, 2**32 - 1)
     st.lists(st.one_of(st.binary(max_size=100), st.tuples(wheres, *[numbers] * 4)), max_size=6),
     st.lists(numbers, max_size=6),
 )
-def test_a_payload_says_of_each_part_where_it_is_and_what_is_released(parts, tokens) -> None:
+def test_payload_round_trips_part_locations_and_released_tokens(parts, tokens) -> None:
     pool = Pool()
     asked: list[tuple[int, ...]] = []
 
@@ -258,7 +258,7 @@ def test_a_payload_says_of_each_part_where_it_is_and_what_is_released(parts, tok
     pool.close()
 
 
-def test_a_part_in_no_known_place_is_refused() -> None:
+def test_part_with_an_unknown_location_is_rejected() -> None:
     payload = bytearray(b"".join(compose([memoryview(b"abc")])))
     payload[8] = len(Where)
     with pytest.raises(FrameError, match=f"a part with unknown location {len(Where)}"):
@@ -267,7 +267,7 @@ def test_a_part_in_no_known_place_is_refused() -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class Means(Method):
-    """Takes means of what lies in pieces, in ordinary memory and in a slot, and writes to them."""
+    """Averages a gradient, an ordinary tensor and a pool tensor, then modifies the means."""
 
     synchronous: ClassVar[bool] = True
 
@@ -279,7 +279,7 @@ class Means(Method):
         means = [await node.all_reduce(value) for value in (gradient, ordinary, ready)]
         seen = [mean.clone() for mean in means]
         for mean in means:
-            mean.mul_(-1)  # Nobody else's.
+            mean.mul_(-1)  # This must not affect other workers.
         await node.barrier()
         for value, kept in zip(values, before, strict=True):
             assert torch.equal(joined(value), kept)
@@ -290,7 +290,7 @@ class Means(Method):
 
 
 @pytest.mark.parametrize("workers", [2, 3])
-def test_means_have_the_simulator_s_bits_and_change_nothing_else(workers: int) -> None:
+def test_all_reduce_matches_the_simulator_bitwise_and_preserves_its_inputs(workers: int) -> None:
     same = experiment(Means(), workers=workers, steps=8, threads=1)
     run = run_processes(same)
     assert run.error is None

@@ -1,4 +1,4 @@
-"""TLS between hosts: who has no certificate of the run's authority stays outside."""
+"""TLS between hosts: only certificates from the run's authority are accepted."""
 
 import shutil
 import socket
@@ -40,7 +40,7 @@ def pair(request: pytest.FixtureRequest):
 
 
 @pytest.mark.parametrize("streams", ["1", "5"])
-def test_hosts_of_one_authority_exchange_frames_of_all_sizes(
+def test_hosts_with_the_same_ca_exchange_frames_of_all_sizes(
     streams, pair, certificates, monkeypatch
 ) -> None:
     monkeypatch.setenv("OFFBEAT_STREAMS", streams)
@@ -58,7 +58,7 @@ def test_hosts_of_one_authority_exchange_frames_of_all_sizes(
     b.wait(lambda: b.lost() == [(0, True)])
 
 
-def test_what_was_written_of_a_large_frame_is_known_before_the_rest_is(certificates) -> None:
+def test_tls_sendmsg_reports_partial_progress_on_a_large_buffer(certificates) -> None:
     ends = []
     for sock, server in zip(socket.socketpair(), (True, False), strict=True):
         context = certificates("a" if server else "b").context(server=server)
@@ -74,7 +74,7 @@ def test_what_was_written_of_a_large_frame_is_known_before_the_rest_is(certifica
         end.close()
 
 
-def test_nothing_is_readable_on_the_wire(pair, certificates) -> None:
+def test_no_plaintext_appears_on_the_wire(pair, certificates) -> None:
     a, b = pair(certificates("a"), certificates("b"))
     _, target = socket_address(b.transport.address)
     heard: list[bytes] = []
@@ -109,16 +109,14 @@ def test_nothing_is_readable_on_the_wire(pair, certificates) -> None:
     assert b"OFBT" not in b"".join(heard)
 
 
-def test_who_ends_tls_in_between_and_relays_the_handshake_is_refused(
-    pair, certificates, caplog
-) -> None:
+def test_man_in_the_middle_that_relays_the_handshake_is_refused(pair, certificates, caplog) -> None:
     a, b = pair(certificates("a"), certificates("b"))
     _, target = socket_address(b.transport.address)
     relayed: list[int] = []
     with socket.create_server(("127.0.0.1", 0)) as between:
 
         def relay() -> None:
-            # One more member's certificate, but not the secret.
+            # The relay has a valid certificate, but not the secret.
             contexts = [certificates("b").context(server=server) for server in (True, False)]
             with (
                 contexts[0].wrap_socket(between.accept()[0], server_side=True) as dialer,
@@ -142,7 +140,7 @@ def test_who_ends_tls_in_between_and_relays_the_handshake_is_refused(
 @pytest.mark.parametrize(
     ("dialer", "acceptor"), [("stranger", "a"), ("a", "stranger"), (None, "a"), ("a", None)]
 )
-def test_other_certificates_or_none_are_refused(
+def test_foreign_or_missing_certificates_are_refused(
     pair, certificates, dialer: str | None, acceptor: str | None
 ) -> None:
     hosts = pair(*(name and certificates(name) for name in (dialer, acceptor)))
@@ -154,7 +152,7 @@ def test_other_certificates_or_none_are_refused(
         hosts[1].transport.send(0, b"")
 
 
-def test_unusable_files_are_named(certificates, tmp_path: Path) -> None:
+def test_error_names_the_unusable_certificate_file(certificates, tmp_path: Path) -> None:
     a, b = certificates("a"), certificates("b")
     noise = tmp_path / "noise.pem"
     noise.write_text("noise")

@@ -1,4 +1,4 @@
-"""The outbox: what a socket takes is what was sent, however much it takes at a time."""
+"""The outbox delivers all queued bytes in order, however few the socket accepts per write."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ from offbeat.transport.wire.send_queue import MAX_JOINED_BYTES, Outbox
 
 
 class Socket:
-    """Takes some bytes of what it is given, or says that it cannot take any."""
+    """A fake socket that accepts a random number of bytes, or raises `BlockingIOError`."""
 
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
@@ -33,7 +33,7 @@ class Socket:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_frames_come_out_whole_and_in_order(seed: int) -> None:
+def test_outbox_writes_frames_intact_and_in_order(seed: int) -> None:
     drawn = random.Random(seed)
     sock, outbox = Socket(seed), Outbox(host=3)
     expected = b""
@@ -60,7 +60,7 @@ def test_frames_come_out_whole_and_in_order(seed: int) -> None:
     assert outbox.nbytes == 0
 
 
-def test_what_is_sent_when_nothing_waits_is_not_queued() -> None:
+def test_frame_that_the_socket_accepts_immediately_is_not_queued() -> None:
     class Taker:
         def sendmsg(self, views, ancillary, flags) -> int:
             return sum(map(len, views))
@@ -70,7 +70,7 @@ def test_what_is_sent_when_nothing_waits_is_not_queued() -> None:
     assert not outbox
 
 
-def test_a_descriptor_waits_while_too_many_are_on_their_way(tmp_path: Path) -> None:
+def test_outbox_stalls_while_too_many_descriptors_are_in_flight(tmp_path: Path) -> None:
     class Lender:
         refusals = 2
         taken = 0

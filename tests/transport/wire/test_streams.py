@@ -29,13 +29,15 @@ def pair():
         host.transport.abort()
 
 
-def test_the_count_follows_the_round_trip():
+def test_number_of_connections_grows_with_the_round_trip_time():
     trips = (0.0, 0.0002, 0.005, 0.02, 0.06, 0.2)
     assert [stream_count(trip) for trip in trips] == [1, 1, 1, 4, 12, 16]
 
 
 @pytest.mark.parametrize(("samples", "count"), [([0.0], 1), ([0.3, 0.0], 1), ([0.02, 0.1], 4)])
-def test_one_delayed_packet_does_not_make_a_link_long(samples, count, pair, monkeypatch):
+def test_one_delayed_packet_does_not_increase_the_number_of_connections(
+    samples, count, pair, monkeypatch
+):
     measured = iter(samples)
     monkeypatch.setattr(streams, "_round_trip", lambda sock: next(measured))
     a, b = pair()
@@ -45,7 +47,7 @@ def test_one_delayed_packet_does_not_make_a_link_long(samples, count, pair, monk
 
 
 @pytest.mark.parametrize("text", ["0", "65", "many"])
-def test_a_bad_count_is_named(text, pair, monkeypatch):
+def test_invalid_offbeat_streams_raises_an_error_with_its_value(text, pair, monkeypatch):
     monkeypatch.setenv("OFFBEAT_STREAMS", text)
     with pytest.raises(
         RunError, match=f"OFFBEAT_STREAMS is '{text}'; it must be an integer from 1"
@@ -53,7 +55,7 @@ def test_a_bad_count_is_named(text, pair, monkeypatch):
         pair()
 
 
-def test_a_peer_joins_only_with_all_its_streams_and_strays_are_closed(pair, monkeypatch):
+def test_peer_joins_only_with_a_complete_bundle_and_stray_connections_are_closed(pair, monkeypatch):
     _, b = pair()
     call = functools.partial(dial, b.transport.address, host=0, to=1, timeout=PATIENCE)
 
@@ -89,7 +91,7 @@ def connections(count):
         return near, [server.accept()[0] for _ in near]
 
 
-def test_a_stream_without_room_is_passed_over():
+def test_bundle_skips_a_full_connection():
     near, far = connections(2)
     with Bundle(near) as sender, Bundle(far) as receiver:
         sender._room.unregister(near[1])  # As if it were always full.
@@ -104,7 +106,7 @@ def test_a_stream_without_room_is_passed_over():
     assert received == sent
 
 
-def test_a_stripe_that_names_no_stream_breaks_the_connection():
+def test_invalid_connection_index_after_a_stripe_raises_an_error():
     near, far = connections(2)
     with Bundle(near), Bundle(far) as receiver:
         near[0].sendall(bytes(STRIPE) + b"\2")

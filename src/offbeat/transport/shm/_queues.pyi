@@ -26,7 +26,9 @@ class Lane:
         """
 
     def take(self) -> list[memoryview] | None:
-        """Return the next frame's parts, if it is due. Its cell is freed once they are collected.
+        """Return the next frame's parts, or None if there is none or a socket frame precedes it.
+
+        The frame's cell is freed once the parts are garbage collected.
 
         Raises:
             ValueError: if the frame is invalid.

@@ -8,7 +8,7 @@ nothing is left behind when a process dies.
 A buffer is reused once its local tensors are garbage collected and all receivers have released
 their loans. A buffer lent to a lost peer is never reused, because that peer may still read it.
 
-A payload can also be transferred (`given`). Its single receiver may then modify it and send it
+A payload can also be transferred (`given=True`). Its single receiver may then modify it and send it
 back.
 """
 

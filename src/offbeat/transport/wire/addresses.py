@@ -67,7 +67,10 @@ def keep_alive(sock: socket.socket) -> None:
 
 
 def outlast(sock: socket.socket, seconds: float) -> None:
-    """Keep the kernel, which gives up after five minutes or more, from ending a silence first."""
+    """Extend the kernel's TCP timeout, if necessary, so that it exceeds `seconds`.
+
+    The kernel otherwise drops a silent connection after five minutes or more.
+    """
     if seconds > 5 * KEEPALIVE_SECONDS:
         milliseconds = int(min(2000 * seconds, (1 << 31) - 1))
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, milliseconds)

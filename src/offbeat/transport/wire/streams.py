@@ -2,7 +2,7 @@
 
 A TCP connection has at most its send buffer in flight, 4 MiB by default on Linux, whatever the
 bandwidth. A `Bundle` cuts its bytes into stripes and sends each on a connection that has room, so a
-slow connection carries fewer. One byte after each stripe names the connection of the next.
+slow connection carries fewer. A byte after each stripe gives the index of the next one's socket.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def stream_count(round_trip: float) -> int:
 
 
 def chosen_count() -> int | None:
-    """Return the value of OFFBEAT_STREAMS. Raises RunError if it is invalid."""
+    """Return OFFBEAT_STREAMS, or None if it is unset. Raises RunError if it is invalid."""
     if not (text := os.environ.get("OFFBEAT_STREAMS")):
         return None
     if text not in map(str, range(1, LIMIT + 1)):
@@ -122,7 +122,7 @@ class Bundle:
         return total
 
     def _begin_stripe(self, flags: int) -> None:
-        """Choose a socket that has room, and name it at the end of the previous stripe."""
+        """Choose a socket that has room, and send its index at the end of the previous stripe."""
         if not self._ready:
             self._ready.extend(self._places[fd] for fd, _ in self._room.poll(0))
         if not self._ready:
@@ -207,7 +207,7 @@ def dial_bundle(
     """Open as many connections as the link needs, or `count`.
 
     Args:
-        dial: Opens one. It calls its argument with the connected socket, to get the label.
+        dial: opens one connection. It calls its argument with the socket to get the label.
     """
     name, others = secrets.token_bytes(16), list[Future[socket.socket]]()
 

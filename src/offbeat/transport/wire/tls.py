@@ -15,7 +15,7 @@ BYTES_PER_WRITE = 1 << 20
 
 
 class TLSError(ValueError):
-    """Certificates that cannot be used."""
+    """Raised when the certificate files cannot be used."""
 
 
 @dataclass(frozen=True, kw_only=True)
