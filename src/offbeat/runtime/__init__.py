@@ -1,4 +1,4 @@
-"""The core that both products share: the scheduler, hosts of nodes, journals and rendezvous."""
+"""The core that training scripts and experiments share: scheduler, hosts, journals, rendezvous."""
 
 from types import ModuleType
 

@@ -1,4 +1,4 @@
-"""Capture: a run that is stopped between rounds goes on to the bit, and what cannot is refused."""
+"""Node state capture: a run stopped between rounds resumes bitwise, and invalid states fail."""
 
 import dataclasses
 import functools
@@ -46,7 +46,7 @@ from tests.support.runtime import Host, Member, are_quiescent
 
 SYNCHRONOUS = [name for name, method in METHODS.items() if method.synchronous]
 SETTINGS = {
-    # Some that are not the defaults, so that overlaps, fragments and outer steps are met.
+    # Non-default values, so that short runs include overlaps, fragments and outer steps.
     "StreamingDiLoCo": {"local_steps": 4, "fragments": 3, "overlap": 3},
     "SlowMo": {"period": 3},
     "SparseLoCo": {"local_steps": 2},
@@ -61,7 +61,7 @@ PATIENCE = 60.0
 
 
 def assert_resumes(experiment: Experiment, stops: Sequence[int], end: int) -> None:
-    """Every byte is that of the uninterrupted run: parameters, states, momentum, collectives."""
+    """Assert that resuming at each stop gives the same state bytes as an uninterrupted run."""
     whole = Held(experiment, end).carry()
     for stop in stops:
         halfway = Held(experiment, stop).carry()
@@ -70,7 +70,7 @@ def assert_resumes(experiment: Experiment, stops: Sequence[int], end: int) -> No
 
 @dataclass(frozen=True, kw_only=True)
 class Half(Schedule):
-    """A schedule that changes with every sample, so that a wrong position shows."""
+    """A schedule that changes with every sample, so that resuming at a wrong position is caught."""
 
     def factor(self, samples: int) -> float:
         return 1.0 / (1.0 + samples / 100)
@@ -100,11 +100,11 @@ OF_MATRICES = ("Muon", "LARS", "LAMB", "NormalizedMomentumLARS")
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_every_optimizer_goes_on_to_the_bit(name: str):
+def test_every_optimizer_resumes_bitwise_identically(name: str):
     settings = {"momentum": 0.9} if name in ("SGD", "RMSprop") else {}
     made = functools.partial(OPTIMIZERS[name], lr=0.01, **settings)
     experiment = small_experiment(AllReduceSGD(), workers=2, optimizer=made, schedule=Half())
-    if name in OF_MATRICES:  # It takes no vectors, or takes them otherwise.
+    if name in OF_MATRICES:  # These reject vectors or treat them differently.
         experiment = matrix_experiment(made)
     if name == "Combined":  # It needs several parameters.
         experiment = dataclasses.replace(experiment, problem=offbeat.problems.Digits(batch_size=1))
@@ -125,7 +125,7 @@ def matrix_experiment(optimizer) -> Experiment:
     return small_experiment(AllReduceSGD(), workers=2, problem=problem, optimizer=optimizer)
 
 
-def test_an_optimizer_with_memory_would_show_its_loss():
+def test_captured_state_includes_the_optimizer_state():
     adam = functools.partial(torch.optim.Adam, lr=0.01)
     experiment = small_experiment(AllReduceSGD(), workers=2, optimizer=adam)
     state = read_state(Held(experiment, 3).carry()[0])
@@ -135,8 +135,8 @@ def test_an_optimizer_with_memory_would_show_its_loss():
     )
 
 
-def test_double_precision_parameters_keep_the_optimizer_s_own_types():
-    # load_state_dict would make doubles of NAdam's single-precision products.
+def test_restoring_float64_parameters_keeps_the_dtypes_of_the_optimizer_state():
+    # `load_state_dict` would cast NAdam's float32 products to float64.
     experiment = small_experiment(
         AllReduceSGD(), workers=2, optimizer=functools.partial(torch.optim.NAdam, lr=0.01)
     )
@@ -156,7 +156,7 @@ def test_double_precision_parameters_keep_the_optimizer_s_own_types():
 
 
 class Team:
-    """All hosts of an experiment, each with a thread of its own for its gradients."""
+    """All hosts of an experiment, each with its own thread to compute gradients."""
 
     def __init__(
         self,
@@ -227,7 +227,7 @@ class Team:
             thread.start()
 
     def _compute(self, host: Host) -> None:
-        torch.set_num_threads(1)  # It counts for this thread only.
+        torch.set_num_threads(1)  # This applies only to the calling thread.
         evaluator = self.evaluators[host.index]
         try:
             while (asked := host.serve_request()) is not None:
@@ -239,7 +239,7 @@ class Team:
             self.failures.append(error)
 
     def settle(self) -> None:
-        """Wait until everyone is idle and every message has arrived."""
+        """Wait until all hosts are idle and every message has arrived."""
         deadline = time.monotonic() + PATIENCE
         while not self.failures:
             self.ticked.wait(10.0)
@@ -253,7 +253,7 @@ class Team:
                 raise AssertionError(f"never quiet; computing {alive}: {self.seats}")
 
     def pause(self, at_round: int = 0) -> list[int | dict[int, int]]:
-        """Hold every worker; the rounds that were paused at."""
+        """Pause every worker, and return the rounds at which pauses were requested."""
         asked: list[int | dict[int, int]] = []
         upcoming: int | dict[int, int] | None = at_round
         while upcoming is not None:
@@ -287,7 +287,7 @@ def digits(method: Method, workers: int = 3, samples: int = 1600) -> Experiment:
 
 
 @pytest.mark.parametrize("name", SYNCHRONOUS)
-def test_real_hosts_stop_and_go_on_to_the_bit(name: str, tmp_path: Path):
+def test_synchronous_methods_resume_bitwise_identically_on_real_hosts(name: str, tmp_path: Path):
     experiment = digits(METHODS[name](**SETTINGS.get(name, {})))
     with Team(experiment, tmp_path / "whole") as team:
         team.hosts[0].pause(7)
@@ -351,7 +351,7 @@ def test_a_resumed_run_replays_from_where_it_was_resumed(name: str, tmp_path: Pa
 
 
 def held_apart(experiment: Experiment, folder: Path, at_round: int = 3) -> Team:
-    """Node 0 in a round for which it needs the others, whom a pause holds before it."""
+    """Return a team whose node 0 is mid-round, waiting for peers that paused before that round."""
     team = Team(experiment, folder)
     for host in team.hosts:
         host.pause(at_round + (host.index == 0))
@@ -361,7 +361,7 @@ def held_apart(experiment: Experiment, folder: Path, at_round: int = 3) -> Team:
 
 
 @pytest.mark.parametrize("name", ["AllReduceSGD", "SyncSGD", "DPSGD", "StochasticGradientPush"])
-def test_workers_that_wait_for_paused_ones_are_brought_to_one_round(name: str, tmp_path: Path):
+def test_workers_waiting_for_paused_peers_all_pause_at_the_next_round(name: str, tmp_path: Path):
     with held_apart(digits(METHODS[name]()), tmp_path) as team:
         statuses = [host.status() for host in team.hosts]
         assert [status.paused for status in statuses[:3]] == [set(), {1}, {2}]
@@ -372,9 +372,9 @@ def test_workers_that_wait_for_paused_ones_are_brought_to_one_round(name: str, t
         assert len(team.capture()) == len(team.setup.hosts)
 
 
-def test_a_worker_that_waits_for_those_who_are_further_is_helped_by_one_more_round(tmp_path: Path):
-    # A step is of two gradients. Nodes 1 and 2 make five rounds while node 0 is held, and are held
-    # themselves when it waits for one of them: no round that is the same for all would do.
+def test_pause_advances_each_worker_one_round_if_a_lagging_worker_is_blocked(tmp_path: Path):
+    # Each step needs two gradients. Nodes 1 and 2 run five rounds while node 0 is paused. They are
+    # then paused while node 0 waits for one of them, so no common round would work.
     with Team(digits(BackupSyncSGD()), tmp_path) as team:
         for host in team.hosts:
             host.pause({0: 0, 1: 5, 2: 5})
@@ -393,7 +393,7 @@ def test_a_worker_that_waits_for_those_who_are_further_is_helped_by_one_more_rou
         assert team.pause() == [0, {0: 2, 1: 6, 2: 6}]
         states = [read_state(data) for _, data in sorted(team.capture().items())]
         assert [state.round for state in states[:3]] == [2, 6, 6]
-        assert states[3].versions == (6,)  # Five steps of nodes 1 and 2, and one of node 0's.
+        assert states[3].versions == (6,)  # Five steps from nodes 1 and 2, and one with node 0.
 
 
 def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
@@ -402,7 +402,7 @@ def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
             CaptureError, match=r"^node 0 \(worker\) is waiting for recv\(Pull.* middle"
         ):
             team.hosts[0].capture()
-        # It has read one of three gradients already.
+        # The server has already read one of three gradients.
         with pytest.raises(
             CaptureError, match=r"^node 3 \(server\) is waiting for recv\(Push, source=1\)"
         ):
@@ -410,7 +410,7 @@ def test_a_node_in_the_middle_of_a_round_is_not_captured(tmp_path: Path):
         assert list(team.hosts[1].capture()) == [1]
 
 
-def test_what_a_worker_started_must_have_ended(tmp_path: Path):
+def test_capture_requires_background_tasks_to_have_finished(tmp_path: Path):
     method = StreamingDiLoCo(local_steps=3, fragments=1, overlap=2)
     with held_apart(digits(method), tmp_path, at_round=2) as team:
         statuses = [host.status() for host in team.hosts]
@@ -434,7 +434,7 @@ def quota_team(experiment: Experiment, folder: Path, allowed: int, saved=None) -
 
 
 @pytest.mark.parametrize("name", ["AllReduceSGD", "SlowMo", "SyncSGD", "LocalSGD"])
-def test_a_run_whose_budget_is_spent_goes_on_with_a_larger_one(name: str, tmp_path: Path):
+def test_run_with_an_exhausted_budget_resumes_with_a_larger_one(name: str, tmp_path: Path):
     experiment = digits(METHODS[name]())
     with quota_team(experiment, tmp_path / "whole", 7) as team:
         whole = team.capture()
@@ -464,7 +464,7 @@ class Counted:
 
 @dataclass(frozen=True, kw_only=True)
 class Courteous(Method):
-    """Asks its neighbour for something before it computes, and reads the answer afterwards."""
+    """Sends its neighbor a request before the gradient, or after it if `lazy`; awaits the reply."""
 
     lazy: bool = True
     synchronous = True
@@ -486,7 +486,7 @@ class Courteous(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class Announcing(Courteous):
-    """Its background role speaks first."""
+    """Its background role sends before it receives."""
 
     async def answer(self, node: Node) -> None:
         node.send(1 - node.rank, Answer(-1))
@@ -494,7 +494,7 @@ class Announcing(Courteous):
         node.send(peer, Answer(ask.number))
 
 
-def test_what_was_sent_before_the_budget_was_spent_is_not_sent_again(tmp_path: Path):
+def test_capture_fails_if_the_round_sent_a_message_before_the_budget_ran_out(tmp_path: Path):
     with quota_team(digits(Courteous(), 2), tmp_path / "a", 3) as team:
         assert sorted(team.capture()) == [0, 1]
     text = r"node 0 \(worker\) is waiting for gradient\(\) in the middle .* cannot be saved"
@@ -505,7 +505,7 @@ def test_what_was_sent_before_the_budget_was_spent_is_not_sent_again(tmp_path: P
         team.hosts[0].capture()
 
 
-def test_a_background_role_that_speaks_first_is_not_begun_anew(tmp_path: Path):
+def test_capture_fails_if_a_background_role_sends_before_it_receives(tmp_path: Path):
     with (
         quota_team(digits(Announcing(), 2), tmp_path, 3) as team,
         pytest.raises(
@@ -517,14 +517,14 @@ def test_a_background_role_that_speaks_first_is_not_begun_anew(tmp_path: Path):
 
 @dataclass(frozen=True, kw_only=True)
 class Pairing(Courteous):
-    """Its background role reads two messages a round."""
+    """Its background role reads two messages per round."""
 
     async def answer(self, node: Node) -> None:
         await node.recv(Ask)
         await node.recv(Ask)
 
 
-def test_a_background_role_that_has_read_what_was_there_is_not_begun_anew(tmp_path: Path):
+def test_capture_fails_if_a_background_role_has_read_a_message_in_its_round(tmp_path: Path):
     with Team(digits(Pairing(), 2), tmp_path) as team:
         scheduler = team.hosts[0].scheduler
         for host in team.hosts:
@@ -533,7 +533,7 @@ def test_a_background_role_that_has_read_what_was_there_is_not_begun_anew(tmp_pa
         team.settle()
         assert sorted(team.capture()) == [0, 1]
         scheduler.deliver(0, 1, Ask(0))
-        scheduler.deliver(0, 1, Ask(1))  # The round that begins next finds this one there.
+        scheduler.deliver(0, 1, Ask(1))  # The next round finds a message in the mailbox.
         scheduler.deliver(0, 1, Ask(2))
         scheduler.drain()
         assert scheduler.mailboxes[0].unread() == []
@@ -545,7 +545,7 @@ def test_a_background_role_that_has_read_what_was_there_is_not_begun_anew(tmp_pa
 
 @dataclass(frozen=True, kw_only=True)
 class Starting(Courteous):
-    """Starts before its gradient what is over at once."""
+    """Starts a task that finishes immediately, and then requests its gradient."""
 
     background = ()
 
@@ -558,7 +558,7 @@ class Starting(Courteous):
         node.state(Counted).asked += 1
 
 
-def test_what_was_started_before_the_budget_was_spent_is_not_started_again(tmp_path: Path):
+def test_capture_fails_if_the_round_started_a_task_before_the_budget_ran_out(tmp_path: Path):
     with (
         quota_team(digits(Starting(), 2), tmp_path, 3) as team,
         pytest.raises(
@@ -568,7 +568,7 @@ def test_what_was_started_before_the_budget_was_spent_is_not_started_again(tmp_p
         team.hosts[0].capture()
 
 
-def test_the_round_after_a_pause_can_be_begun_anew(tmp_path: Path):
+def test_state_is_unchanged_if_the_budget_runs_out_right_after_a_pause(tmp_path: Path):
     with Team(digits(AllReduceSGD()), tmp_path) as team:
         for host in team.hosts:
             host.executor._may_compute = lambda node, request: request.step < 3
@@ -582,7 +582,7 @@ def test_the_round_after_a_pause_can_be_begun_anew(tmp_path: Path):
         assert team.capture() == held
 
 
-def test_messages_that_nobody_has_read_are_kept(tmp_path: Path):
+def test_unread_messages_are_saved_and_restored(tmp_path: Path):
     with quota_team(digits(AsyncSGD(), 1), tmp_path / "a", 2) as team:
         scheduler = team.hosts[0].scheduler
         scheduler.deliver(0, 1, Ask(5))
@@ -598,7 +598,7 @@ def test_messages_that_nobody_has_read_are_kept(tmp_path: Path):
         team.begin()
 
 
-def test_a_pause_outlives_neither_the_stop_nor_a_departure(tmp_path: Path):
+def test_paused_worker_can_leave_or_be_stopped(tmp_path: Path):
     with Team(digits(SGD(), 2), tmp_path) as team:
         for host in team.hosts:
             host.pause(1)
@@ -618,7 +618,7 @@ def a_state(**settings) -> tuple[Held, bytes]:
     return simulation, simulation.carry()[0]
 
 
-def test_everything_that_a_node_knows_comes_back():
+def test_restore_recovers_every_field_of_a_node():
     simulation, before = a_state(problem=Digits())
     node = simulation.nodes[0]
     node.rng.random()
@@ -655,8 +655,8 @@ def test_a_state_of_another_model_is_refused():
         restore(small.scheduler, read_state(other))
 
 
-def test_a_state_of_other_numbers_or_of_another_node_is_refused():
-    """torch would cast the numbers without a word."""
+def test_state_with_another_dtype_or_rank_is_refused():
+    """torch would cast the values silently."""
     simulation, data = a_state()
     state = read_state(data)
     halves = {name: saved.half() for name, saved in state.parameters.items()}
@@ -668,7 +668,7 @@ def test_a_state_of_other_numbers_or_of_another_node_is_refused():
         restore(simulation.scheduler, replace(state, rank=7))
 
 
-def test_a_state_of_other_optimizers_is_refused():
+def test_state_with_different_parameter_groups_is_refused():
     def grouped(parameters):
         first, *rest = list(parameters)
         return torch.optim.SGD([{"params": [first]}, {"params": rest}], lr=0.1)
@@ -679,14 +679,14 @@ def test_a_state_of_other_optimizers_is_refused():
         restore(two.scheduler, read_state(one))
 
 
-def test_what_is_no_state_is_refused():
+def test_read_state_rejects_data_that_is_not_a_node_state():
     with pytest.raises(CaptureError, match="expected a node state, got dict"):
         read_state(encode({}))
     with pytest.raises(EncodingError):
         read_state(b"")
 
 
-def test_states_declared_in_functions_are_found_by_type():
+def test_state_class_defined_in_a_function_must_be_passed_in_types():
     @dataclass
     class Local:
         values: Tensor
@@ -700,7 +700,7 @@ def test_states_declared_in_functions_are_found_by_type():
     assert torch.equal(held.values, torch.ones(2))
 
 
-def test_what_cannot_be_kept_is_refused_by_name():
+def test_capture_error_names_the_state_that_cannot_be_saved():
     simulation, _ = a_state()
     simulation.nodes[0].states[Counted] = Ask(1)
     with pytest.raises(CaptureError, match="node 0 stores a Ask as its Counted"):
@@ -710,21 +710,21 @@ def test_what_cannot_be_kept_is_refused_by_name():
         capture(simulation.scheduler, 0)
 
 
-def test_an_outer_optimizer_that_is_not_asked_for_again_is_kept():
+def test_restored_outer_optimizer_is_saved_again_before_its_first_use():
     method = StreamingDiLoCo(local_steps=2, fragments=1, overlap=0)
     experiment = small_experiment(method, workers=2)
     saved = Held(experiment, 5).carry()
     assert Held(experiment, 5, saved).carry() == saved
 
 
-def test_an_optimizer_with_a_state_of_no_parameter_is_refused():
+def test_optimizer_state_that_belongs_to_no_parameter_is_refused():
     simulation, _ = a_state()
     simulation.nodes[0].optimizer.inner.state["steps"] = 3  # type: ignore[index]
     with pytest.raises(CaptureError, match="SGD has state not tied to a parameter"):
         capture(simulation.scheduler, 0)
 
 
-def test_a_node_s_file_is_read_as_the_documentation_says(tmp_path: Path, monkeypatch, capsys):
+def test_documented_examples_read_a_node_checkpoint(tmp_path: Path, monkeypatch, capsys):
     page = (Path(__file__).parents[3] / "docs" / "reference" / "checkpoints.md").read_text()
     simulation, data = a_state(problem=Digits())
     folder = tmp_path / "runs" / "long" / "checkpoints" / "20480"

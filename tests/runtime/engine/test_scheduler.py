@@ -87,7 +87,7 @@ def test_a_node_may_send_to_itself(script):
     assert sorted(read) == [0, 1]
 
 
-def test_poll_takes_what_is_here_and_never_waits(script):
+def test_poll_returns_an_available_message_or_none_without_waiting(script):
     polled = []
 
     async def worker(node):
@@ -106,7 +106,7 @@ def test_poll_takes_what_is_here_and_never_waits(script):
     assert polled == [None, None, None, (0, 1), (0, 2), None]
 
 
-def test_two_roles_of_a_node_take_different_types(script):
+def test_two_roles_of_a_node_receive_different_message_types(script):
     read = []
 
     async def worker(node):
@@ -121,7 +121,7 @@ def test_two_roles_of_a_node_take_different_types(script):
     assert sorted(read) == [0, 1, 10, 11]
 
 
-def test_a_message_is_by_value(script):
+def test_messages_are_sent_by_value(script):
     read = []
 
     @message
@@ -143,14 +143,14 @@ def test_a_message_is_by_value(script):
     assert sorted(read) == [0, 2]
 
 
-def test_sending_to_no_node_is_refused(script):
+def test_sending_to_a_nonexistent_node_is_refused(script):
     async def worker(node):
         node.send(2, Note(0))
 
     assert "ValueError: there is no node 2; nodes are 0 to 1" in error_of(script(worker))
 
 
-def test_sending_what_is_no_message_is_refused(script):
+def test_sending_an_undeclared_message_type_is_refused(script):
     async def worker(node):
         node.send(1, "hello")
 
@@ -159,7 +159,7 @@ def test_sending_what_is_no_message_is_refused(script):
     )
 
 
-# Sleeping, starting
+# Sleeping and background tasks
 
 
 def test_sleep_takes_virtual_time_only(script):
@@ -175,7 +175,7 @@ def test_sleep_takes_virtual_time_only(script):
     assert time.perf_counter() - began < 10
 
 
-def test_what_is_started_runs_beside_and_is_awaited_for_its_result(script):
+def test_started_tasks_run_concurrently_and_return_their_results(script):
     order = []
 
     async def slow(node, seconds):
@@ -192,7 +192,7 @@ def test_what_is_started_runs_beside_and_is_awaited_for_its_result(script):
     assert order == ["started", 1.0, 2.0, 4.0, 2.0, 4.0]
 
 
-def test_what_fails_raises_where_it_is_awaited(script):
+def test_exception_in_a_task_is_raised_where_it_is_awaited(script):
     caught = []
 
     async def fails(node):
@@ -212,7 +212,7 @@ def test_what_fails_raises_where_it_is_awaited(script):
 # Gradients that a message cancels
 
 
-def test_a_message_cancels_a_gradient_and_stays_to_be_read(script):
+def test_message_cancels_a_gradient_and_stays_in_the_mailbox(script):
     seen = {}
 
     async def worker(node):
@@ -234,7 +234,7 @@ def test_a_message_cancels_a_gradient_and_stays_to_be_read(script):
     assert len(simulation.result.trace.gradients) == 1
 
 
-def test_a_message_that_is_here_already_cancels_at_once(script):
+def test_unread_message_cancels_a_gradient_immediately(script):
     seen = []
 
     async def worker(node):
@@ -249,7 +249,7 @@ def test_a_message_that_is_here_already_cancels_at_once(script):
     assert seen == [None, 1.0]
 
 
-def test_other_messages_cancel_nothing(script):
+def test_messages_of_other_types_do_not_cancel_a_gradient(script):
     seen = []
 
     async def worker(node):
@@ -262,7 +262,7 @@ def test_other_messages_cancel_nothing(script):
     assert seen[0].vector.shape == (8,)
 
 
-def test_a_cancelled_gradient_takes_the_minibatch_with_it(script):
+def test_cancelled_gradient_consumes_its_minibatch(script):
     losses = []
 
     async def worker(node):
@@ -288,7 +288,7 @@ def test_a_cancelled_gradient_takes_the_minibatch_with_it(script):
 
 @dataclass(frozen=True, kw_only=True)
 class Everybody(Method):
-    """Everyone waits for someone else to begin."""
+    """Each worker waits for the other to send first."""
 
     messages = (Never, Other)
     background = ("listen",)
@@ -301,7 +301,7 @@ class Everybody(Method):
         await node.recv(Other)
 
 
-def test_a_deadlock_ends_at_once_with_each_node_role_and_type():
+def test_deadlock_error_lists_each_node_role_and_awaited_message():
     result = run(Everybody(), workers=2)
     assert result.stop == "error"
     assert result.error == (
@@ -330,14 +330,14 @@ class Later(ServerMethod):
         await node.recv(Never)
 
 
-def test_a_deadlock_in_the_middle_says_when_and_names_the_server():
+def test_deadlock_error_mid_run_gives_the_time_and_names_the_server():
     result = run(Later(), workers=3)
     assert "deadlock at 0.0" in result.error
     assert "node 2 (worker) is waiting for recv(Never)" in result.error
     assert "node 3 (server) is waiting for recv(Note)" in result.error
 
 
-def test_a_deadlock_of_many_nodes_names_some(script):
+def test_deadlock_error_truncates_a_long_list_of_nodes(script):
     async def worker(node):
         await node.recv(Never)
 
@@ -354,12 +354,12 @@ def test_a_collective_that_one_worker_does_not_join_is_a_deadlock(script):
     assert "node 1 (worker) is waiting for all_reduce(group of 2)" in error_of(script(worker))
 
 
-def test_the_end_of_the_budget_is_no_deadlock():
+def test_exhausted_budget_is_not_reported_as_a_deadlock():
     result = run(AsyncSGD(), workers=3, steps=5)
     assert (result.stop, result.error) == ("samples", None)
 
 
-# What a role must not do
+# Invalid roles
 
 
 @types.coroutine
@@ -374,7 +374,7 @@ def bare():
         (bare, "awaited 'something of another world'"),
     ],
 )
-def test_awaiting_something_foreign_names_node_and_role(script, awaits, text):
+def test_error_for_an_unsupported_awaitable_names_the_node_and_role(script, awaits, text):
     async def worker(node):
         await node.sleep(0.0)
 
@@ -386,7 +386,7 @@ def test_awaiting_something_foreign_names_node_and_role(script, awaits, text):
     assert error.startswith(f"Script on node 1 (listener) {text}; a role may await only node")
 
 
-def test_awaiting_asyncio_sleep_names_node_and_role(script):
+def test_error_for_asyncio_sleep_names_the_node_and_role(script):
     async def worker(node):
         if node.rank == 1:
             await asyncio.sleep(0.1)
@@ -394,7 +394,7 @@ def test_awaiting_asyncio_sleep_names_node_and_role(script):
     assert error_of(script(worker)).startswith("Script on node 1 (worker) raised RuntimeError: no")
 
 
-def test_a_role_cannot_swallow_the_refusal(script):
+def test_role_cannot_catch_the_error_for_an_unsupported_awaitable(script):
     async def worker(node):
         try:
             await bare()
@@ -449,7 +449,7 @@ class Deaf(Method):
 @pytest.mark.parametrize(
     ("method", "role"), [(HastyBeside(), "listen"), (HastyServer(), "server"), (Deaf(), "worker")]
 )
-def test_no_role_spins_for_ever(method, role):
+def test_role_that_never_suspends_is_reported_as_an_infinite_loop(method, role):
     error = run(method, workers=1).error
     assert error is not None
     assert f"({role}) loops forever without suspending" in error
@@ -469,7 +469,7 @@ class Faulty(Method):
             raise ZeroDivisionError("by nothing")
 
 
-def test_an_exception_names_node_role_and_line():
+def test_error_from_a_role_names_the_node_role_and_source_line():
     result = run(Faulty(), workers=3)
     line = Faulty.listen.__code__.co_firstlineno + 3
     assert result.error == (
@@ -479,7 +479,7 @@ def test_an_exception_names_node_role_and_line():
     assert len(result.metrics) >= 1
 
 
-def test_an_exception_in_what_nobody_awaits_ends_the_run(script):
+def test_exception_in_an_unawaited_task_ends_the_run(script):
     async def fails(node):
         await node.sleep(1.0)
         raise KeyError("lost")

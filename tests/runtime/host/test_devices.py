@@ -1,4 +1,4 @@
-"""What must hold wherever the parameters are: on the CPU, and on a GPU where there is one."""
+"""Real runs and training loops on the CPU, and on a GPU if one is available."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ON_EACH = pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=N
 
 
 class Meeting(AllReduceSGD):
-    """All-reduce whose workers wait for each other once more."""
+    """All-reduce SGD with an extra barrier in each step."""
 
     async def step(self, node: Node) -> None:
         await super().step(node)
@@ -44,7 +44,7 @@ def test_a_real_run_replays(method, device: str, tmp_path: Path):
 
 
 def in_a_loop(out: Path, device: str) -> None:
-    """With an optimizer that counts its steps where it steps, and has stepped before."""
+    """Train with a fused optimizer, whose step count is on the device, that has already stepped."""
     rank, size = rank_and_size()
     torch.manual_seed(0)
     model = normalised().to(device)
@@ -73,7 +73,9 @@ def in_a_loop(out: Path, device: str) -> None:
 
 
 @ON_EACH
-def test_a_loop_saves_loads_and_goes_on_alone(device: str, tmp_path: Path):
+def test_training_loop_saves_and_loads_state_and_continues_after_distribute(
+    device: str, tmp_path: Path
+):
     assert_fine(run_ranks(in_a_loop, 2, tmp_path, device))
 
 
@@ -96,7 +98,7 @@ def recorded(out: Path, device: str) -> None:
 
 
 @ON_EACH
-def test_a_loop_in_half_the_bits_replays(device: str, tmp_path: Path):
+def test_bfloat16_training_loop_replays_bitwise(device: str, tmp_path: Path):
     assert_fine(run_ranks(recorded, 2, tmp_path, device))
     replayed = replay_loop(tmp_path, *small(device), method=ADPSGD(), workers=2)
     assert torch.equal(replayed, torch.cat(torch.load(tmp_path / "end-0.pt")))

@@ -1,4 +1,4 @@
-"""Process groups: gloo carries what large means are made of, with the bits of the ring."""
+"""Large all-reduces over Gloo and NCCL, which must match the ring algorithm bitwise."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ __all__ = ["nothing_left_behind"]
 
 
 def wide() -> nn.Module:
-    """Just over the 2 MiB above which two members use the backend."""
+    """Return a model just over 2 MiB, the size above which two members use the backend."""
     return nn.Sequential(nn.Linear(1000, 540), nn.Linear(540, 2))
 
 
@@ -70,7 +70,7 @@ def experiment(
         (StreamingDiLoCo(local_steps=4, fragments=2, overlap=2), 3),
     ],
 )
-def test_a_run_has_the_bits_of_the_ring_and_is_replayed(
+def test_gloo_run_matches_the_ring_bitwise_and_replays(
     method: Method, workers: int, tmp_path: Path
 ):
     run = run_processes(experiment(method, workers, "gloo"), tmp_path)
@@ -79,13 +79,13 @@ def test_a_run_has_the_bits_of_the_ring_and_is_replayed(
     assert_replays(run, tmp_path)
 
 
-def test_a_lost_member_is_named():
+def test_error_names_the_group_member_that_crashed():
     crash = Fault(kind="crash", rank=1, at=0.5)
     run = run_processes(experiment(AllReduceSGD(), 3, "gloo", samples=120_000, faults=(crash,)))
     assert "node 1 (worker) was killed by SIGKILL" in str(run.error)
 
 
-def test_a_process_that_comes_in_the_place_of_a_lost_one_is_a_member(tmp_path: Path):
+def test_replacement_process_rejoins_the_gloo_group(tmp_path: Path):
     crash = Fault(kind="crash", rank=1, at=0.1)
     planned = experiment(AllReduceSGD(), 3, "gloo", samples=600, faults=(crash,))
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)
@@ -95,7 +95,7 @@ def test_a_process_that_comes_in_the_place_of_a_lost_one_is_a_member(tmp_path: P
     assert torch.equal(run.vector, whole.vector)
 
 
-def test_ranks_of_a_loop_are_members_too(tmp_path: Path):
+def test_training_loop_over_gloo_matches_the_ring_and_replays(tmp_path: Path):
     settings = {"method": "AllReduceSGD", "record": True, "steps": [4] * 2, "hidden": [9000] * 2}
     runs = {name: settings | {"all_reduce": name} for name in ("gloo", "ring")}
     assert_fine(run_ranks(main, 2, tmp_path, runs))
@@ -126,14 +126,14 @@ def test_a_backend_for_another_device_is_refused(all_reduce: AllReduce, told: st
         offbeat.distribute(model, optimizer, method=AllReduceSGD(), all_reduce=all_reduce)
 
 
-def test_nothing_is_carried_that_was_to_be_encrypted():
+def test_gloo_is_refused_with_tls():
     encrypted = RendezvousSettings(listen="tcp:127.0.0.1:0", slots=2, secret=b"secret", tls=Mock())
     with pytest.raises(ValueError, match="gloo does not encrypt its traffic: remove --tls"):
         run_processes(experiment(AllReduceSGD(), 2, "gloo"), rendezvous=encrypted)
 
 
-def test_a_backend_that_fails_though_nobody_is_lost_ends_the_run(monkeypatch: pytest.MonkeyPatch):
-    """Here because two runs cannot have the same GPU, or a firewall is between machines."""
+def test_backend_error_without_a_lost_peer_ends_the_run(monkeypatch: pytest.MonkeyPatch):
+    """This can happen if two runs share a GPU, or a firewall separates the machines."""
     told: list[str] = []
     monkeypatch.setattr(process_groups, "FAILURE_TIMEOUT", 0.05)
     groups = process_groups.ProcessGroups(
@@ -155,7 +155,7 @@ def test_a_backend_that_fails_though_nobody_is_lost_ends_the_run(monkeypatch: py
     assert isinstance(call.mean.exception(), process_groups.BackendFailed)
 
 
-def test_processes_of_a_machine_have_a_gpu_each(monkeypatch: pytest.MonkeyPatch):
+def test_local_processes_are_assigned_gpus_round_robin(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
     assert [own_device("cuda", host) for host in range(4)] == ["cuda:0", "cuda:1"] * 2
     assert own_device("cuda:1", 4) == "cuda:1"

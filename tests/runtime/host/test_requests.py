@@ -1,4 +1,4 @@
-"""Gradient requests of a real run's host, and the wait for one."""
+"""Waiting for gradient requests on the host of a real run."""
 
 import threading
 import time
@@ -12,7 +12,7 @@ __all__ = ["begun"]
 
 
 def withdraw_at_the_end_of_a_wait(host):
-    """The budget is spent just when the request has ended the wait for it; the waits so far."""
+    """Exhaust the budget just as a request ends the first wait. Return each wait's start time."""
     waits, serve = [], host.transport.serve
     (held,) = host.requests
     host.requests.clear()
@@ -38,7 +38,7 @@ def test_a_withdrawn_request_does_not_end_the_wait_for_the_next(begun):
     deadline = time.monotonic() + 10
     while len(waits) < 2 and not given and time.monotonic() < deadline:
         time.sleep(0.001)
-    # The worker is still there: no gradient is wanted, but others may want something of it.
+    # The host keeps waiting: it needs no gradient, but peers may still send it messages.
     assert len(waits) == 2
     assert not given
     host.finish()
@@ -46,7 +46,7 @@ def test_a_withdrawn_request_does_not_end_the_wait_for_the_next(begun):
     assert given == [None]
 
 
-def test_a_wait_of_so_many_seconds_ends_then_although_its_request_was_withdrawn(begun):
+def test_serve_request_times_out_after_its_request_is_withdrawn(begun):
     host, _, _ = begun(SGD())
     waits = withdraw_at_the_end_of_a_wait(host)
     assert host.serve_request(timeout=0.05) is None
@@ -55,13 +55,13 @@ def test_a_wait_of_so_many_seconds_ends_then_although_its_request_was_withdrawn(
 
 
 @pytest.mark.parametrize(("cores", "keeps_awake"), [(1, False), (2, True)])
-def test_a_core_is_kept_awake_only_where_each_process_has_one(
+def test_host_busy_waits_only_if_each_local_process_has_a_core(
     begun, monkeypatch: pytest.MonkeyPatch, cores, keeps_awake
 ):
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(cores))
     other, _, _ = begun(SGD())
     host, _, _ = begun(SGD(), rank=1, hosts=2, meet=[other])
     assert host.transport.spins == keeps_awake
-    # They may be on other machines, which is learnt later.
+    # The host may learn later that its peers are on other machines.
     host.locate([0, 1])
     assert host.transport.spins

@@ -1,4 +1,4 @@
-"""What a gradient is taken at, on a host of a real run: the parameters themselves, or a copy."""
+"""Whether a real host computes a gradient at the parameters themselves or at a copy."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -39,7 +39,7 @@ class Elsewhere(Method):
 
 @dataclass(frozen=True, kw_only=True)
 class Late(Method):
-    """Asks for a gradient, changes x, and only then awaits the gradient."""
+    """Requests a gradient, changes the parameters, and only then awaits the gradient."""
 
     change: str = "mix"
 
@@ -54,7 +54,7 @@ class Late(Method):
         await request
 
 
-def test_a_role_that_lives_alone_has_its_gradients_at_the_parameters_themselves(begun):
+def test_single_role_computes_gradients_without_copying_the_parameters(begun):
     host, node, _ = begun(SGD())
     for _ in range(2):
         task, request = host.serve_request()
@@ -63,14 +63,14 @@ def test_a_role_that_lives_alone_has_its_gradients_at_the_parameters_themselves(
     assert node.parameters.eq(-0.2).all()
 
 
-def test_a_point_that_only_its_role_can_change_is_not_copied(begun):
+def test_gradient_point_that_only_its_role_can_change_is_not_copied(begun):
     method = Elsewhere()
     host, _, _ = begun(method)
     assert host.serve_request()[1].snapshot is method.point
 
 
 @pytest.mark.parametrize("method", [ADPSGD(), Cancelling()], ids=["two roles", "cancelled"])
-def test_the_snapshot_is_a_copy_where_something_may_happen_meanwhile(begun, method):
+def test_parameters_are_copied_if_they_can_change_during_the_gradient(begun, method):
     host, node, _ = begun(method)
     _, request = host.serve_request()
     node.mix(add=torch.ones(SIZE))
@@ -100,7 +100,7 @@ def test_a_gradient_may_be_awaited_later_if_nothing_changed(begun):
     assert not failures
 
 
-def test_large_buffers_are_sent_from_where_they_lie(begun):
+def test_large_buffers_are_allocated_in_shared_memory(begun):
     host, node, _ = begun(SGD())
     pool = host.transport.pool
     before = total_bytes(pool)
@@ -121,7 +121,7 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True)
 class Rewriting(Method):
-    """Sends a vector that it then goes on to write to, or a clone of it."""
+    """Sends a vector, or a clone of it, and then modifies the vector."""
 
     clones: bool = False
     messages: ClassVar[tuple[type, ...]] = (Part,)
@@ -135,8 +135,8 @@ class Rewriting(Method):
 
 
 @pytest.mark.parametrize("clones", [False, True])
-def test_a_vector_written_while_its_receiver_may_read_it_ends_the_run(begun, clones):
-    # The receiver takes the message in and never reads it.
+def test_modifying_a_vector_after_sending_it_ends_the_run(begun, clones):
+    # The message stays unread in the receiver's mailbox.
     method = Rewriting(clones=clones)
     receiver, _, _ = begun(method, rank=1, hosts=2)
     sender, _, failures = begun(method, rank=0, hosts=2, meet=[receiver])

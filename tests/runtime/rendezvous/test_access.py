@@ -82,7 +82,7 @@ def exercise(store):
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
-def test_the_private_store_behaves_like_pytorchs(wrapped, serve, tls):
+def test_private_store_behaves_like_the_pytorch_store(wrapped, serve, tls):
     access = replace(PRIVATE, tls=tls["ours"])
     server = serve(access)
     connect = find_store(60, access)
@@ -102,7 +102,7 @@ def test_the_private_store_behaves_like_pytorchs(wrapped, serve, tls):
         store.get("b")
 
 
-def test_a_log_takes_one_round_trip_however_far_behind_a_client_is(serve, monkeypatch):
+def test_claim_and_follow_take_one_round_trip_however_far_behind_the_client_is(serve, monkeypatch):
     serve(PRIVATE)
     store, entries = find_store(60, PRIVATE)("job"), [b"%d" % n for n in range(20)]
     for key, value in [("floor", b"0"), *((f"log/{n}", e) for n, e in enumerate(entries))]:
@@ -141,7 +141,9 @@ def test_a_client_without_the_secret_can_neither_read_nor_write(serve):
         ("old", "ours", r"refused this rank: .* valid today\?\): certificate has expired"),
     ],
 )
-def test_a_mismatch_with_the_store_is_named_at_once(server, client, text, serve, tls):
+def test_security_mismatch_with_the_store_fails_immediately_with_the_reason(
+    server, client, text, serve, tls
+):
     settings = {name: replace(PRIVATE, tls=each) for name, each in tls.items()}
     settings |= {"open": Access(), "secret": PRIVATE, "guess": Access(secret=b"a guess")}
     port = serve(settings[server]).port
@@ -167,7 +169,7 @@ def test_a_rank_waits_for_a_store_that_closes_its_connections(serve, monkeypatch
                 connecting.result()("job").set("key", "value")
 
 
-def test_the_store_starts_where_libuv_takes_no_descriptor(monkeypatch):
+def test_store_starts_without_libuv_if_libuv_rejects_the_descriptor(monkeypatch):
     def torch_2_6(host, port, *, master_listen_fd, use_libuv=True, **_):
         if use_libuv:
             raise RuntimeError("The libuv TCPStore backend does not support an listen fd")
@@ -190,7 +192,7 @@ def test_arguments_win_over_the_environment_and_forwarded_ports_keep_their_offse
     assert len({b"job", PRIVATE.secret, PRIVATE.job_secret(b"job"), PRIVATE.job_secret(b"")}) == 4
 
 
-def test_a_range_gives_its_first_free_port_and_a_port_in_use_is_explained(monkeypatch):
+def test_port_range_uses_its_first_free_port_and_a_port_in_use_gives_advice(monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         listener, address = listen(f"tcp:127.0.0.1:{port}-65535", None)
@@ -219,7 +221,9 @@ def test_a_range_gives_its_first_free_port_and_a_port_in_use_is_explained(monkey
         ({"tls": "ours"}, "TLS also requires a shared secret"),
     ],
 )
-def test_bad_settings_are_one_error(options, text, tls, capsys):
+def test_invalid_access_settings_give_the_same_error_in_distribute_and_launch(
+    options, text, tls, capsys
+):
     if options.get("tls") == "ours":
         options = {"tls": tls["ours"].cert.parent}
     model = torch.nn.Linear(1, 1)

@@ -38,7 +38,7 @@ METHODS_APART = ("AllReduceSGD", "ADPSGD", "AsyncSGD")
 
 
 def apart(out: Path, machines: list[str], runs: dict[str, dict]) -> None:
-    """As if the ranks were in containers, or on machines, of these names."""
+    """Run the job as if the ranks were on machines, or in containers, with these IDs."""
     rank, _ = rank_and_size()
     found: list[str] = []
     startup.machine = lambda: machines[rank]  # pyright: ignore[reportAttributeAccessIssue]
@@ -53,7 +53,7 @@ def apart(out: Path, machines: list[str], runs: dict[str, dict]) -> None:
     (out / f"addresses-{rank}.txt").write_text("\n".join(found))
 
 
-def test_ranks_of_several_machines_meet_by_tcp_and_neighbours_by_unix_sockets(tmp_path: Path):
+def test_remote_ranks_connect_by_tcp_and_local_ranks_by_unix_sockets(tmp_path: Path):
     runs = {name: {"method": name, "record": True, "steps": [12] * 3} for name in METHODS_APART}
     machines = ["boot/1", "boot/1", "boot/2"]
     assert_fine(run_ranks(apart, 3, tmp_path, machines, runs))
@@ -82,7 +82,7 @@ def test_a_loopback_master_is_refused_between_machines(tmp_path: Path):
 
 @dataclass
 class SlowStore:
-    """A store at the end of a slow line."""
+    """A store behind a slow link."""
 
     store: Any
 
@@ -104,7 +104,7 @@ def exchange_and_end(out: Path) -> None:
     os._exit(0)
 
 
-def test_the_keeper_of_the_store_ends_after_all_have_read(tmp_path: Path):
+def test_rank_that_hosts_the_store_waits_until_all_ranks_have_read(tmp_path: Path):
     assert_fine(run_ranks(exchange_and_end, 2, tmp_path))
     for rank in range(2):
         assert (tmp_path / f"values-{rank}.txt").read_text() == "{0: '0', 1: '1'}"
@@ -130,13 +130,13 @@ def come_late(out: Path) -> None:
     Rendezvous.of_job(60).exchange("word", str(rank))
 
 
-def test_who_waits_for_a_rank_from_the_start_on_says_so(tmp_path: Path):
+def test_rank_prints_a_notice_while_it_waits_for_a_late_rank(tmp_path: Path):
     first, late = run_ranks(come_late, 2, tmp_path)
     assert (first.returncode, late.returncode) == (0, 0)
     assert "offbeat: rank 0 is waiting for the ranks of the job, 0 s" in first.output
 
 
-def test_a_store_that_is_gone_is_one_line(tmp_path: Path):
+def test_lost_store_raises_a_short_error_without_a_traceback(tmp_path: Path):
     keeper, other = run_ranks(end_or_exchange, 2, tmp_path)
     assert keeper.returncode == 0
     assert other.returncode == 1
@@ -152,7 +152,7 @@ def alone(out: Path) -> None:
     Rendezvous.of_job(0.2)
 
 
-def test_ranks_that_never_come_are_one_line(tmp_path: Path):
+def test_rendezvous_times_out_if_a_rank_never_starts(tmp_path: Path):
     (only,) = run_ranks(alone, 1, tmp_path)
     assert only.returncode == 1
     assert "RunError: rendezvous failed while waiting for the ranks of the job" in only.output
@@ -173,7 +173,9 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
         (RANKED | {"MASTER_ADDR": "no.invalid"}, "MASTER_ADDR 'no.invalid' cannot be resolved"),
     ],
 )
-def test_variables_that_make_no_sense_are_named(variables, line, monkeypatch: pytest.MonkeyPatch):
+def test_error_names_the_invalid_launcher_variable(
+    variables, line, monkeypatch: pytest.MonkeyPatch
+):
     for name in RANKED:
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
@@ -186,7 +188,7 @@ def test_variables_that_make_no_sense_are_named(variables, line, monkeypatch: py
     assert "\n" not in str(raised.value)
 
 
-def test_the_name_of_rank_0_s_machine_may_be_known_later(monkeypatch: pytest.MonkeyPatch):
+def test_master_addr_lookup_is_retried_until_it_resolves(monkeypatch: pytest.MonkeyPatch):
     asked: list[str] = []
 
     def known_at_last(name: str, *_: object, **__: object):
@@ -200,14 +202,16 @@ def test_the_name_of_rank_0_s_machine_may_be_known_later(monkeypatch: pytest.Mon
     assert asked == ["rank-0"] * 3
 
 
-def test_who_has_met_others_may_train_alone_later(monkeypatch: pytest.MonkeyPatch):
+def test_process_can_train_alone_after_joining_a_job(monkeypatch: pytest.MonkeyPatch):
     for name in torchrun.VARIABLES:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(rendezvous, "_JOINED", [replace(torchrun.join_job(1), size=2)])
     assert Rendezvous.of_job(1).size == 1
 
 
-def test_addresses(monkeypatch: pytest.MonkeyPatch):
+def test_listening_and_dialed_addresses_depend_on_the_machines_of_the_ranks(
+    monkeypatch: pytest.MonkeyPatch,
+):
     monkeypatch.setenv("MASTER_PORT", "29500")
     monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
     here = machine()
@@ -228,7 +232,7 @@ def test_addresses(monkeypatch: pytest.MonkeyPatch):
     assert far[1] == "tcp:10.0.0.2:2"
 
 
-def test_a_master_that_is_no_address_is_named(monkeypatch: pytest.MonkeyPatch):
+def test_error_names_an_unreachable_master_addr(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("MASTER_PORT", "29500")
     monkeypatch.setenv("MASTER_ADDR", "nowhere.invalid")
     monkeypatch.setattr(socket, "getaddrinfo", _unknown)
@@ -236,10 +240,10 @@ def test_a_master_that_is_no_address_is_named(monkeypatch: pytest.MonkeyPatch):
         torchrun.Rank(rank=0, size=1, store=HashStore()).interface()
 
 
-def test_who_knows_the_master_as_loopback_is_reached_where_others_are(
+def test_rank_that_resolves_master_addr_to_loopback_uses_its_route_to_remote_ranks(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    """Ranks 0 and 1 are on the machine whose name it is."""
+    """Ranks 0 and 1 are on the machine that MASTER_ADDR names."""
     store = HashStore()
     ways = {"master": "127.0.1.1", "127.0.1.1": "127.0.1.1", "10.0.0.2": "10.0.0.1"}
     monkeypatch.setenv("MASTER_ADDR", "master")

@@ -24,7 +24,9 @@ class Kind(IntEnum):
     CLOCK = 10
     DEPARTURE = 11
     PARKED = 12
+    """The worker stopped permanently at the start of a round."""
     RETUNED = 13
+    """The optimizer's hyperparameters changed. `sequence` is the number of the change."""
     PAUSED = 14
     PROCEEDED = 15
     ABSENT = 16

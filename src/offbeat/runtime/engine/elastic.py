@@ -18,10 +18,10 @@ from .tasks import Task
 
 
 class Companion(Protocol):
-    """State outside the node that is transferred with it."""
+    """State outside the node that is sent along with it to a worker that joins."""
 
     def export(self, inline: float) -> tuple[bytes, list[Tensor]]:
-        """Return the result of `encode_apart`."""
+        """Serialize the state, in the format of `encode_apart`."""
         ...
 
     def accept(self, state: Any) -> None:
@@ -30,7 +30,7 @@ class Companion(Protocol):
 
 
 class ElasticWorker(Participant):
-    """Assign one to `node.elastic` before the node's roles start."""
+    """A worker's side of the `min_workers` protocol. Set `node.elastic` before its roles start."""
 
     companion: Companion | None = None
     ask_shards: Callable[[bool], bool] | None = None

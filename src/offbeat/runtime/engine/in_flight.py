@@ -39,7 +39,10 @@ def absorb_unread(method: Method, snapshot: Snapshot, unread: Iterable[Unread]) 
 def with_in_flight(
     method: Method, nodes: Sequence[Node], in_flight: Iterable[tuple[int, int, Any]]
 ) -> Sequence[Holder]:
-    """Return the nodes, or snapshots that include their (source, destination, message) triples."""
+    """Return the nodes, or snapshots of them that have absorbed the messages in flight.
+
+    Each message is given as (source, destination, message).
+    """
     unread: dict[int, list[Unread]] = {}
     for number, (source, to, message) in enumerate(in_flight):
         if type(message) in method.absorbs:

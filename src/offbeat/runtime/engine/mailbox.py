@@ -33,6 +33,7 @@ class Mailbox:
         queue.append((source, message, number))
 
     def take(self, wanted: Receive[Any]) -> tuple[int, Any, int] | None:
+        """Remove and return the oldest matching (source, message, sequence number), if any."""
         queue = self.by_type.get(wanted.message_type)
         if not queue:
             return None

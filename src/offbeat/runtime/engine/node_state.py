@@ -96,7 +96,10 @@ def capture_for_peer(node: Node) -> bytes:
 
 
 def capture_apart(node: Node, inline: float, extra: bytes | None) -> tuple[bytes, list[Tensor]]:
-    """Like `capture_for_peer`, with `encode_apart`. Any `extra` is paired with the state."""
+    """Like `capture_for_peer`, but store only about `inline` bytes of tensors and return the rest.
+
+    If `extra` is given, the serialized value is the pair (state, extra).
+    """
     state = _training_state(node)
     return encode_apart(state if extra is None else (state, extra), inline, _result)
 
@@ -125,7 +128,7 @@ def checksum(node: Node, *, with_optimizer: bool = True) -> int:
 
 
 def method_checksum(node: Node) -> int:
-    """Like `checksum`, but only of the objects from `node.state`."""
+    """Like `checksum`, but cover only the objects from `node.state`."""
     return _crc(tuple(node.states.values()))
 
 

@@ -40,6 +40,7 @@ class Status:
     """The status that a running process reports."""
 
     idle: bool
+    """Whether no gradient or backend reduction is pending, and no sleeping task will wake."""
     parked: bool
     """Whether a worker is waiting for a gradient that the budget does not allow."""
     stuck: bool

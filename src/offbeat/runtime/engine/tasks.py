@@ -37,8 +37,11 @@ class Task(Suspension[Any]):
         self.fresh = True
         """Whether the task has not yet received, sent or started anything in its current round."""
         self.waiting: Any = None
+        """The request that the task is suspended on, if any."""
         self.outcome: tuple[Any, BaseException | None] | None = None
+        """The result and exception, once the task has ended."""
         self.watchers: list[Task] = []
+        """The tasks that await this one."""
 
     def __await__(self) -> Generator[Any, Any, Any]:
         return (yield self)

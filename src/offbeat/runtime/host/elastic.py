@@ -1,4 +1,4 @@
-"""The part of a process that connects a worker with `min_workers` to its changing peers."""
+"""Connect a worker with `min_workers` to its peers as they fail and restart."""
 
 from __future__ import annotations
 
@@ -50,7 +50,8 @@ class Hello:
 class ElasticHost:
     """Carries requests and verdicts for a host's only worker, and reconnects restarted peers.
 
-    A process's *incarnation* is the number of earlier processes with the same rank.
+    The worker sends *requests* to the quorum, which decides the membership and answers with
+    *verdicts*. A process's *incarnation* is the number of earlier processes with the same rank.
 
     Args:
         send: Passes a request to the quorum without blocking.

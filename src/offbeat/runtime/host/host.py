@@ -394,7 +394,7 @@ class Host:
             return {node.rank: capture(self.scheduler, node.rank) for node in self.training_nodes()}
 
     def retune(self, settings: Sequence[Mapping[str, Any]], change: int) -> None:
-        """Change the hyperparameters of this process's worker, and journal the change's number."""
+        """Change the worker's hyperparameters, and record the change's number in the journal."""
         with self.lock:
             self.records.note(self.index, 0, Cause(Kind.RETUNED, -1, change))
             self.scheduler.nodes[self.index].optimizer.retune(settings)
@@ -414,7 +414,7 @@ class Host:
             ]
 
     def _record_unread(self, rank: int) -> list[Unread]:
-        """Journal and return the unread messages that count toward the final model."""
+        """Return the unread messages that count toward the final model, and journal them."""
         unread = unread_model_messages(self.scheduler, rank)
         for source, number, _ in unread:
             self.records.note(rank, 0, Cause(Kind.UNREAD, source, number))

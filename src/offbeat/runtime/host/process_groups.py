@@ -195,7 +195,7 @@ class ProcessGroups:
         """The store of each group, including groups that only other members have created so far."""
         self._reset = threading.Event()
         self._epoch = secrets.randbits(62)
-        """A random ID that changes at each reset. A group uses that of its first member."""
+        """A random ID that changes at each reset. A group uses the ID of its first member."""
         self._open: set[_Call] = set()
 
     @property

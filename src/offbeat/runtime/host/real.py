@@ -56,7 +56,7 @@ class RealExecutor(TaskExecutor):
         self.scheduler = Scheduler(self, method)
         self.requests: deque[tuple[Task, GradientRequest]] = deque()
         self.parked: list[Task] = []
-        """Workers that get no more gradients."""
+        """Workers that will get no more gradients, for example because the budget is exhausted."""
         self.paused: list[Task] = []
         """Workers that wait between two rounds for `proceed`."""
         self.observer: RoundObserver | None = None
@@ -65,7 +65,7 @@ class RealExecutor(TaskExecutor):
         self.copies_snapshots = True
         """False if the other tasks of a node are known not to change its parameters."""
         self.explain_absence: Callable[[int], str | None] = lambda rank: None
-        """Gives a more specific reason than `absence` would, if one is known."""
+        """Returns a more specific reason for a node's absence than the default, if one is known."""
         self._host_lock, self._records = host_lock, records
         self._may_compute, self._on_timer, self._watch = may_compute, on_timer, watch
         self._timers: list[tuple[int, int, Task]] = []

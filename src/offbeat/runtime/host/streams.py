@@ -1,8 +1,8 @@
 """Order the device work of a training loop and of offbeat's background threads.
 
-A script's collective holds its stream until all ranks arrive, and some of them may first need an
-answer from this one. So no background thread uses that stream, and no thread waits for it while
-holding the host's lock.
+A collective in the user's script blocks its stream until all ranks arrive, and some ranks may first
+need a reply from this process. So no background thread uses that stream, and no thread waits for it
+while holding the host's lock.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class StreamLock:
         self._last_step.record(torch.accelerator.current_stream(self._device))
 
     def await_step(self) -> None:
-        """Wait for those kernels, without the lock. All ranks must have reached that step."""
+        """Wait for the last step's kernels, without the lock. All ranks must have reached it."""
         torch.accelerator.set_device_index(self._device)  # A new thread starts on device 0.
         self._last_step.synchronize()
 
@@ -119,7 +119,7 @@ class StreamLock:
 class _RecordedUses(TorchFunctionMode):
     """Calls `record_stream` on all operands, which the training thread may have allocated.
 
-    Otherwise its next forward pass could reuse the memory of one that is freed while still in use.
+    Otherwise the next forward pass could reuse the memory of a freed operand that is still in use.
     """
 
     def __init__(self, stream: torch.Stream) -> None:

@@ -63,6 +63,7 @@ class ElasticReplayExecutor(ReplayExecutor):
             self._apply(reader, entry)
 
     def _connection(self, viewer: int, source: int, to: int) -> list[Any]:
+        """Return the messages from `source` to `to`, for the incarnations that `viewer` knows."""
         known = self._peers[viewer]
         return self._connections[source, known[source], to, known[to]]
 

@@ -1,4 +1,4 @@
-"""The verdicts that a worker with `min_workers` received, stored next to its journal.
+"""The quorum's verdicts that a worker with `min_workers` received, stored next to its journal.
 
 The file has one JSON value per line: a header, then the verdicts in order.
 """
@@ -17,6 +17,8 @@ SUFFIX = ".verdicts"
 
 
 class Header(NamedTuple):
+    """The first line of a verdict file, which describes the process that wrote it."""
+
     incarnation: int
     """The number of earlier processes with the same rank."""
     joining: bool
@@ -36,7 +38,7 @@ class Incarnation(NamedTuple):
 
 
 class VerdictLog:
-    """Writes without buffering, so that the file is complete if the process is killed."""
+    """Writes a verdict file, unbuffered so that it is complete if the process is killed."""
 
     def __init__(self, journal: Path, header: Header) -> None:
         self._file = journal.with_suffix(SUFFIX).open("wb", buffering=0)

@@ -76,6 +76,7 @@ class _Table:
         return [*self._run(name, start), self._values[key]]
 
     def _run(self, name: str, start: int) -> list[bytes]:
+        """Return the values of the consecutive keys `name/start`, `name/start+1`, and so on."""
         found: list[bytes] = []
         while (value := self._values.get(f"{name}/{start + len(found)}")) is not None:
             found.append(value)
@@ -173,7 +174,7 @@ class PrivateStore(Store):
             timeout=min(timeout, LIVENESS_TIMEOUT),
             tls=None if tls is None else tls.context(server=False),
         )
-        weakref.finalize(self, self._sock.close).atexit = False  # Blocks end at exit.
+        weakref.finalize(self, self._sock.close).atexit = False  # Exit handlers may use it.
         keep_alive(self._sock)
         self.set_timeout(timedelta(seconds=timeout))
 
@@ -211,16 +212,16 @@ class PrivateStore(Store):
     deleteKey, getNumKeys = delete_key, num_keys  # noqa: N815
 
     def claim(self, name: str, start: int, value: bytes) -> list[bytes]:
-        """`store.claim` in one round trip."""
+        """Like `store.claim`, but in one round trip."""
         return self._request("claim", self._prefix + name, start, value)
 
     def follow(self, name: str, start: int, key: str) -> list[bytes]:
-        """`store.follow` in one round trip."""
+        """Like `store.follow`, but in one round trip."""
         arguments = self._prefix + name, start, self._prefix + key
         return self._await([f"{name}/{start}", key], None, "follow", *arguments)
 
     def discard(self, keys: list[str]) -> int:
-        """`store.discard` in one round trip. Returns how many of the keys existed."""
+        """Like `store.discard`, but in one round trip. Return how many of the keys existed."""
         return self._request("delete", self._keys(keys))
 
     def _keys(self, keys: Sequence[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Serve and find the store of a job: PyTorch's `TCPStore`, or with a secret a private one."""
+"""Serve and find a job's store: PyTorch's `TCPStore`, or a private store if there is a secret."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def find_store(timeout: float, access: Access) -> Callable[[str], Store]:
 
 
 def open_private_store(rank: int, timeout: float, access: Access) -> Store:
-    """Connect to the store at MASTER_ADDR and MASTER_PORT, which rank 0 serves unless one runs."""
+    """Connect to the store at MASTER_ADDR and MASTER_PORT. Rank 0 starts it if necessary."""
     host, port = os.environ["MASTER_ADDR"], master_port()
     if rank == 0:
         try:
@@ -110,14 +110,13 @@ def set_once(store: Any, key: str, value: bytes) -> bytes:
 
 
 def follow(store: Store, name: str, start: int, key: str) -> list[bytes]:
-    """Wait for `name/start`. Return the values of that key, zero or more later ones, and `key`."""
+    """Wait for `name/start`, then return its value, zero or more later entries, and `key`'s."""
     if isinstance(store, PrivateStore):
         return store.follow(name, start, key)
     return store.multi_get([f"{name}/{start}", key])
 
 
 def discard(store: Store, keys: list[str]) -> None:
-    """Delete keys."""
     if isinstance(store, PrivateStore):
         store.discard(keys)
     else:

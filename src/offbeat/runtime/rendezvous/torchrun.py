@@ -198,7 +198,7 @@ def _resolved(name: str, timeout: float = 0.0) -> str:
 
 
 def rank_and_size() -> tuple[int, int]:
-    """Return the launcher's values, or (0, 1). Raises RunError if they are invalid."""
+    """Return the launcher's rank and world size, or (0, 1). Raises RunError if they are invalid."""
     if not present():
         require_alone()
         return 0, 1
