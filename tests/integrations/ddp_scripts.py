@@ -195,7 +195,7 @@ TRAINING = (
 
 
 def batch_norm(average=False):
-    """Return this rank's statistics after each epoch. timm averages them there."""
+    """Return this rank's statistics after each epoch. With `average`, average them as timm does."""
     model, seen = DDP(nn.Sequential(nn.BatchNorm1d(6), mlp())), []
     optimizer, norm = SGD(model.parameters(), 0.1), model.module[0]
     for epoch in range(3):
@@ -224,7 +224,7 @@ def checkpoint():
 
 
 def resumed(dry_run=False):
-    """Release 0.3.0 wrote the file with AllReduceSGD, after the steps of `checkpoint`."""
+    """Resume from a file that release 0.3.0 wrote with AllReduceSGD, after `checkpoint`'s steps."""
     optimizer = torch.optim.AdamW((model := DDP(mlp(1))).parameters(), 0.5)
     if dry_run:
         loss(model, 0).backward()
@@ -294,7 +294,7 @@ def functional_update():
 
 
 def prepare_optimizer(optimizer):
-    """Has the name of the function in which Accelerate reloads state without resuming."""
+    """Load state on rank 0, under the name of the Accelerate function that only moves state."""
     if dist.get_rank() == 0:
         optimizer.load_state_dict(optimizer.state_dict())
     return optimizer

@@ -71,7 +71,7 @@ def gather(output, step, first=0):
 
 
 def habits():
-    """Logs, validates, schedules and averages by its own step counter, and draws random numbers."""
+    """Log, validate and average by the script's own step counter, and draw random numbers."""
     loader, validation, extras = loader_of(), loader_of(64), []
     model, average, draws = DDP(network()), flat(network()).clone(), []
 
@@ -198,7 +198,7 @@ def balanced_scripts(out):
         assert [12, 4] in sizes_of(found_seen), script
         assert_same_steps(found_seen, seen)
         torch.testing.assert_close(found, weights, msg=script.__name__)
-    with balanced(speeds=(3, 1)):  # A rank that leaves early had promised to take samples.
+    with balanced(speeds=(3, 1)):  # One rank leaves early, after it was assigned more samples.
         loader, model = iter(loader_of()), DDP(network())
         with model.join():
             train(itertools.islice(loader, 30 - 18 * dist.get_rank()), model=model)
@@ -210,7 +210,7 @@ def balanced_scripts(out):
     assert [t for t in threading.enumerate() if t.name == "offbeat-balance"] == []
 
 
-def test_scripts_keep_the_samples_and_weights_of_ddp(tmp_path):
+def test_balanced_scripts_use_the_same_samples_and_reach_the_same_weights_as_ddp(tmp_path):
     assert_fine(ended := run_ranks(balanced_scripts, 2, tmp_path))
     output = ended[0].output
     assert not re.search("equal batches|behind|has just changed", output)
@@ -251,13 +251,13 @@ def measured(out):
     assert [new for _, new in changes(constant)] == [[12, 4], [8, 8]]
 
 
-def test_sizes_follow_lasting_speeds_and_ignore_stalls(tmp_path):
+def test_batch_sizes_follow_lasting_speed_changes_and_ignore_stalls(tmp_path):
     assert_fine(ended := run_ranks(measured, 2, tmp_path))
     (problem,) = re.findall("keeps equal batches, because (.*?);", ended[0].output)
     assert problem == "rank 1 is as slow with 4 samples as with 8"
 
 
-def test_noisy_times_do_not_show_that_smaller_batches_are_useless():
+def test_balancing_gives_up_on_smaller_batches_only_if_timings_are_steady():
     plan, fast = Plan(speeds=(3.0, 1.0), equal_seconds=0.3), Timing.of([0.1] * 8)
     noisy, steady = Timing.of([0.1, 0.2, 0.3, 0.5]), Timing.of([0.29, 0.3, 0.3, 0.31])
     assert revised(plan, [fast, noisy], 8, 1, None) == plan
@@ -320,7 +320,7 @@ def declined_scripts(out):
         train(loader_of())
 
 
-def test_other_scripts_train_as_without_the_option_and_are_told_why(tmp_path):
+def test_scripts_that_cannot_be_balanced_train_unchanged_and_print_the_reason(tmp_path):
     assert_fine(ended := run_ranks(declined_scripts, 2, tmp_path))
     problems = re.findall("--balance-batches keeps equal batches, because (.*)", ended[0].output)
     for problem, pattern in zip(problems, DECLINED, strict=True):
@@ -377,7 +377,7 @@ def with_methods(out):
         assert torch.allclose(found, weights, atol=1e-5) == isinstance(method, AllReduceSGD)
 
 
-def test_methods_that_keep_pace_are_balanced_and_never_hang(tmp_path):
+def test_synchronous_methods_balance_batches_without_hanging(tmp_path):
     assert_fine(ended := run_ranks(with_methods, 2, tmp_path))
     assert "leaves some batches equal, because rank 1 fell" in ended[0].output
 
@@ -390,6 +390,6 @@ def test_methods_that_keep_pace_are_balanced_and_never_hang(tmp_path):
         ({"loss": "total"}, "must be 'mean' or 'sum'"),
     ],
 )
-def test_invalid_settings_are_named(settings, message):
+def test_error_names_the_invalid_balance_setting(settings, message):
     with pytest.raises(ValueError, match=message):
         Balance(**settings)

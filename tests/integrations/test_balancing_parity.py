@@ -61,7 +61,7 @@ SAMPLERS = (DistributedSampler, Lazy, Resumable, weighted, tensor_indices)
 
 @dataclass
 class Case:
-    """Rank 0 is slow at first, and the last rank later."""
+    """A seeded random configuration. Rank 0 is slow at first, and the last rank later."""
 
     number: int
     seen: Seen = field(default_factory=Seen)
@@ -238,6 +238,6 @@ def compare(out, script, cases):
         (with_lightning, 2, 2),
     ],
 )
-def test_each_step_has_the_samples_and_the_update_of_ddp(script, ranks, cases, tmp_path):
+def test_each_balanced_step_has_the_same_samples_and_update_as_ddp(script, ranks, cases, tmp_path):
     assert_fine(ended := run_ranks(compare, ranks, tmp_path, script, cases))
     assert "equal batches" not in ended[0].output

@@ -49,7 +49,7 @@ def assert_close(actual, expected):
 
 
 def fit(folder, method, *, resume=None, model=None, optimizer=None, after_step=None, **settings):
-    """Return the trainer, and whether the ranks agreed after each step. None means no method."""
+    """Return the trainer, and whether the ranks agreed after each step. `method=None` uses DDP."""
     from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArguments
 
     from offbeat.integrations.transformers import OffbeatTrainer
@@ -376,7 +376,7 @@ def test_a_truncated_rank_file_is_reported(length, tmp_path):
 
 
 @pytest.mark.parametrize(("package", "extra"), [("transformers", "hf"), ("lightning", "lightning")])
-def test_a_missing_package_names_its_extra(package, extra, monkeypatch):
+def test_error_for_a_missing_package_names_the_extra_to_install(package, extra, monkeypatch):
     monkeypatch.setitem(sys.modules, package, None)
     monkeypatch.delitem(sys.modules, f"offbeat.integrations.{package}", raising=False)
     with pytest.raises(ImportError, match=re.escape(f"pip install 'offbeat[{extra}]'")):

@@ -28,7 +28,7 @@ def fresh():
 
 
 def lose_rank_1(optimizer, model):
-    """End rank 1's training as an error would. Its process stays, for the next case."""
+    """End rank 1's training as an error would, but keep its process for the next case."""
     scripts.train(model, optimizer)
     dist.barrier()
     if dist.get_rank() == 1:
@@ -43,7 +43,7 @@ def interruptions(out):
     start()
     rank = dist.get_rank()
 
-    # torchrun's SIGTERM may arrive after the script has failed. It keeps the outer momentum.
+    # torchrun's SIGTERM may arrive after a failure. A save must still have the outer momentum.
     with job(DiLoCo(local_steps=2), consensus_file=out / "unfinished.pt"):
         model, optimizer = fresh()
         if lose_rank_1(optimizer, model):
@@ -76,7 +76,7 @@ def interruptions(out):
             hooks.finish(succeeded=False)
 
 
-def test_a_script_can_save_and_exit_whatever_has_happened(tmp_path):
+def test_script_can_save_and_exit_after_a_lost_rank_or_sigterm(tmp_path):
     assert_fine(run_ranks(interruptions, 2, tmp_path))
 
 
@@ -97,7 +97,7 @@ def survive(out):
     torch.testing.assert_close(torch.load(out / "model.pt"), model.module.state_dict())
 
 
-def test_survivors_say_so_and_save_their_consensus_although_a_collective_fails(tmp_path):
+def test_survivors_report_a_lost_rank_and_save_their_consensus_after_a_failed_collective(tmp_path):
     ended = run_ranks(survive, 4, tmp_path)
     assert_fine(ended)
     told = "rank 3 is gone; ADPSGD continues without it, and its part of the data is no longer used"
@@ -144,7 +144,7 @@ for step in range(10**9):
 """
 
 
-def test_the_command_restarts_a_job_and_prints_one_line_for_an_interrupt(tmp_path):
+def test_launch_restarts_a_failed_job_and_reports_an_interrupt_briefly(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]

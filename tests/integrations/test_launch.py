@@ -202,7 +202,9 @@ def test_all_reduce_gives_the_results_of_ddp(keeps_ddp, tmp_path):
         ("RingAllReduceSGD", False),
     ],
 )
-def test_ddp_stays_in_charge_unless_an_option_needs_the_runtime(options, keeps_ddp, monkeypatch):
+def test_launch_keeps_plain_ddp_unless_an_option_needs_the_offbeat_runtime(
+    options, keeps_ddp, monkeypatch
+):
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr("offbeat.cli.commands.launch._start_ranks", lambda *_: 0)
     assert main(["launch", "--nproc-per-node=2", "--method", *options.split(), __file__]) == 0
@@ -230,7 +232,7 @@ def armed_elsewhere(out):
             assert model.module.weight.grad.item() == own
         optimizer.zero_grad()
         model(torch.tensor([own])).backward()
-        assert model.module.weight.grad.item() == 2  # DDP is back.
+        assert model.module.weight.grad.item() == 2  # DDP reduces gradients again.
     with job(ADPSGD()):
         scripts.lightning_gradients(manual=False, steps=12)
     start(shares_batches=True)
@@ -239,7 +241,7 @@ def armed_elsewhere(out):
         scripts.lightning_gradients(manual=False)
 
 
-def test_ddp_never_reduces_and_the_collectives_of_lightning_are_named(tmp_path):
+def test_launch_disables_ddp_reduction_and_warns_about_lightning_collectives(tmp_path):
     ended = run_ranks(armed_elsewhere, 2, tmp_path)
     assert_fine(ended)
     pattern = r"(\w+) at \S+ddp_scripts.py:\d+, issued by lightning, synchronizes .*; (.*)"
@@ -271,7 +273,7 @@ def losing_rank_1():
     ("method", "keeps_ddp"),
     [(DiLoCo(local_steps=2), False), (AllReduceSGD(), False), (AllReduceSGD(), True)],
 )
-def test_a_lost_rank_gets_a_few_lines(method, keeps_ddp, tmp_path):
+def test_lost_rank_prints_short_advice_without_a_traceback(method, keeps_ddp, tmp_path):
     settings = {"keeps_ddp": keeps_ddp, "output": Output(folder=tmp_path / "run")}
     ended, _ = run_ranks(failing, 2, tmp_path, method, settings, losing_rank_1)
     assert ended.returncode == 1
@@ -283,7 +285,7 @@ def test_a_lost_rank_gets_a_few_lines(method, keeps_ddp, tmp_path):
 
 
 def copies_and_own_files(out):
-    """Three machines without a shared disk. SGD has no step count of its own."""
+    """Resume on three machines without a shared disk, with SGD, which stores no step count."""
     os.environ["LOCAL_RANK"] = "0"
     connect()
     start()
@@ -346,7 +348,7 @@ def test_ranks_must_resume_from_the_same_save(tmp_path):
         (-11, "was killed by SIGSEGV"),
     ],
 )
-def test_the_launcher_says_how_a_rank_ended(code, text, monkeypatch, capsys):
+def test_launcher_reports_the_exit_code_or_signal_of_a_failed_rank(code, text, monkeypatch, capsys):
     def run(parsed):
         raise ChildFailedError("script", {2: ProcessFailure(0, 1, code, "none")})
 
@@ -457,7 +459,7 @@ def test_the_command_runs_a_script(options, tmp_path):
     assert torch.load(tmp_path / "out/final.pt")["weight"].item() == -2
 
 
-def test_a_script_without_ddp_fails_unless_the_method_is_ddp(tmp_path, monkeypatch, capsys):
+def test_script_without_ddp_fails_unless_launch_keeps_plain_ddp(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", [])
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
     monkeypatch.setattr(sys, "path", [*sys.path])
@@ -515,7 +517,7 @@ def test_the_help_omits_empty_defaults(capsys):
         ("--method DiLoCo --nproc-per-node many GPT", "torchrun rejected its options"),
     ],
 )
-def test_invalid_options_get_one_line(options, message, capsys, monkeypatch):
+def test_invalid_options_print_a_single_line_error(options, message, capsys, monkeypatch):
     monkeypatch.setattr(Settings, "export", lambda *args: None)
     assert main(["launch", *(GPT if word == "GPT" else word for word in options.split())]) == 2
     (line,) = capsys.readouterr().err.splitlines()

@@ -66,7 +66,7 @@ def shared_scripts(out, digits):
             scripts.train(model, torch.optim.SGD(model.parameters(), 0.1), steps=range(steps))
 
 
-def test_an_unchanged_epoch_loop_takes_a_third_of_the_time(tmp_path):
+def test_sharing_batches_with_a_slow_rank_takes_a_third_of_the_ddp_time(tmp_path):
     from sklearn.datasets import load_digits  # Not at the top, where each rank would import it.
 
     ended = run_ranks(shared_scripts, 4, tmp_path, load_digits(return_X_y=True))

@@ -1,4 +1,4 @@
-"""`--out`, `--log` and `--metric` only observe."""
+"""`--out`, `--log` and `--metric` record a job without affecting its training."""
 
 import errno
 import os
@@ -67,7 +67,7 @@ def with_ddp(out):
     assert sum("include the earlier attempts" in note for note in run.notes) == 1
 
 
-def test_ddps_record_leaves_out_skipped_steps_and_continues_after_a_resume(tmp_path):
+def test_record_of_plain_ddp_omits_skipped_steps_and_continues_after_a_resume(tmp_path):
     assert_fine(run_ranks(with_ddp, 2, tmp_path))
 
 
@@ -113,7 +113,7 @@ def failing_recorders(out):
     assert load_run(out / "unlogged").metrics[-1].steps == 40
 
 
-def test_a_recorder_neither_ends_a_job_nor_takes_its_wandb_runs(tmp_path):
+def test_recorder_errors_do_not_end_the_job_and_its_own_wandb_runs_are_untouched(tmp_path):
     assert_fine(ended := run_ranks(failing_recorders, 2, tmp_path))
     fine, _, failed = ended[0].output.partition("failures:")
     assert (fine.count("recorded the job"), fine.count("incomplete")) == (2, 0)

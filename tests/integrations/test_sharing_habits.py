@@ -1,4 +1,4 @@
-"""Habits of DDP scripts under `--share-batches`. Ranks follow a virtual clock."""
+"""Common patterns of DDP scripts under `--share-batches`. Ranks follow a virtual clock."""
 
 import itertools
 import math
@@ -29,7 +29,7 @@ BALANCE = ", or use --balance-batches with AllReduceSGD instead"
 
 
 class Script:
-    """Each sample moves a weight of its own by the learning rate that was applied to it."""
+    """A script in which each sample moves its own weight by the learning rate of its step."""
 
     def __init__(self, costs, samples=24, sampler=DistributedSampler, data=None):
         self.rank, self.layer = dist.get_rank(), torch.nn.Linear(samples, 1, bias=False)
@@ -72,7 +72,7 @@ def script(*args, **kwargs):
 
 @contextmanager
 def refused(pattern):
-    """At least one rank must raise this. The other may finish, or lose its peer."""
+    """Require a matching error on at least one rank. The other may finish, or lose its peer."""
     text = ""
     try:
         yield
@@ -88,7 +88,7 @@ def a_late_rank():
             for batch in s.loader:
                 s.step(batch)
             scheduler.step()
-    # Rank 1 held one batch of the first epoch, and applied it with the last epoch's rate.
+    # Rank 1 held one batch of the first epoch, and applied it at the last epoch's learning rate.
     assert Counter(s.applied()) == {1.111: 23, 0.112: 1}
     assert gathered(s.steps) == [23 + 3 * 24, 4]
 
@@ -257,7 +257,7 @@ def habits(out):
         case()
 
 
-def test_a_script_that_sharing_does_not_suit_is_stopped_or_told(tmp_path):
+def test_scripts_unsuited_to_batch_sharing_get_an_error_or_a_warning(tmp_path):
     ended = run_ranks(habits, 2, tmp_path)
     assert_fine(ended)
     said = dict(part.split("\n", 1) for part in ended[0].output.split("## ")[1:])
@@ -280,7 +280,7 @@ def test_a_script_that_sharing_does_not_suit_is_stopped_or_told(tmp_path):
 
 
 class DistantStore:
-    """Counts requests by thread. Those in the background take `delay` seconds."""
+    """Counts requests by thread. Requests from background threads take `delay` seconds."""
 
     def __init__(self, store, requests, delay):
         self._store, self._requests, self._delay = store, requests, delay
@@ -316,7 +316,7 @@ def distant(out):
             s.pace.barrier()
     assert scheduler.last_epoch == 160
     assert gathered(s.steps)[0] > 200
-    # Each sample was used once per epoch, at rates that differ little from DDP's.
+    # Each sample was used once per epoch, at learning rates close to DDP's.
     assert 0.8 <= min(s.applied()) <= max(s.applied()) < 1.7
     assert sum(s.applied()) == pytest.approx(2 * sum(1 - n / 200 for n in range(160)), rel=0.05)
     assert sum(count for (_, blocks), count in requests.items() if blocks) <= 2 * 2 + 2
@@ -328,5 +328,5 @@ def distant(out):
                 s.step(batch)
 
 
-def test_steps_make_no_request_of_a_distant_store(tmp_path):
+def test_shared_steps_do_not_block_on_a_slow_store(tmp_path):
     assert_fine(run_ranks(distant, 2, tmp_path))

@@ -27,7 +27,7 @@ def require(package: str, extra: str) -> None:
 
 @contextmanager
 def overridden(target: object, name: str, value: object) -> Generator[None]:
-    """Temporarily set an attribute of one of offbeat's objects. Others need `util.patches`."""
+    """Temporarily set an attribute of an offbeat object. Use `util.patches` for other libraries."""
     previous = getattr(target, name)
     setattr(target, name, value)
     try:
@@ -52,12 +52,12 @@ def unfrozen(parameters: Iterable[Tensor]) -> Generator[None]:
 
 
 def exactness(method: Method) -> bool | None:
-    """Return `exact` for `state_dict`. One rank's state is complete for a replicated method."""
+    """Return `state_dict`'s `exact` argument. A replicated method needs only one rank's state."""
     return False if method.replicated else None
 
 
 def rank_part(state: Mapping[str, Any]) -> dict[str, Any] | None:
-    """Return what this rank must store besides rank 0's state dict for an exact resume."""
+    """Return the state that this rank must save, in addition to rank 0's, for an exact resume."""
     if "nodes" not in state or state["rank"] == 0:
         return None
     return {key: value for key, value in state.items() if key != "parameters"} | {"state": {}}
@@ -76,5 +76,5 @@ def reading_rank_file(path: object) -> Generator[None]:
 
 
 def state_to_load(main: Mapping[str, Any], part: Mapping[str, Any] | None) -> Mapping[str, Any]:
-    """Return this rank's part, unless it is missing or was left by an earlier save."""
+    """Return this rank's `part`, or rank 0's `main` if `part` is missing or from another save."""
     return part if part is not None and part.get("save") == main.get("save") else main

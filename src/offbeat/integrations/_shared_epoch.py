@@ -20,8 +20,10 @@ _BALANCING = "run the plain Trainer with offbeat launch --balance-batches"
 
 
 class _Segment(BatchLoop):
+    """A shared loop over the steps up to the next log, evaluation or save."""
+
     def count_steps(self, own: int, ddp: int, *, has_ended: bool = False) -> None:
-        """The Trainer's count does not drift."""
+        """Skip the check for drifting step counts, since `global_step` follows the whole job."""
 
 
 class SharedEpoch:
@@ -31,7 +33,7 @@ class SharedEpoch:
     steps, each segment is one shared loop, and `global_step` follows the job's progress.
 
     Args:
-        arguments: Those of `_run_epoch`.
+        arguments: The keyword arguments of `_run_epoch`.
     """
 
     def __init__(self, trainer: Any, arguments: dict[str, Any]) -> None:
@@ -42,7 +44,7 @@ class SharedEpoch:
         is_resumed = arguments["epoch"] == arguments["epochs_trained"]
         skipped = arguments["steps_trained_in_current_epoch"] if is_resumed else 0
         self._start = self._stop = skipped // self._window
-        """The steps of this epoch that form the current segment."""
+        """The range of this epoch's steps that forms the current segment."""
         self._offset: int = trainer.state.global_step - self._start
         self._next: list[Any] = []
         self._batches: LoopIterator[Any] | None = None
@@ -96,7 +98,7 @@ class SharedEpoch:
         )
 
     def _advance(self) -> None:
-        """Claim the next window, which tells whether the segment is over for this rank."""
+        """Claim the next step's batches, if the segment has any left, and update the progress."""
         assert self._batches is not None
         trainer, arguments = self._trainer, self._arguments
         self._next = list(islice(self._batches, self._window))

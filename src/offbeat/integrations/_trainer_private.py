@@ -1,4 +1,4 @@
-"""The private names that offbeat takes from the Hugging Face `Trainer`. This does not import it."""
+"""The private names of the Hugging Face `Trainer` that offbeat uses, without importing it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,6 @@ FINALIZE, UNLOGGED_LOSS = LIBRARY.declare("transformers:Trainer", "_finalize_tra
 
 
 def average_unlogged_loss(trainer: Any) -> None:
-    """Call this before `FINALIZE`, which adds only this rank's loss since the last log."""
+    """Average the unlogged loss over the ranks. `FINALIZE` would add only this rank's."""
     loss = UNLOGGED_LOSS.of(trainer)
     loss.copy_(trainer.accelerator.gather(loss.reshape(1)).mean())

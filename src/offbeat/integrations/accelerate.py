@@ -92,7 +92,8 @@ def distribute(
             step = distributed.step
 
             def scaled_step(closure: Any = None) -> Any:
-                # Accelerate would take any call for a step, but overflows must reach other ranks.
+                # Accelerate counts every call as a step, but this also runs after an overflow,
+                # which the other ranks must learn of.
                 loss = step(closure)
                 # In a shared loop, only this rank has overflowed, and its schedule must keep pace.
                 counts = not distributed.step_was_skipped or current_loop() is not None

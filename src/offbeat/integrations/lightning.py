@@ -81,7 +81,7 @@ class OffbeatStrategy(DDPStrategy):
         if share_batches:
             raise ValueError(LIGHTNING_CANNOT_SHARE)
         super().__init__(**kwargs)
-        # This one is unnecessary rather than unsupported.
+        # `find_unused_parameters` is accepted, since it is unnecessary rather than unsupported.
         if unknown := self._ddp_kwargs.keys() - {"find_unused_parameters"}:
             raise ValueError(
                 f"OffbeatStrategy does not support {', '.join(sorted(unknown))}; pass arguments "
@@ -193,7 +193,7 @@ class OffbeatStrategy(DDPStrategy):
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         state = super().lightning_module_state_dict()
-        # The local parameters return before the file is written.
+        # Copy the consensus, because the local parameters are restored before the file is written.
         return copy.deepcopy(state) if self._in_consensus else state
 
     def optimizer_state(self, optimizer: Optimizer) -> dict[str, Tensor]:

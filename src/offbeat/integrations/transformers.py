@@ -85,7 +85,7 @@ class OffbeatTrainer(Trainer):
             return super()._inner_training_loop(*args, **kwargs)
 
     def _distribute(self) -> DistributedOptimizer:
-        """Enter the `distribute` block unless that has been done."""
+        """Enter `distribute` if necessary, and return the distributed optimizer."""
         if self._distributed is not None:
             return self._distributed
         enter = self._block.enter_context
@@ -123,13 +123,13 @@ class OffbeatTrainer(Trainer):
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         if self.share_batches and self.args.world_size > 1:
-            average_unlogged_loss(self)  # It is divided by DDP's number of steps.
+            average_unlogged_loss(self)  # The Trainer divides it by DDP's number of steps.
         self._block.close()  # Before the best model is loaded and callbacks see the result.
         return super()._finalize_training(*args, **kwargs)
 
     @contextmanager
     def _consensus(self) -> Generator[None]:
-        """Show the consensus model and the user's own arguments."""
+        """Temporarily load the consensus model, and restore the user's token averaging setting."""
         with ExitStack() as stack:
             if self._distributed is not None and not self._in_consensus:
                 stack.enter_context(overridden(self, "_in_consensus", True))

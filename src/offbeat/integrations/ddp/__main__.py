@@ -30,7 +30,7 @@ def _run(arguments: list[str]) -> None:
         run_module(arguments[1])
         return
     sys.argv, path = arguments, os.path.join(os.getcwd(), arguments[0])
-    entries = 0 if sys.flags.safe_path else 1  # What `-m` has put at the front of the path.
+    entries = 0 if sys.flags.safe_path else 1  # `python -m` put one entry at the front.
     if pkgutil.get_importer(path) is not None:  # A directory or a zip file.
         sys.path[:entries] = [path]
         run_module("__main__", alter_argv=False)
@@ -73,7 +73,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _report_interrupt() -> int:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Another would print a traceback after all.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # A second Ctrl-C would print a traceback.
     if not (os.environ.get(HAS_LAUNCHER) or os.environ.get("LOCAL_RANK", "0") != "0"):
         say(INTERRUPTED)
     return 128 + signal.SIGINT

@@ -23,7 +23,7 @@ _JOBS = itertools.count()
 
 
 class ScriptBalancer(Balancer):
-    """Lasts from the script's first DDP wrapper or pass over a loader until training ends."""
+    """A balancer that lives from the first DDP wrapper or loader iteration until training ends."""
 
     def __init__(self, settings: Settings) -> None:
         assert settings.balance is not None
@@ -72,7 +72,7 @@ class ScriptBalancer(Balancer):
         has_count = num_items_in_batch is not None and trainer.args.average_tokens_across_devices
         self.is_summed = self.settings.loss == "sum" or (takes_count and has_count)
         loss = original(trainer, model, inputs, num_items_in_batch)
-        return loss if self.is_summed else loss * self.share  # It logs the mean over the ranks.
+        return loss if self.is_summed else loss * self.share  # Logs average over the ranks.
 
     def _finalize(self, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         if self.agreement.has_divided:

@@ -22,24 +22,25 @@ MARKER = "OFFBEAT_LAUNCH_MARKER"
 RANKS = "OFFBEAT_LAUNCH_RANKS"
 """The value of `--ranks-per-worker`, or empty. It is needed before the settings can be read."""
 KEEPS_DDP = "OFFBEAT_LAUNCH_KEEPS_DDP"
-"""Is not empty if `Settings.keeps_ddp` holds. It is needed equally early."""
+"""Non-empty if `Settings.keeps_ddp` is true. Also needed before the settings can be read."""
 SHARES_BATCHES = "OFFBEAT_LAUNCH_SHARES_BATCHES"
-"""Likewise for `Settings.shares_batches`."""
+"""Non-empty if `Settings.shares_batches` is true."""
 BALANCES_BATCHES = "OFFBEAT_LAUNCH_BALANCES_BATCHES"
-"""Likewise for `Settings.balance`."""
+"""Non-empty if `Settings.balance` is set."""
 INTERRUPTED = "interrupted; run the same command again to resume from the script's last checkpoint"
 HAS_LAUNCHER = "OFFBEAT_LAUNCH_HAS_LAUNCHER"
-"""Is set if `offbeat launch` supervises this rank, and thus reports an interrupt."""
+"""Set if `offbeat launch` supervises this rank, and thus reports interrupts itself."""
 
 
 def mark_wrapper() -> None:
+    """Record in the `MARKER` file that the script has created a DDP wrapper."""
     if (marker := os.environ.get(MARKER)) and os.path.exists(marker):
         Path(marker).write_bytes(b"DDP")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How to train.
+    """The training settings of an `offbeat launch` job.
 
     Args:
         options: Other arguments of `distribute`.
@@ -59,7 +60,7 @@ class Settings:
     keeps_ddp: bool = False
 
     def export(self, import_paths: Sequence[str] = ()) -> None:
-        """Apply to all processes started from now on. `import_paths` locate the method's class."""
+        """Pass the settings to processes started from now on. `import_paths` locate the method."""
         encoded = pickle.dumps((list(import_paths), pickle.dumps(self)))
         os.environ[SETTINGS] = base64.b64encode(encoded).decode()
         os.environ[RANKS] = str(self.options.get("ranks_per_worker", ""))

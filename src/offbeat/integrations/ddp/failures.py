@@ -39,7 +39,7 @@ _checks = itertools.count()
 
 
 def note_load(optimizer: Optimizer) -> None:
-    """Record that the script loads optimizer state. Accelerate also does so just to move it."""
+    """Record that the script loaded optimizer state, unless Accelerate is only moving it."""
     if not is_called_from("accelerate.accelerator", through="accelerate.optimizer"):
         _loaded.add(optimizer)
 
@@ -49,7 +49,7 @@ def was_loaded(optimizer: Optimizer) -> bool:
 
 
 def _origin(optimizer: Optimizer) -> tuple[str | None, int | None]:
-    """Return who saved the loaded state and after how many steps, as far as that is known."""
+    """Return the rank and shard that saved the loaded state, and its step count, if known."""
     header = optimizer.param_groups[0].get(EMBEDDED, {})
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
     steps = [int(torch.as_tensor(s["step"]).max()) for s in states if s.get("step") is not None]
@@ -65,6 +65,7 @@ class ResumeCheck:
         self._store: Any = PrefixStore(prefix, default_store())
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
+        """Publish the origin of this rank's loaded state, or that its optimizers are fresh."""
         # A script may also have copied rank 0's state by hand.
         states = (state for optimizer in optimizers for state in optimizer.state.values())
         if origins := [_origin(optimizer) for optimizer in optimizers if optimizer in _loaded]:
@@ -80,7 +81,7 @@ class ResumeCheck:
         return []
 
     def require_agreement(self, warn: Callable[[str], None]) -> None:
-        """Call this once all ranks have announced."""
+        """Raise or warn if the ranks loaded different checkpoints. All must have announced."""
         loaded = dict(self._announced("loaded"))
         if loaded and (fresh := self._announced("fresh")):
             raise RunError(
@@ -98,7 +99,7 @@ class ResumeCheck:
 
 
 def describe_loss(error: BaseException | None) -> str | None:
-    """If the error means that another rank was lost, return that in the terms of a script."""
+    """Return a message for the user if the error means that another rank was lost, else None."""
     if not (isinstance(error, RunError | RuntimeError) and _LOST.search(text := str(error))):
         return None
     if not isinstance(error, RunError):
@@ -109,7 +110,7 @@ def describe_loss(error: BaseException | None) -> str | None:
 
 
 def has_known_cause() -> bool:
-    """Return whether the script is ending for an interrupt, a lost rank or a `RunError`."""
+    """Return whether an interrupt, a lost rank or a `RunError` is ending the script."""
     error = sys.exception()
     is_known = isinstance(error, KeyboardInterrupt | RunError) or is_preempted()
     return is_known or describe_loss(error) is not None
@@ -157,7 +158,7 @@ def _print_error(original: Any, kind: type, error: BaseException, trace: Any) ->
 
 
 def finish_at_exit(finish: Callable[..., None], succeeded: bool) -> None:
-    """For processes that the script started, as with `torch.multiprocessing.spawn`."""
+    """Call `finish` from an exit handler, as ranks of `torch.multiprocessing.spawn` must."""
     try:
         finish(succeeded=succeeded)
     except (RunError, ValueError, OSError) as error:

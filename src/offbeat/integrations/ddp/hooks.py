@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from .balancing import ScriptBalancer
 
 _BALANCERS: list[ScriptBalancer] = []
-"""One while `--balance-batches` is at work."""
+"""Holds the balancer while `--balance-batches` is active, and is empty otherwise."""
 _SHUTDOWN = 5.0
 """Seconds for which a rank that has failed waits in `destroy_process_group`."""
 
@@ -114,7 +114,7 @@ def _add_to_balancer(model: nn.Module) -> None:
 
 
 def _iterate_early(original: Any, loader: DataLoader[Any], /) -> Any:
-    """The script may create an iterator before its DDP wrapper."""
+    """Start balancing at `iter(loader)`, which the script may call before creating its wrapper."""
     if _BALANCERS or not (os.environ.get(BALANCES_BATCHES) and dist.is_initialized()):
         return original(loader)
     return _balancer().iterate(original, loader)
@@ -125,7 +125,7 @@ def _close_balancer(succeeded: bool) -> None:
         from ...distributed import at_exit
         from .failures import has_known_cause
 
-        is_innocent = succeeded or has_known_cause()  # Otherwise it suspects the batch size.
+        is_innocent = succeeded or has_known_cause()  # Otherwise it blames the batch size.
         at_exit.unregister(_close_balancer)
         _BALANCERS.pop().close(succeeded=is_innocent)
 
@@ -143,7 +143,7 @@ def _create_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwar
 
 
 def _restore_optimizer(original: Any, optimizer: Optimizer, /, state: Any) -> None:
-    """Unpickling calls `__setstate__` on an empty object, and `load_state_dict` on a full one."""
+    """Handle `__setstate__`. Unpickling passes an empty object, `load_state_dict` a full one."""
     if "param_groups" not in vars(optimizer):
         _create_optimizer(original, optimizer, state)
         return
@@ -237,7 +237,7 @@ def _exit_join(original: Any, join: Join, kind: Any, *error: Any) -> None:
 
 def _destroy_process_group(original: Any, group: Any = None) -> None:
     if group is None or group is dist.group.WORLD:
-        # After an error, as in a `finally` clause, the other ranks may never come.
+        # After an error, as in a `finally` clause, the other ranks may never get here.
         succeeded = not is_failure(sys.exception())
         finish(succeeded=succeeded)
         if not succeeded and dist.is_initialized() and dist.get_backend() != "gloo":

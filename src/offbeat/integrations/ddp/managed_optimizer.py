@@ -1,4 +1,4 @@
-"""One of the script's optimizers while it trains with the method."""
+"""One of the script's optimizers, while `distribute` manages it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from .routing import unrouted
 
 
 class ManagedOptimizer:
-    """A `distribute` block for an optimizer and its DDP wrappers or FSDP2 modules.
+    """Runs `distribute` for one optimizer and its DDP wrappers or FSDP2 modules.
 
     Creating it is a collective.
 
@@ -54,6 +54,7 @@ class ManagedOptimizer:
                 "it its own optimizer"
             )
         self.owner = weakref.ref(optimizer)
+        """A weak reference to the script's optimizer."""
         self.inner = unrouted(optimizer)
         """The optimizer that `distribute` steps. It does not keep the script's object alive."""
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
@@ -68,19 +69,20 @@ class ManagedOptimizer:
                 model,
                 self.inner,
                 method=settings.method,
-                tolerate_failures=False,  # The script's process group does not.
+                tolerate_failures=False,  # The script's process group cannot survive a failure.
                 **settings.options,
             ).__enter__()
         self.steps, self._will_restart = 0, will_restart()
         self.has_loaded_weights = False
         """Whether the script has loaded a state dict into the model since its last step."""
         self._has_stepped = False
+        """True while `scaled_step` calls the script's `step`, which must not step again."""
 
     def overlaps(self, optimizer: Optimizer) -> bool:
         return not parameters_of(optimizer).isdisjoint(parameters_of(self.inner))
 
     def lost_workers(self) -> list[int]:
-        """Return those that have disconnected. Only the first rank of a worker knows them."""
+        """Return the workers that have disconnected. Only a worker's first rank knows them."""
         own = self.distributed
         gone = [*own.host.router.departed] if own.local_rank == 0 else []
         return sorted(worker for worker in gone if worker < own.world_size)
@@ -101,7 +103,7 @@ class ManagedOptimizer:
         """Replace `GradScaler.step`, which would not tell the other ranks about an overflow.
 
         Args:
-            optimizer: The one passed to the scaler: this block's optimizer or a wrapper of it.
+            optimizer: The optimizer passed to the scaler: the managed one or a wrapper of it.
             step: Calls its `step`, which the script may have patched to learn of skipped steps.
         """
         state = SCALER_STATES.of(scaler)[id(optimizer)]

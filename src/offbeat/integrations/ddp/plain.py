@@ -1,4 +1,4 @@
-"""Watch a script that DDP itself trains, which is how `offbeat launch` runs `AllReduceSGD`."""
+"""Monitor a script that trains with plain DDP, which is how `offbeat launch` runs AllReduceSGD."""
 
 from __future__ import annotations
 
@@ -69,18 +69,18 @@ class _Model:
             after_backward(self._before_wait)
 
     def _before_wait(self) -> None:
-        """DDP waits for the mean gradient in a callback that it has queued after this one."""
+        """Time DDP's wait for the mean gradient, which runs in the callback after this one."""
         WAITING.__enter__()
         after_backward(WAITING.__exit__)
 
     def take_bytes(self) -> int:
-        """Return what a ring all-reduce would have sent since the last call."""
+        """Return the bytes that a ring all-reduce would have sent since the last call."""
         reductions, self._counted = self.reductions - self._counted, self.reductions
         return round(reductions * self._ring_bytes)
 
 
 class PlainSession:
-    """Takes the place of `Session`. It issues no collective, which the script would not expect."""
+    """Replaces `Session` when DDP trains. Issues no collectives, since the script expects none."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings, self._reporter = settings, Reporter(settings)
@@ -114,12 +114,16 @@ class PlainSession:
                 model.resume.require_agreement(self._reporter.say_once)
 
     def _open(self, wrapper: DistributedDataParallel) -> _Model | None:
-        """Return None for a model that does not train. GANs freeze theirs temporarily."""
+        """Start monitoring a wrapper, or return None if its model does not train.
+
+        A frozen model still trains if an optimizer holds it, since GANs freeze theirs temporarily.
+        """
         held = {p for optimizer in self._optimizers for p in parameters_of(optimizer)}
         own = [p for p in wrapper.parameters() if p.is_floating_point() or p.is_complex()]
         trained = [p for p in own if p.requires_grad] or [p for p in own if p in held]
         if not trained:
             return None
+        # Collect dropped wrappers that are in reference cycles, so that they are closed now.
         gc.collect()
         self._close([model for model in self._models if model.wrapper() is None])
         self._models.append(model := _Model(wrapper, trained, self._optimizers))

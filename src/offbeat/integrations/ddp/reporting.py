@@ -1,4 +1,4 @@
-"""What a job prints and saves besides the script's own output."""
+"""The messages and files that a job produces in addition to the script's own output."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ from .managed_optimizer import ManagedOptimizer
 
 
 class Reporter:
+    """Prints the job's notices and progress, and saves its consensus models."""
+
     def __init__(self, settings: Settings) -> None:
         self._method, self._path = settings.method, settings.consensus_file
         self._output = settings.output
@@ -36,7 +38,7 @@ class Reporter:
         self._is_first = False
         """Whether this is rank 0. The process group may end before the last report."""
         self._guest: int | None = None
-        """This rank, while it trains as the first one of a machine other than rank 0's."""
+        """This rank, if it is training and is the first rank on a machine other than rank 0's."""
 
     def say_once(self, text: str) -> None:
         if text not in self._said and (not dist.is_initialized() or dist.get_rank() == 0):
@@ -81,7 +83,7 @@ class Reporter:
             monitor.close(None if succeeded else lost or "the script failed")
 
     def closed(self, all_managed: Sequence[ManagedOptimizer]) -> None:
-        """Save the models of finished blocks, which now hold the consensus."""
+        """Save the models of closed optimizers, which now hold the consensus."""
         all_managed = [managed for managed in all_managed if managed.distributed.rank == 0]
         for managed in all_managed if self._is_first else ():
             if managed.has_loaded_weights and managed.distributed.world_size > 1:

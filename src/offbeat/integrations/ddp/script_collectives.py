@@ -1,4 +1,4 @@
-"""Watch the script's collectives: refuse an optimizer's, and warn of those in every step."""
+"""Detect the script's collectives: refuse them in optimizers, and warn if every step has one."""
 
 from __future__ import annotations
 
@@ -31,18 +31,18 @@ _INTEGRATIONS = {
     ),
     "transformers.trainer": "offbeat.integrations.transformers.OffbeatTrainer",
 }
-"""What avoids the collectives of the training loop in each module."""
+"""The integration to recommend if the training loop in each module issues collectives."""
 _TRUSTED = ("torch.optim.", "offbeat.", "lightning.", "pytorch_lightning.", "accelerate.")
-"""Their optimizers do not communicate, although they may run hooks that log metrics."""
+"""Modules whose optimizers do not communicate, although they may run hooks that log metrics."""
 _STEPPING = ContextVar[Optimizer | None]("stepping", default=None)
 """The optimizer whose own `step` is running, unless it is running its closure."""
 
 
 class ScriptCollectives:
-    """Watches while blocks are open.
+    """Observes the script's collectives while any optimizer is managed.
 
     Args:
-        blocks: The session's list of open blocks.
+        all_managed: The session's list of managed optimizers.
     """
 
     def __init__(
@@ -54,7 +54,7 @@ class ScriptCollectives:
         self._observed_calls, self._is_watching = 0, False
 
     def start(self) -> None:
-        """Call this whenever a block has opened. Ranks that step as under DDP need no watching."""
+        """Start observing, unless the ranks step as under DDP. Repeat for each new optimizer."""
         self.stop()
         is_like_ddp = isinstance(self._method, AllReduceSGD) and self._worker_size == 1
         if dist.get_world_size() == 1 or is_like_ddp:
@@ -98,7 +98,7 @@ class ScriptCollectives:
             return
         if (optimizer := _STEPPING.get()) is None:
             return
-        # An optimizer of the script is local if no block has its parameters.
+        # An optimizer of the script is local if no managed optimizer shares its parameters.
         if not is_routed(optimizer) or any(
             managed.overlaps(optimizer) for managed in self._all_managed
         ):
@@ -123,10 +123,12 @@ class Lockstep:
         self.calls: dict[str, CollectiveCall] = {}
         """The collectives across workers since the last step, by location."""
         self._streaks: dict[str, int] = {}
+        """The number of consecutive steps with a collective, by location."""
         self._count = self._unseen = 0
+        """The total of collectives so far, and the streak of steps with only unobserved ones."""
 
     def warnings(self) -> list[str]:
-        """Call this in every step."""
+        """Return the warnings that are due. Call this once per step."""
         calls, self.calls = self.calls, {}
         before, self._count = self._count, world_collectives()
         self._streaks = {location: self._streaks.get(location, 0) + 1 for location in calls}

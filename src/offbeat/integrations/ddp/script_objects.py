@@ -19,7 +19,7 @@ from .script_collectives import communicates
 
 @dataclass
 class Wrapper:
-    """What is known about a DDP wrapper, or about an outermost module that FSDP2 has sharded."""
+    """The tracked state of a DDP wrapper, or of an outermost module that FSDP2 has sharded."""
 
     trainable: list[Tensor]
     """The parameters that required gradients when DDP was created."""
@@ -29,8 +29,8 @@ class Wrapper:
     checksum: Tensor | None = None
 
     def require_unchanged(self, wrapper: nn.Module) -> None:
-        """Call this in forward passes while no distributed optimizer holds the parameters."""
-        if self.forwards.bit_count() != 1:  # A frozen model may run for a long time.
+        """Raise if the parameters change. Call it in forward passes without a managed optimizer."""
+        if self.forwards.bit_count() != 1:  # Only at powers of two, since it may stay frozen.
             return
         sums = [p.detach().sum(dtype=torch.float32).cpu() for p in trainable_parameters(wrapper)]
         before, self.checksum = self.checksum, torch.stack(sums) if sums else None
@@ -47,7 +47,7 @@ class ScriptObjects:
     def __init__(self) -> None:
         self.wrappers = WeakKeyDictionary[nn.Module, Wrapper]()
         self.optimizers = WeakKeyDictionary[Optimizer, bool]()
-        """In the order of creation, with whether a forward pass may still distribute each."""
+        """The optimizers, oldest first, and whether a forward pass may still distribute each."""
         self._created_optimizers = 0
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
@@ -64,7 +64,7 @@ class ScriptObjects:
         return [parameter for each in wrappers for parameter in self.wrappers[each].trainable]
 
     def take_new_optimizers(self, wrapper: nn.Module) -> list[Optimizer]:
-        """Return the optimizers of this wrapper that no earlier call has, the newest first."""
+        """Return the wrapper's optimizers that no earlier call has returned, newest first."""
         known = self.wrappers[wrapper]
         if known.seen_optimizers == self._created_optimizers:
             return []

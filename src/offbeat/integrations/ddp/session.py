@@ -1,4 +1,4 @@
-"""Distribute the script's optimizers: open a block for each, and send its calls there."""
+"""Run `distribute` for each of the script's optimizers, and redirect their calls to it."""
 
 from __future__ import annotations
 
@@ -49,25 +49,36 @@ class _Stopped(RunError):
 class Session:
     """The state of `offbeat launch` in one process. `hooks` calls its public methods.
 
-    An optimizer is distributed in its model's first training forward pass, because by then the
-    script has loaded its checkpoint on all ranks. Otherwise it is distributed in its first step.
-    Its block ends when another optimizer takes over its parameters, when a framework has finished
-    training, or in `finish`.
+    Each of the script's optimizers goes through these states:
+
+    1. Known: `add_optimizer` has recorded it in `_script` and routed its methods to `_call`, which
+       still runs the original ones.
+    2. Managed: `_open` has put a `ManagedOptimizer` in `_all_managed`, and calls go to the method.
+       This happens in its model's first training forward pass, because by then the script has
+       loaded its checkpoint on all ranks, or else in its first step.
+    3. Closed: `_close` has loaded the consensus into its model. This happens when another optimizer
+       takes over its parameters, when all ranks have dropped it, when a framework has finished
+       training, or in `finish`. After a failure, `finish` moves it to `_aborted` instead.
+
+    Opening and closing are collectives, so all ranks must do them in the same order.
     """
 
     def __init__(self, settings: Settings) -> None:
         self._settings, self._reporter = settings, Reporter(settings)
         self._script, self._has_wrapper = ScriptObjects(), False
+        """The script's wrappers and optimizers, and whether it has ever created a wrapper."""
         self._all_managed: list[ManagedOptimizer] = []
         self._replaced = WeakSet[Optimizer]()
         """The optimizers that have stepped, and whose parameters another has taken over."""
         self._aborted = WeakKeyDictionary[Optimizer, ManagedOptimizer]()
-        """The blocks that have failed. A handler may still save the state of their method."""
+        """Optimizers whose training failed. An error handler may still save the method's state."""
         self._collectives = ScriptCollectives(settings, self._reporter, self._all_managed)
         self._lacks_shared_loop = settings.shares_batches
+        """Whether `--share-batches` is set, but no step has run in a shared loop yet."""
         self._patches = contextlib.ExitStack()
+        """The hooks on the end of a framework's training, which `finish` removes."""
 
-    # What the script creates
+    # Objects that the script creates
 
     def add_optimizer(self, optimizer: Optimizer) -> None:
         if optimizer not in self._script.optimizers:
@@ -87,7 +98,7 @@ class Session:
         self.add_wrapper(module)
         self._script.wrappers[module].trainable.clear()  # FSDP2 swaps its parameters.
 
-    # What the script calls
+    # Calls that the script makes
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
         if not (torch.is_grad_enabled() and dist.is_initialized()):
@@ -106,7 +117,7 @@ class Session:
                 managed.has_loaded_weights = True
 
     def managed_for_step(self, optimizer: Optimizer) -> ManagedOptimizer | None:
-        """Return the block that takes this optimizer's steps, or None if they are local."""
+        """Return the `ManagedOptimizer`, opened if necessary, or None for a local optimizer."""
         if (managed := self._managed_of(optimizer)) is not None:
             return managed
         if inner := inner_optimizers(optimizer):
@@ -172,7 +183,7 @@ class Session:
                 pass
         return True
 
-    # Finding blocks
+    # Finding managed optimizers
 
     def _managed_of(self, optimizer: Optimizer) -> ManagedOptimizer | None:
         return next(
@@ -184,7 +195,7 @@ class Session:
         return [managed for managed in self._all_managed if not modules.isdisjoint(managed.modules)]
 
     def _abandoned(self) -> list[ManagedOptimizer]:
-        """Return the blocks whose optimizers all ranks have dropped, as in cross-validation."""
+        """Return the managed optimizers that all ranks have dropped, as in cross-validation."""
         if not self._all_managed:
             return []
         device = next(self._all_managed[0].modules[0].parameters()).device
@@ -195,10 +206,10 @@ class Session:
             b for b, is_used in zip(self._all_managed, in_use.tolist(), strict=True) if not is_used
         ]
 
-    # Opening and closing blocks
+    # Opening and closing managed optimizers
 
     def _open_new(self, wrapper: nn.Module) -> None:
-        """Distribute the wrapper's new optimizers, unless a block has their parameters."""
+        """Distribute the wrapper's new optimizers, unless their parameters are already managed."""
         for optimizer in self._script.take_new_optimizers(wrapper):
             if not any(managed.overlaps(optimizer) for managed in self._all_managed):
                 self._open(optimizer)
@@ -224,7 +235,7 @@ class Session:
         return managed
 
     def _make_room_for(self, optimizer: Optimizer) -> None:
-        """Close the blocks that have the optimizer's parameters, and those that are abandoned."""
+        """Close the managed optimizers that share parameters with this one or are abandoned."""
         if optimizer in self._replaced:
             raise RunError(
                 f"{type(optimizer).__name__} alternates with another optimizer of the same "
@@ -263,7 +274,7 @@ class Session:
                 known.checksum = None  # Loading the consensus has changed the parameters.
 
     def finish(self, *, succeeded: bool) -> None:
-        """End all blocks. If the script has succeeded, this is a collective."""
+        """Close or abort all managed optimizers. If the script succeeded, this is a collective."""
         at_exit.unregister(self._finish_at_exit)
         try:
             with contextlib.suppress(_Stopped):
@@ -284,7 +295,7 @@ class Session:
             self._patches.close()
 
     def _save_survivors(self) -> None:
-        """Save the consensus of the remaining ranks if a collective has failed for a lost one."""
+        """Save the consensus of the remaining ranks if a lost rank has made a collective fail."""
         error, settings = sys.exception(), self._settings
         is_wanted = settings.consensus_file and settings.method.survives_loss and not will_restart()
         if not (is_wanted and self._all_managed and isinstance(error, RuntimeError)):

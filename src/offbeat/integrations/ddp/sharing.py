@@ -16,14 +16,14 @@ from ...util.errors import RunError
 from .._common import LIGHTNING_CANNOT_SHARE
 
 MAX_UNSHARED_STEPS = 10
-"""The number of steps outside a shared loop after which the user is told so."""
+"""The number of steps outside a shared loop after which the user is warned."""
 _BALANCING = "use --balance-batches with AllReduceSGD instead"
 _obstacle = f"the script does not train on {SHAREABLE}; use optimizer.share(range(steps)) in it"
 """Why the latest loader that may be used for training is not shared, and what to do."""
 
 
 def is_in_loop() -> bool:
-    """Return whether a loop is shared, or has already said why not."""
+    """Return whether a loop is sharing batches, or has already reported why it cannot."""
     return any(loop.has_joined or loop.is_declined for loop in LOOPS)
 
 
@@ -48,7 +48,7 @@ def _refuse_lightning() -> None:
 
 
 def shared_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
-    """Return None if the loader cannot be shared, or is not used for training."""
+    """Return a shared iterator, or None if the loader cannot be shared or is not for training."""
     global _obstacle
     if not torch.is_grad_enabled():
         return None
