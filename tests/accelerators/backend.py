@@ -150,7 +150,7 @@ class Backend:
 
 
 class ProcessGroup(dist.ProcessGroup):
-    """What `init_process_group(DEVICE)` creates."""
+    """The process group that `init_process_group(DEVICE)` creates."""
 
     group_name = "0"
 

@@ -42,7 +42,7 @@ def assert_matches_cpu(method, **changes):
     assert run.metrics[-1].accuracy == expected.metrics[-1].accuracy
 
 
-def test_the_device_is_strict():
+def test_stand_in_rejects_cpu_operands_cpu_generators_float64_and_numpy():
     x = torch.ones(2, device=DEVICE)
     with pytest.raises(RuntimeError, match="devices"):
         x.add(torch.ones(2))
@@ -60,7 +60,7 @@ def test_methods_match_the_cpu(name):
 
 
 @pytest.mark.parametrize("kind", [methods.DeMo, methods.PowerSGD])
-def test_the_device_check_allows_other_rounding(kind, monkeypatch):
+def test_check_device_tolerates_different_rounding(kind, monkeypatch):
     monkeypatch.setattr(stand_in.reverses_sums, "value", 1)
     runs, simulated = [], checks.simulated
     monkeypatch.setattr(checks, "simulated", lambda each: runs.append(simulated(each)) or runs[-1])

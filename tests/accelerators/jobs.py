@@ -37,9 +37,9 @@ USE_THE_BACKEND = {
     *("LocalSGD", "PostLocalSGD", "HierarchicalLocalSGD", "SlowMo", "BMUF", "DESLOC", "SPARTA"),
     *("DiLoCo", "StreamingDiLoCo", "SparseLoCo"),
 }
-"""As docs/reference/methods.md lists them."""
+"""The methods that use the backend, as listed in docs/reference/methods.md."""
 WITH_SERVERS = {"AsyncSGD", "SyncSGD", "Downpour", "DANA", "FedAvg"}
-"""These stand for all server methods, which never use the backend."""
+"""A sample of the server methods, none of which uses the backend."""
 
 
 def accepted():
@@ -151,7 +151,7 @@ def test_every_method_runs_with_collectives_and_saves(tmp_path):
 
 
 def steps_before_waiting_for_rank_2(out):
-    """On a ring, rank 0 needs nothing of rank 2's third round until its own fourth."""
+    """On a ring, rank 0 does not need rank 2's third round until its own fourth round."""
     rank, (model, inputs) = rank_and_size()[0], small_model()
     sgd = torch.optim.SGD(model.parameters(), lr=0.01)
     with offbeat.distribute(model, sgd, method=methods.DPSGD(), timeout=120) as optimizer:
@@ -201,7 +201,7 @@ def four_ranks(out):
     assert not stand_in.violations.value
 
 
-def test_four_ranks_with_a_straggler(tmp_path):
+def test_methods_run_on_four_ranks_with_a_straggler(tmp_path):
     assert_fine(run_ranks(four_ranks, 4, tmp_path))
 
 
@@ -310,7 +310,7 @@ def loops(out):
     assert not stand_in.violations.value
 
 
-def test_a_loop_matches_the_cpu_without_avoidable_work(tmp_path):
+def test_training_loop_matches_the_cpu_without_extra_synchronizations_or_kernels(tmp_path):
     assert_fine(run_ranks(loops, 2, tmp_path))
 
 
@@ -360,7 +360,7 @@ def elastic(out, port):
     assert not stand_in.violations.value
 
 
-def test_a_job_with_min_workers_orders_its_streams(tmp_path):
+def test_job_with_min_workers_has_no_stream_races(tmp_path):
     store = serve_store("127.0.0.1", 0)
     assert_fine(run_ranks(elastic, 2, tmp_path, str(store.port)))
 
@@ -405,7 +405,7 @@ def test_an_error_on_one_rank_is_shown_and_ends_all(job, tmp_path):
     assert "deadlock" not in other.output + failed.output
 
 
-def test_the_doctors_job_passes(tmp_path, monkeypatch):
+def test_doctor_check_job_passes_on_the_stand_in_device(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(
         "import os\nif 'LOCAL_RANK' in os.environ:\n    import tests.accelerators.backend\n"
     )
@@ -528,5 +528,5 @@ def test_the_stand_in_catches_a_broken_version(name, tmp_path):
     )
 
 
-def test_the_same_situations_pass_when_intact(tmp_path):
+def test_scenarios_for_broken_versions_pass_with_the_real_code(tmp_path):
     assert_fine(run_ranks(intact, 2, tmp_path))

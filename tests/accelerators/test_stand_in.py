@@ -30,7 +30,7 @@ def build(folder):
 
 @pytest.mark.skipif(shutil.which("g++") is None, reason="needs g++")
 @pytest.mark.timeout(900)
-def test_device_paths(pytestconfig, tmp_path):
+def test_accelerator_cases_pass_on_the_stand_in_device(pytestconfig, tmp_path):
     cache, root = getattr(pytestconfig, "cache", None), pytestconfig.rootpath
     variables = {
         "OFFBEAT_STAND_IN": str(build(cache.mkdir("stand-in") if cache else tmp_path)),

@@ -1,4 +1,4 @@
-"""A condition whose notices cost nothing where nobody waits."""
+"""`FastCondition`, whose `notify_all` is cheap when no thread is waiting."""
 
 import threading
 
@@ -7,7 +7,7 @@ from offbeat.system.condition import FastCondition
 PATIENCE = 30.0
 
 
-def test_all_who_wait_are_told_and_who_gave_up_is_not_waited_for() -> None:
+def test_notify_all_wakes_every_waiter_and_timed_out_waiters_are_not_counted() -> None:
     lock = threading.RLock()
     changed, told = FastCondition(lock), []
     value = 0
@@ -28,7 +28,7 @@ def test_all_who_wait_are_told_and_who_gave_up_is_not_waited_for() -> None:
             if changed._waiting == 3:
                 break
     with lock:
-        changed.notify_all()  # In vain: they go on waiting.
+        changed.notify_all()  # The predicate is still false, so they keep waiting.
     with lock:
         value = 1
         changed.notify_all()

@@ -1,4 +1,4 @@
-"""Cores: what a process may use is less than what the machine has."""
+"""The number of cores that a process may use."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from offbeat.system import cores
         ({"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100000\n"}, 8),
     ],
 )
-def test_a_container_s_quota_counts(
+def test_available_cores_respects_the_container_cpu_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, quota: dict[str, str], found: int
 ) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda process: range(8))

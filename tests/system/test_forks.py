@@ -1,4 +1,4 @@
-"""The server of forks."""
+"""The fork server."""
 
 import os
 import re
@@ -88,7 +88,7 @@ if __name__ == "__main__":
 
 
 CHANGING = ("PYTHONSAFEPATH", "PYTHONUNBUFFERED")
-"""Variables that whoever runs the tests may have set."""
+"""Environment variables that would change the results if they were inherited."""
 
 
 def run_script(folder: Path, text: str, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -112,7 +112,9 @@ def without_torch(folder: Path) -> str:
     return os.pathsep.join([str(folder / "empty"), *filter(None, sys.path)])
 
 
-def test_modules_of_the_current_folder_are_not_taken_for_python_s(tmp_path: Path) -> None:
+def test_modules_in_the_current_directory_do_not_shadow_the_standard_library(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "queue.py").write_text("raise RuntimeError('the wrong queue')")
     ended = run_script(tmp_path, SERVED, PYTHONPATH=without_torch(tmp_path))
     assert ended.stderr == ""
@@ -120,7 +122,7 @@ def test_modules_of_the_current_folder_are_not_taken_for_python_s(tmp_path: Path
 
 
 def assert_forked(folder: Path) -> None:
-    """The process that was started said so, and the server of forks ends with its socket."""
+    """Assert that the child inherited the script's state, and that the server cleaned up."""
     forked, total, server = (folder / "said").read_text().split()
     assert (forked, total) == ("True", "1000000.0")
     deadline = time.monotonic() + 10
@@ -130,7 +132,7 @@ def assert_forked(folder: Path) -> None:
     assert not Path((folder / "listener").read_text()).parent.exists()
 
 
-def test_the_server_is_a_fork_of_who_imported_everything_and_has_begun_nothing(
+def test_server_is_forked_early_only_without_a_gpu_or_new_threads_or_files(
     tmp_path: Path,
 ) -> None:
     ended = run_script(tmp_path, FORKED)
@@ -145,7 +147,7 @@ def test_the_server_is_a_fork_of_who_imported_everything_and_has_begun_nothing(
     assert_forked(tmp_path)
 
 
-def test_the_server_ends_though_there_are_no_standard_streams(tmp_path: Path) -> None:
+def test_forked_server_exits_even_if_the_standard_streams_are_closed(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(FORKED)
     command = f"exec {sys.executable} script.py <&- >&- 2>&-"
     assert subprocess.run(["sh", "-c", command], cwd=tmp_path, timeout=60).returncode == -9
@@ -169,7 +171,7 @@ if __name__ == "__main__":
 """
 
 
-def test_files_are_closed_one_by_one_however_many_there_may_be(tmp_path: Path) -> None:
+def test_forked_server_closes_inherited_descriptors_without_closerange(tmp_path: Path) -> None:
     ended = run_script(tmp_path, INHERITED)
     assert ended.stderr == ""
     assert ended.stdout == "True\nb''\n"
@@ -187,8 +189,8 @@ print(os.read(said, 100).decode())
 """
 
 
-def test_a_fork_tells_its_code_from_arguments_as_python_does(tmp_path: Path) -> None:
-    """3.13.16 and 3.14.8 pass some: those of the program."""
+def test_fork_passes_the_arguments_after_the_code_as_python_does(tmp_path: Path) -> None:
+    """Python 3.13.16 and 3.14.8 pass the program's own arguments to the fork server."""
     ended = run_script(tmp_path, ARGUMENTS, PYTHONPATH=without_torch(tmp_path))
     assert ended.stderr == ""
     assert ended.stdout == "['run', '--help']\n"
@@ -207,7 +209,7 @@ class Mine(LeastSquares):
 """
 
 
-def test_a_run_imports_everything_once(tmp_path: Path) -> None:
+def test_run_imports_the_problem_module_only_once(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text(PROBLEM)
     command = [sys.executable, "-m", "offbeat", "run", "--method", "AsyncSGD"]
     options = ["--problem", "mine.Mine", "--budget.samples", "64", "--out", "out"]
@@ -219,7 +221,7 @@ def test_a_run_imports_everything_once(tmp_path: Path) -> None:
 
 
 def carry_out_anew(with_thread: bool, found: Connection) -> None:
-    """Call `main` as a program does that has not done so before."""
+    """Call `main` as if for the first time in this process, and send back the result."""
     ended = threading.Event()
     if with_thread:
         threading.Thread(target=ended.wait).start()
@@ -230,7 +232,7 @@ def carry_out_anew(with_thread: bool, found: Connection) -> None:
 
 
 @pytest.mark.parametrize("with_thread", [False, True])
-def test_a_program_with_threads_of_its_own_is_not_alone(with_thread: bool):
+def test_is_alone_is_false_if_the_program_has_other_threads(with_thread: bool):
     context = start_fork_server()
     found, end = context.Pipe(duplex=False)
     process = context.Process(target=carry_out_anew, args=(with_thread, end))
@@ -241,7 +243,7 @@ def test_a_program_with_threads_of_its_own_is_not_alone(with_thread: bool):
 
 
 def fork_while_signalled(found: Connection) -> None:
-    """A server of forks; the signal that ends this process comes in the midst of it."""
+    """Start a fork server, and raise SIGTERM during its fork."""
     os.register_at_fork(before=lambda: signal.raise_signal(signal.SIGTERM))
     try:
         with interrupted_by_sigterm(), patch("multiprocessing.util.spawnv_passfds", forks._fork):
@@ -276,7 +278,7 @@ with parallel_map(2) as share:
 """
 
 
-def test_a_program_that_is_not_guarded_is_told_so_in_one_line(tmp_path: Path) -> None:
+def test_script_without_a_main_guard_gets_a_short_error(tmp_path: Path) -> None:
     ended = run_script(tmp_path, SCRIPT_WITHOUT_GUARD)
     assert re.fullmatch(
         rf"node \d did not start: {re.escape(MISSING_GUARD_MESSAGE)}\n", ended.stdout
@@ -285,10 +287,10 @@ def test_a_program_that_is_not_guarded_is_told_so_in_one_line(tmp_path: Path) ->
     assert ended.stderr.endswith(f"WorkerKilled: {MISSING_GUARD_MESSAGE}\n")
 
 
-def test_what_the_server_says_is_read_before_the_connection_ends(
+def test_wait_for_fork_server_reads_its_challenge_before_disconnecting(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As Python 3.14's does, which dies of a connection that was reset."""
+    """Python 3.14's server sends a challenge, and dies if the connection is reset."""
     address = str(tmp_path / "server")
     monkeypatch.setattr(forkserver._forkserver, "_forkserver_address", address)
     accepted: list[socket.socket] = []
@@ -309,7 +311,7 @@ def test_what_the_server_says_is_read_before_the_connection_ends(
         assert connection.recv(1) == b""
 
 
-def test_it_outlives_an_interrupt_in_the_midst_of_a_request(monkeypatch: pytest.MonkeyPatch):
+def test_fork_server_survives_an_interrupt_during_a_request(monkeypatch: pytest.MonkeyPatch):
     start_fork_server()
     before, send = forkserver._forkserver._forkserver_pid, reduction.sendfds
 
@@ -325,8 +327,8 @@ def test_it_outlives_an_interrupt_in_the_midst_of_a_request(monkeypatch: pytest.
     assert forkserver._forkserver._forkserver_pid == before
 
 
-def test_what_openmp_keeps_of_a_process_that_ended_at_once_is_removed():
-    # The name that LLVM's gives it, to the process that conda's torch runs in.
+def test_remove_process_files_deletes_the_openmp_shared_memory_file():
+    # LLVM's OpenMP, which conda's torch uses, creates this file for each process.
     kept = Path(f"/dev/shm/__KMP_REGISTERED_LIB_{2**22 + 1}_{os.getuid()}")
     kept.touch()
     forks.remove_process_files(2**22 + 1)

@@ -1,4 +1,4 @@
-"""Calls that come when an object is garbage."""
+"""Callbacks that run when an object is garbage collected."""
 
 import gc
 import threading
@@ -11,7 +11,7 @@ class Target:
     pass
 
 
-def test_it_is_called_once_with_its_arguments_and_forgotten() -> None:
+def test_on_collected_calls_back_once_with_its_arguments_and_is_then_released() -> None:
     waiting = len(garbage._WAITING)
     called: list[tuple[int, str]] = []
     target, other = Target(), Target()
@@ -28,7 +28,7 @@ def test_it_is_called_once_with_its_arguments_and_forgotten() -> None:
     assert len(garbage._WAITING) == waiting
 
 
-def test_it_is_called_of_a_cycle_and_in_any_thread() -> None:
+def test_on_collected_runs_in_the_thread_that_collects_a_cycle() -> None:
     called: list[int] = []
     target = Target()
     target.itself = target  # pyright: ignore[reportAttributeAccessIssue]

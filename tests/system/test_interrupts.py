@@ -1,4 +1,4 @@
-"""SIGTERM, by which a cluster takes its machine back: a command ends as after Ctrl-C."""
+"""On SIGTERM, with which a cluster preempts a job, a command ends as it does after Ctrl-C."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def as_by_a_closed_terminal(job: Command) -> None:
         ("SGD", as_by_a_closed_terminal),
     ],
 )
-def test_a_run_that_is_terminated_keeps_what_was_learnt(
+def test_terminated_run_saves_its_results_and_checkpoint(
     method: str, terminate: Callable[[Command], None], tmp_path: Path
 ):
     options = ["--method", method, "--budget.seconds", "60", "--checkpoint", "0.2"]
@@ -57,7 +57,7 @@ def test_a_run_that_is_terminated_keeps_what_was_learnt(
     assert 0 < last.samples <= run.metrics[-1].samples
 
 
-def test_a_terminal_may_be_closed_under_a_run_that_ignores_it(tmp_path: Path):
+def test_run_that_ignores_sighup_completes_after_its_terminal_closes(tmp_path: Path):
     ours, theirs = os.openpty()
     termios.tcsetwinsize(theirs, (24, 80))  # Without a size, tqdm draws no bar.
     options = "--method SGD --budget.samples 96000 --out run"
@@ -75,8 +75,8 @@ def test_a_terminal_may_be_closed_under_a_run_that_ignores_it(tmp_path: Path):
     assert load_run(tmp_path / "run").stop == "samples"
 
 
-def test_a_run_that_has_not_begun_leaves_nothing(port: int, tmp_path: Path):
-    # It awaits another machine.
+def test_run_terminated_before_it_starts_leaves_no_files(port: int, tmp_path: Path):
+    # The run waits for another machine to join.
     options = ["--method", "AllReduceSGD", "--join", f"127.0.0.1:{port}", "--out", "run"]
     secret = os.environ | {"OFFBEAT_SECRET": "a secret that nobody else has"}
     job = Command("run", *options, cwd=tmp_path, env=secret)
@@ -86,11 +86,11 @@ def test_a_run_that_has_not_begun_leaves_nothing(port: int, tmp_path: Path):
     assert not list(tmp_path.iterdir())
 
 
-def test_a_sweep_that_is_terminated_says_what_is_done(tmp_path: Path):
+def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
     options = ["--method", "SGD", "--over", "seed=0,1,2", "--budget.samples", "1000000"]
     job = Command("sweep", *options, "--jobs", "2", "--out", "out", cwd=tmp_path)
     job.come_to("out/sweep.yaml")
-    time.sleep(1)  # Its processes begin; a cell takes half a minute.
+    time.sleep(1)  # Let its processes start. A cell takes half a minute.
     job.send(signal.SIGTERM)
     code, _, errors = job.finish()
     assert code == 130
@@ -98,7 +98,7 @@ def test_a_sweep_that_is_terminated_says_what_is_done(tmp_path: Path):
     assert errors.count("\n") == 1
 
 
-def test_a_comparison_in_which_no_method_is_done_leaves_nothing(tmp_path: Path):
+def test_comparison_interrupted_before_any_result_leaves_no_files(tmp_path: Path):
     job = Command("compare", "SGD", "--budget.samples", "1000000", "--out", "out", cwd=tmp_path)
     job.come_to("out")
     time.sleep(1)
@@ -107,7 +107,7 @@ def test_a_comparison_in_which_no_method_is_done_leaves_nothing(tmp_path: Path):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_first_is_an_interrupt_or_what_is_heeded_and_others_are_nothing():
+def test_first_sigterm_raises_or_runs_the_callback_and_later_ones_are_ignored():
     before = signal.getsignal(signal.SIGTERM)
     heard: list[str] = []
     with pytest.raises(KeyboardInterrupt), interrupted_by_sigterm():

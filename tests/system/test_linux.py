@@ -1,4 +1,4 @@
-"""What Python lacks of the system where it was built for an older C library."""
+"""Linux system calls that are missing from Python builds for older C libraries."""
 
 import errno
 import fcntl
@@ -15,12 +15,12 @@ from tests.support.real_runs import experiment
 from tests.support.runtime import run_processes, spawning
 
 
-def test_numbers_are_those_that_python_has_here():
+def test_seal_constants_match_those_in_fcntl():
     for name in ("F_ADD_SEALS", "F_GET_SEALS", "F_SEAL_SEAL", "F_SEAL_SHRINK", "F_SEAL_GROW"):
         assert getattr(linux, name) == getattr(fcntl, name)
 
 
-def test_a_process_is_killed_and_seen_to_end_by_its_descriptor():
+def test_pidfd_kills_a_process_and_detects_that_it_has_exited():
     with subprocess.Popen(["sleep", "60"]) as process:
         descriptor = linux.pidfd_open(process.pid)
         linux.pidfd_send_signal(descriptor, signal.SIGKILL)
@@ -32,7 +32,7 @@ def test_a_process_is_killed_and_seen_to_end_by_its_descriptor():
         linux.pidfd_open(process.pid)
 
 
-def test_without_such_descriptors_processes_are_killed_by_number(monkeypatch: pytest.MonkeyPatch):
+def test_processes_are_killed_by_pid_if_pidfds_are_unsupported(monkeypatch: pytest.MonkeyPatch):
     def refuse(process: int) -> int:
         raise OSError(errno.ENOSYS, "Function not implemented")
 

@@ -1,4 +1,4 @@
-"""Signals: what interrupts the user's thread while it does the transport's work waits a moment."""
+"""Signal handlers are deferred while the user's thread runs the transport's event loop."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Alarm(Exception):
 
 @pytest.fixture
 def handled():
-    """What handlers of two signals were called with; they are put back afterwards."""
+    """Yield a list of the SIGUSR1 and SIGUSR2 signals handled, then restore their handlers."""
     called: list[int] = []
     numbers = (signal.SIGUSR1, signal.SIGUSR2)
     before = [signal.signal(n, lambda number, frame: called.append(number)) for n in numbers]
@@ -40,13 +40,13 @@ def handled():
         signal.signal(number, handler)
 
 
-def test_handlers_are_read_without_a_search_for_their_names():
-    # It would take a hundred microseconds of every step that waits.
+def test_handlers_are_read_and_set_with_the_fast_c_functions():
+    # The wrappers in `signal` would add 100 microseconds to every step that waits.
     assert inspect.isbuiltin(signals._handler_of)
     assert inspect.isbuiltin(signals._set_handler)
 
 
-def test_handlers_run_after_the_block_and_are_told_of_at_once(handled: list[int]):
+def test_handlers_run_after_the_block_but_on_signal_runs_immediately(handled: list[int]):
     own = signal.getsignal(signal.SIGUSR1)
     told: list[int] = []
     with DeferredSignals(lambda: told.append(1)) as arrived:
@@ -55,7 +55,7 @@ def test_handlers_run_after_the_block_and_are_told_of_at_once(handled: list[int]
         assert handled == []
         assert arrived == {signal.SIGUSR1, signal.SIGUSR2}
         assert len(told) == 3
-    # In the order of their numbers, and one that came twice once.
+    # Handlers run in order of signal number, and only once for a repeated signal.
     assert handled == [signal.SIGUSR1, signal.SIGUSR2]
     assert signal.getsignal(signal.SIGUSR1) is own
 
@@ -79,7 +79,7 @@ def test_a_handler_that_raises_does_so_after_the_block(handled: list[int]):
     assert signal.getsignal(signal.SIGUSR1) is give_up
 
 
-def test_the_others_are_called_although_one_raises(handled: list[int]):
+def test_remaining_handlers_run_even_if_one_raises(handled: list[int]):
     def give_up(number, frame):
         raise Alarm
 
@@ -95,7 +95,7 @@ def test_the_others_are_called_although_one_raises(handled: list[int]):
     assert handled == [signal.SIGUSR2]
 
 
-def test_a_handler_that_another_put_in_its_place_is_called(handled: list[int]):
+def test_handler_installed_by_another_handler_gets_the_next_signal(handled: list[int]):
     called: list[str] = []
 
     def first(number, frame):
@@ -120,7 +120,7 @@ def test_a_child_forked_in_the_block_has_its_own_handlers(handled: list[int]):
     assert os.waitstatus_to_exitcode(status) == 42
 
 
-def test_nothing_that_a_signal_interrupted_is_kept(handled: list[int]):
+def test_deferred_signal_keeps_no_reference_to_the_interrupted_frame(handled: list[int]):
     class Large:
         pass
 
@@ -137,7 +137,7 @@ def test_nothing_that_a_signal_interrupted_is_kept(handled: list[int]):
         gc.enable()
 
 
-def test_handlers_are_back_when_the_block_fails(handled: list[int]):
+def test_handlers_are_restored_when_the_block_raises(handled: list[int]):
     own = signal.getsignal(signal.SIGUSR1)
 
     def block():
@@ -145,7 +145,7 @@ def test_handlers_are_back_when_the_block_fails(handled: list[int]):
             os.kill(os.getpid(), signal.SIGUSR1)
             raise ZeroDivisionError
 
-    # As anywhere: the signal's handler has been called in between.
+    # The handler still runs, and the block's exception propagates.
     with pytest.raises(ZeroDivisionError):
         block()
     assert handled == [signal.SIGUSR1]
@@ -171,7 +171,7 @@ def test_in_another_thread_nothing_is_deferred(handled: list[int]):
 def train(
     method, steps: int, rest: float = 0.0, begun: Callable[[], object] = lambda: None
 ) -> torch.Tensor:
-    """So many steps, of which rank 1 begins each after a rest; `begun` is called before them."""
+    """Call `begun`, then train for `steps`. Rank 1 sleeps `rest` seconds before each step."""
     rank, _ = rank_and_size()
     torch.manual_seed(0)
     model = nn.Linear(300, 200)  # 240 kB: it is sent in shared buffers.
@@ -188,7 +188,7 @@ def train(
 
 
 def shower(out: Path, every: float) -> None:
-    """Trains while signals rain on it, whose handlers are the user's."""
+    """Train while a user's handler receives a signal every `every` seconds."""
     rank, _ = rank_and_size()
     caught = 0
 
@@ -203,7 +203,7 @@ def shower(out: Path, every: float) -> None:
     torch.save((weight, caught), out / f"{every}-{rank}.pt")
 
 
-def test_signals_at_any_moment_change_nothing(tmp_path: Path):
+def test_frequent_signals_do_not_change_the_trained_weights(tmp_path: Path):
     for every in (0.0, 0.0003):
         for ended in run_ranks(shower, 2, tmp_path, every):
             assert ended.returncode == 0, ended.output
@@ -242,7 +242,7 @@ def test_an_interrupt_ends_a_wait_at_once(tmp_path: Path):
 
 
 def struck(out: Path) -> None:
-    """Rank 0 gets a signal in the middle of receiving, whose handler raises."""
+    """Send rank 0 a signal whose handler raises, while it is receiving a frame."""
     rank, _ = rank_and_size()
     receive = Router._on_frame
 
@@ -263,7 +263,7 @@ def struck(out: Path) -> None:
         print("Alarm out of step()", flush=True)
 
 
-def test_a_handler_strikes_no_frame(tmp_path: Path):
+def test_signal_handler_exception_during_a_receive_is_raised_from_step(tmp_path: Path):
     first, second = run_ranks(struck, 2, tmp_path)
     assert first.returncode == 0, first.output
     assert "Alarm out of step()" in first.output
@@ -272,7 +272,7 @@ def test_a_handler_strikes_no_frame(tmp_path: Path):
 
 
 def stuffed(out: Path) -> None:
-    """Rank 0 waits for room in its outbox, which never comes."""
+    """Make rank 0 wait for room in an outbox that stays full."""
     rank, _ = rank_and_size()
 
     def give_up(number, frame):
@@ -289,7 +289,7 @@ def stuffed(out: Path) -> None:
         print(f"Alarm after {time.monotonic() - began:.1f} s", flush=True)
 
 
-def test_a_signal_ends_the_wait_for_room(tmp_path: Path):
+def test_signal_ends_the_wait_on_a_full_outbox(tmp_path: Path):
     first, second = run_ranks(stuffed, 2, tmp_path)
     assert first.returncode == 0, first.output
     assert "Alarm after" in first.output

@@ -17,7 +17,7 @@ def memory_capacity() -> float:
 
 
 def memory_available() -> float:
-    """Like `memory_capacity`, less what this process already uses. Other processes don't count."""
+    """Like `memory_capacity`, minus this process's usage. Other processes are not counted."""
     used = [0, 0, 0]
     with suppress(OSError):
         pages = (_PROCESS / "statm").read_bytes().split()

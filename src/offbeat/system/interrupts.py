@@ -124,9 +124,10 @@ _deferrals: list[Deferral] = []
 
 @contextmanager
 def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
-    """Defer Ctrl-C, SIGTERM and SIGHUP, from `after` seconds on until the block ends at the latest.
+    """Defer Ctrl-C, SIGTERM and SIGHUP that arrive after `after` seconds, until the block ends.
 
-    A delivered signal has its usual effect. A second Ctrl-C is delivered at once.
+    `Deferral.deliver` delivers a signal earlier. A delivered signal has its usual effect. A second
+    Ctrl-C is delivered at once.
     """
     deferral = Deferral(after)
     before = {
@@ -163,7 +164,7 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
 
 
 def when_not_deferred(action: Callable[[], object]) -> None:
-    """From any thread, call `action` at the time at which a signal would be delivered."""
+    """Call `action` now, or at the next delivery if signals are deferred. Works in any thread."""
     if active := _deferrals[-1:]:
         active[0].defer(action)
     else:
