@@ -1,4 +1,4 @@
-"""Batch norm and dropout: statistics stay at home, and are estimated anew for each judged model."""
+"""Batch norm and dropout: statistics are never sent, and are re-estimated for each evaluation."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ CLASSES = 3
 
 @pytest.fixture(autouse=True)
 def one_thread():
-    """As in a run, for bits depend on it."""
+    """Use one thread, as a run does, because rounding depends on the thread count."""
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -99,7 +99,7 @@ def judged(module: nn.Module, split: Split) -> tuple[float, float]:
 
 
 @pytest.mark.parametrize("method", [SGD(), AllReduceSGD()])
-def test_one_worker_is_a_plain_loop_and_update_bn_to_the_bit(method):
+def test_one_worker_is_bitwise_identical_to_a_plain_loop_with_update_bn(method):
     problem = problem_of(network, train=2600)
     cluster, budget = Cluster(workers=1), Budget(samples=400)
     run = offbeat.simulate(
@@ -117,7 +117,7 @@ def test_one_worker_is_a_plain_loop_and_update_bn_to_the_bit(method):
     optimizer = MOMENTUM(module.parameters())
     for step in range(400 // problem.batch_size):
         batch = setup.batches[0].indices(step)
-        torch.manual_seed(step)  # What dropout draws from: seed 0, worker 0.
+        torch.manual_seed(step)  # The dropout seed of worker 0 in a run with seed 0.
         loss = F.cross_entropy(module(data.train.inputs[batch]), data.train.targets[batch])
         optimizer.zero_grad()
         loss.backward()
@@ -137,7 +137,7 @@ def test_one_worker_is_a_plain_loop_and_update_bn_to_the_bit(method):
 
 
 @pytest.mark.parametrize("method", {method.family: method for method in METHODS.values()}.values())
-def test_every_family_trains_it_repeats_and_saves_what_can_be_loaded(
+def test_every_method_family_trains_batch_norm_reproducibly_and_saves_it(
     method: type[Method], tmp_path: Path
 ):
     run, again = (
@@ -153,14 +153,14 @@ def test_every_family_trains_it_repeats_and_saves_what_can_be_loaded(
     module.load_state_dict(load_file(tmp_path / "model.safetensors"))
     last = run.metrics[-1]
     assert judged(module, PROBLEM.data().test) == (last.loss, last.accuracy)
-    # The statistics are those of this model: a fresh module's would judge it otherwise.
+    # The saved statistics matter: a fresh module's statistics give a different loss.
     unestimated = network()
     unestimated.load_state_dict(run.parameters, strict=False)
     assert judged(unestimated, PROBLEM.data().test)[0] != last.loss
 
 
 @pytest.mark.parametrize("method", [AsyncSGD(), ADPSGD(), AllReduceSGD()])
-def test_processes_train_it_and_the_launcher_estimates(method, tmp_path: Path):
+def test_real_runs_train_batch_norm_and_save_reestimated_statistics(method, tmp_path: Path):
     run = offbeat.run(
         method,
         PROBLEM,
@@ -181,7 +181,7 @@ def test_processes_train_it_and_the_launcher_estimates(method, tmp_path: Path):
         assert all(torch.equal(value, simulated.buffers[key]) for key, value in run.buffers.items())
 
 
-def test_samples_of_the_estimate_are_spread_over_the_data_and_its_minibatches():
+def test_estimation_batches_are_spread_evenly_over_the_data():
     inputs = torch.arange(5000.0)
     batches = estimation_batches(inputs)
     assert [len(batch) for batch in batches] == [512] * 4
@@ -215,7 +215,7 @@ def answers(evaluator, asked: list[PendingGradient]) -> list[Tensor]:
     return [job.vector for job in asked]
 
 
-def test_every_evaluator_normalises_by_the_minibatch():
+def test_every_gradient_backend_normalizes_by_minibatch_statistics():
     problem = problem_of(undropped)
     train = problem.data().train
     module = undropped()
@@ -234,7 +234,7 @@ def test_every_evaluator_normalises_by_the_minibatch():
 
 
 @pytest.mark.parametrize("evaluator", ["pool", "vmap"])
-def test_whole_runs_of_every_evaluator_agree(evaluator):
+def test_batch_norm_runs_agree_across_gradient_backends(evaluator):
     problem = problem_of(undropped)
     simulate = functools.partial(
         offbeat.simulate, SGD(), problem, cluster=Cluster(workers=4), optimizer=PLAIN,
@@ -245,7 +245,7 @@ def test_whole_runs_of_every_evaluator_agree(evaluator):
     assert run.metrics[-1].loss == pytest.approx(serial.metrics[-1].loss, rel=1e-4)
 
 
-def test_it_is_chosen_for_threads_where_convolutional_and_serial_with_dropout():
+def test_convolutional_models_use_the_pool_backend_unless_they_have_dropout():
     assert trained(AsyncSGD()).resolved["evaluator"] == "serial"
     run = offbeat.simulate(
         AsyncSGD(), problem_of(undropped), cluster=Cluster(workers=4), budget=Budget(samples=64)
@@ -253,7 +253,7 @@ def test_it_is_chosen_for_threads_where_convolutional_and_serial_with_dropout():
     assert run.resolved["evaluator"] == "pool"
 
 
-def test_evaluation_leaves_torch_s_generator_alone_and_repeats():
+def test_evaluation_is_repeatable_and_preserves_the_global_rng_state():
     setup = ExperimentSetup(
         Experiment(
             method=SGD(), problem=PROBLEM, cluster=Cluster(workers=1), optimizer=PLAIN,
@@ -284,7 +284,7 @@ def simulated(*layers: nn.Module, batch_size: int = 8) -> Run:
 
 
 class Averaging(nn.Module):
-    """Keeps a moving average of its own."""
+    """Keeps a moving average in a buffer."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -305,7 +305,7 @@ class Masking(nn.Module):
         return x * self.mask
 
 
-def test_statistics_that_could_not_be_made_right_are_refused_by_name():
+def test_layers_whose_statistics_cannot_be_reestimated_are_rejected_by_name():
     with pytest.raises(ValueError, match=r"Supervised: 2 \(BatchNorm1d\) is frozen in eval mode"):
         simulated(nn.BatchNorm1d(8).eval())
     text = r"2\.average changes during training but is not trainable, and only trainable"
@@ -319,7 +319,7 @@ def test_statistics_that_could_not_be_made_right_are_refused_by_name():
         simulated(nn.BatchNorm1d(8), batch_size=1)
 
 
-def test_constant_buffers_and_batch_norm_without_statistics_are_fine(tmp_path: Path):
+def test_constant_buffers_and_batch_norm_without_statistics_are_accepted(tmp_path: Path):
     run = simulated(Masking(), nn.BatchNorm1d(8, affine=False, track_running_stats=False))
     assert run.error is None
     assert list(run.buffers) == ["2.mask"]
@@ -335,7 +335,7 @@ def test_a_saved_run_holds_its_buffers(tmp_path: Path):
     assert torch.equal(stored.buffers["statistics"], torch.arange(3.0))
 
 
-def test_the_common_model_s_statistics_can_be_estimated_in_the_user_s_loop(
+def test_statistics_reestimated_inside_consensus_are_restored_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ):
     monkeypatch.delenv("WORLD_SIZE", raising=False)

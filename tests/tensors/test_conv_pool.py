@@ -91,7 +91,7 @@ def test_differences_of_huge_values_do_not_overflow():
     assert conv_relu_pool(x, w).item() == pytest.approx(7.5e37)
 
 
-def test_rounding_errors_are_small_and_break_no_ties():
+def test_rounding_errors_are_small_and_preserve_pooling_ties():
     """Like MNIST, the image has a constant background, where the first position has to win."""
     torch.manual_seed(0)
     x = torch.full((2, 20, 16, 16), -0.42)
@@ -157,7 +157,7 @@ OTHER_USES = {
 
 
 @pytest.mark.parametrize("use", OTHER_USES.values(), ids=OTHER_USES)
-def test_other_uses_match_pytorch(use):
+def test_fused_convolution_matches_pytorch_in_unusual_uses(use):
     found, expected = use(conv_relu_pool, *example()), use(_unfused, *example())
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
 

@@ -46,7 +46,7 @@ def test_the_functional_step_is_bitwise_identical(kind: Any, settings: dict[str,
         generator = torch.Generator().manual_seed(seed)
         ours[0].grad = torch.randn(37, generator=generator)
         theirs[0].grad = ours[0].grad.clone()
-        # The second has none at first, which torch's fused step cannot bear with momentum.
+        # The second parameter starts without a gradient. Fused SGD with momentum cannot do that.
         if seed or settings.get("fused"):
             ours[1].grad = torch.randn(2, 3, generator=generator)
             theirs[1].grad = ours[1].grad.clone()
@@ -68,7 +68,7 @@ def test_the_functional_step_is_bitwise_identical(kind: Any, settings: dict[str,
 
 
 @pytest.mark.parametrize("obstacle", ["new state", "sparse", "complex", "scaler"])
-def test_a_declined_step_changes_no_group(obstacle):
+def test_a_declined_functional_step_changes_no_parameter_group(obstacle):
     dtype = torch.complex64 if obstacle == "complex" else torch.float32
     first, second = nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(3, dtype=dtype))
     optimizer = torch.optim.Adam([{"params": [first]}, {"params": [second]}])
@@ -85,7 +85,7 @@ def test_a_declined_step_changes_no_group(obstacle):
     assert first.equal(before)
 
 
-def test_hooks_and_derivatives_of_a_step_are_left_as_they_are() -> None:
+def test_fast_step_runs_hooks_and_keeps_differentiable_steps() -> None:
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
     seen: list[bool] = []
@@ -102,7 +102,7 @@ def test_hooks_and_derivatives_of_a_step_are_left_as_they_are() -> None:
 
 
 def step_of(make: Callable[[list[nn.Parameter]], torch.optim.Optimizer]) -> torch.Tensor:
-    """What an optimizer makes of three ones along a gradient of ones, by way of offbeat."""
+    """Return three ones after one `ParameterOptimizer` step with a gradient of ones."""
     x = torch.ones(3)
     layout = Layout(("x",), ((3,),))
     ParameterOptimizer(x, layout, lambda named: make([p for _, p in named])).step(torch.ones(3))
@@ -110,15 +110,15 @@ def step_of(make: Callable[[list[nn.Parameter]], torch.optim.Optimizer]) -> torc
 
 
 class Clipped(torch.optim.SGD):
-    # With the marks of torch's own.
+    # Copies the attributes of PyTorch's `step`, so that it looks like the original.
     @functools.wraps(torch.optim.SGD.step)
     def step(self, closure: Any = None) -> Any:
         nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 1e-3)
         return super().step(closure)
 
 
-def test_a_step_that_is_wrapped_by_others_is_taken_as_it_is() -> None:
-    torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)  # Marks the class's step.
+def test_an_overridden_or_replaced_step_is_not_bypassed() -> None:
+    torch.optim.SGD([nn.Parameter(torch.ones(1))], lr=0.1)  # Makes PyTorch wrap `SGD.step`.
     assert (step_of(lambda tensors: Clipped(tensors, lr=0.1)) > 0.999).all()
 
     def replaced(tensors: list[nn.Parameter]) -> torch.optim.Optimizer:
@@ -138,12 +138,12 @@ def test_a_step_that_is_wrapped_by_others_is_taken_as_it_is() -> None:
 @pytest.mark.parametrize("wraps", [True, False])
 @pytest.mark.parametrize("before", [True, False], ids=["before the first", "later"])
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
-def test_a_class_s_step_that_others_have_patched_runs(
+def test_a_step_patched_on_the_optimizer_class_is_called(
     kind: Any, before: bool, wraps: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[object] = []
     kind([nn.Parameter(torch.ones(1))], lr=0.1)
-    # As it is before torch has put its hooks around it.
+    # `__wrapped__` is the step from before PyTorch added its hook wrapper.
     own = kind.step.__wrapped__ if before else kind.step
 
     def patched(*arguments: Any) -> Any:
@@ -156,19 +156,19 @@ def test_a_class_s_step_that_others_have_patched_runs(
     assert not is_untouched(kind([nn.Parameter(torch.ones(1))], lr=0.1))
 
 
-def test_every_optimizer_of_torch_is_untouched_until_somebody_patches_it(
+def test_pytorch_optimizers_count_as_untouched_until_patched(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     x = [nn.Parameter(torch.ones(2, 2))]
     kinds: Any = (*ELEMENTWISE, torch.optim.Adafactor, torch.optim.LBFGS, torch.optim.Muon)
     for kind in kinds:
         assert is_untouched(kind(x, lr=0.1)), kind
-    # torch's own decorator around what is not torch's.
+    # PyTorch's own decorator around foreign code.
     monkeypatch.setattr(torch.optim.SGD, "step", torch.no_grad()(lambda optimizer: None))
     assert not is_untouched(torch.optim.SGD(x, lr=0.1))
 
 
-def test_a_class_s_step_may_be_patched_at_any_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_class_step_patched_after_creation_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[object] = []
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
@@ -186,7 +186,7 @@ def test_a_class_s_step_may_be_patched_at_any_time(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
-def test_hooks_of_all_optimizers_run_whenever_they_came(kind: Any) -> None:
+def test_global_step_hooks_run_exactly_while_they_are_registered(kind: Any) -> None:
     seen: list[torch.optim.Optimizer] = []
     x = nn.Parameter(torch.ones(3))
     x.grad = torch.ones(3)
@@ -205,7 +205,7 @@ def test_hooks_of_all_optimizers_run_whenever_they_came(kind: Any) -> None:
     assert is_untouched(optimizer)
 
 
-def test_a_class_of_one_s_own_may_be_patched_too() -> None:
+def test_a_patched_step_of_a_custom_optimizer_class_is_called() -> None:
     class Own(torch.optim.SGD):
         def step(self, closure: Any = None) -> Any:
             return super().step(closure)
@@ -216,12 +216,12 @@ def test_a_class_of_one_s_own_may_be_patched_too() -> None:
     step = _fast_step(Own([x], lr=0.1))
     Own.step = lambda *arguments: calls.append(arguments)
     step()
-    Own([x], lr=0.1)  # Now torch's hooks are around the new one.
+    Own([x], lr=0.1)  # Makes PyTorch wrap the new `step` in its hooks.
     step()
     assert len(calls) == 2
 
 
-def test_what_another_package_puts_in_its_place_is_not_torch_s(
+def test_a_step_from_a_package_named_like_torch_is_not_bypassed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     names: dict[str, Any] = {"calls": []}
@@ -232,7 +232,7 @@ def test_what_another_package_puts_in_its_place_is_not_torch_s(
     assert names["calls"] == [1]
 
 
-def test_a_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_patched_sgd_init_group_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     own: Any = torch.optim.SGD._init_group
 
     def tenfold(self: Any, group: Any, tensors: Any, gradients: Any, *others: Any) -> Any:
@@ -246,12 +246,12 @@ def test_a_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) -> Non
     plain = step_of(sgd)
     monkeypatch.setattr(torch.optim.SGD, "_init_group", tenfold)
     torch.testing.assert_close(step_of(sgd) - 1, 10 * (plain - 1))
-    # In a wrapper that is torch's.
+    # The same patch inside one of PyTorch's decorators.
     monkeypatch.setattr(torch.optim.SGD, "_init_group", torch.no_grad()(tenfold))
     torch.testing.assert_close(step_of(sgd) - 1, 10 * (plain - 1))
 
 
-def test_a_later_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sgd_init_group_patched_after_creation_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
     parameter = nn.Parameter(torch.ones(3))
     optimizer = torch.optim.SGD([parameter], lr=0.1)
     step, calls = _fast_step(optimizer), []
@@ -267,7 +267,7 @@ def test_a_later_patch_beneath_sgd_s_step_runs(monkeypatch: pytest.MonkeyPatch) 
     assert calls
 
 
-def test_gradients_are_those_of_torch():
+def test_gradients_match_autograd_and_are_zero_for_unused_parameters():
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(4, 3), nn.Tanh(), nn.Linear(3, 1))
     inputs, parameters = torch.randn(5, 4), list(model.parameters())

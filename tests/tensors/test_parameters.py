@@ -92,7 +92,7 @@ def test_split_refuses_more_parts_than_tensors(parts):
         functools.partial(torch.optim.RMSprop, lr=0.01),
     ],
 )
-def test_steps_are_those_of_the_optimizer_on_the_module(make):
+def test_flat_optimizer_steps_match_a_plain_optimizer_on_the_module(make):
     torch.manual_seed(0)
     module = network()
     vector = flat(module)
@@ -137,7 +137,7 @@ SIDE_BY_SIDE = Layout(tuple("abcde"), ((3, 2), (4,), (), (70,), (2,)))
 
 
 def in_two_groups(named, **settings):
-    """a and b touch, and so do d and e; c, between them, is of the other group."""
+    """a and b are adjacent, as are d and e. c lies between them, in the other group."""
     a, b, c, d, e = (parameter for _, parameter in named)
     return torch.optim.Adam(
         [{"params": [a, b, d, e]}, {"params": [c], "lr": 0.5}], lr=0.1, **settings
@@ -161,7 +161,7 @@ def test_neighbours_in_a_group_are_stepped_as_one_tensor():
 
 
 def alternating(named):
-    """Weights and biases apart, of which none touch."""
+    """Put weights and biases in separate groups, so that no group has adjacent tensors."""
     tensors = [parameter for _, parameter in named]
     return torch.optim.AdamW([{"params": tensors[::2]}, {"params": tensors[1::2], "lr": 0.5}])
 
@@ -182,7 +182,7 @@ MAKES = [every(torch.optim.SGD, momentum=0.9), every(torch.optim.Adagrad), every
 @pytest.mark.parametrize("make", [*MAKES, alternating], ids=["SGD", "Adagrad", "NAdam", "groups"])
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: str(layout.shapes))
 @pytest.mark.parametrize(("before", "after"), [(True, True), (True, False), (False, True)])
-def test_what_is_remembered_is_of_each_tensor_however_they_are_stepped(
+def test_optimizer_state_is_saved_per_tensor_and_restores_fused_or_unfused(
     make, layout, before, after, monkeypatch
 ):
     def optimizer(x, joined):
@@ -209,8 +209,8 @@ def test_what_is_remembered_is_of_each_tensor_however_they_are_stepped(
     assert torch.equal(x, whole._vector)
 
 
-def test_a_user_s_optimizer_that_has_stepped_is_joined_where_its_tensors_agree():
-    """One whose tensors have made different numbers of steps goes on tensor by tensor."""
+def test_an_optimizer_with_state_is_fused_only_if_its_step_counts_agree():
+    """If the tensors have different step counts, it continues with separate tensors."""
 
     def used(late):
         def make(named):
@@ -243,7 +243,7 @@ def test_a_user_s_optimizer_that_has_stepped_is_joined_where_its_tensors_agree()
 
 @pytest.mark.parametrize("copied", [True, False])
 @pytest.mark.parametrize("chosen", [slice(-2, None), slice(0, 2), slice(1, 3)])
-def test_an_optimizer_of_some_tensors_leaves_the_others_alone(chosen, copied, monkeypatch):
+def test_parameters_outside_the_optimizer_groups_are_unchanged(chosen, copied, monkeypatch):
     monkeypatch.setattr(flat_optimizer, "COPIED_AS_ONE", 1 << 20 if copied else -1)
     x, layout = torch.zeros(26), Layout.of(network())
     optimizer = ParameterOptimizer(
@@ -261,7 +261,7 @@ def test_an_optimizer_of_some_tensors_leaves_the_others_alone(chosen, copied, mo
     assert torch.equal(x, expected)
 
 
-def test_what_cannot_be_joined_to_the_bit_is_not():
+def test_tensors_are_not_fused_if_that_could_change_the_result():
     for dtype, make in (
         (torch.bfloat16, sgd(lr=1.0)),
         (torch.float32, lambda named: Scribbling([p for _, p in named], lr=1.0)),
@@ -271,7 +271,7 @@ def test_what_cannot_be_joined_to_the_bit_is_not():
         assert len(optimizer.inner.param_groups[0]["params"]) == 4
 
 
-def test_scale_multiplies_the_base_rate_not_the_last_one():
+def test_scale_multiplies_the_base_learning_rate_and_does_not_compound():
     vector = torch.zeros(26)
     optimizer = ParameterOptimizer(vector, Layout.of(network()), sgd(lr=0.2))
     for scale in (0.5, 0.5, 0.1, 1.0):
@@ -279,7 +279,7 @@ def test_scale_multiplies_the_base_rate_not_the_last_one():
         assert optimizer.lr == pytest.approx(0.2 * scale)
 
 
-def test_settings_that_change_leave_the_others_as_they_are():
+def test_retune_changes_only_the_given_hyperparameters():
     factory = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9)
     optimizer = ParameterOptimizer(torch.zeros(2), Layout(("x",), ((2,),)), factory)
     (group,) = optimizer.inner.param_groups
@@ -302,7 +302,7 @@ def test_reset_forgets_momentum():
     assert vector.eq(-2).all()
 
 
-def test_the_gradient_given_is_left_alone():
+def test_step_does_not_modify_the_given_gradient():
     vector, gradient = torch.ones(26), torch.ones(26)
     optimizer = ParameterOptimizer(vector, Layout.of(network()), sgd(weight_decay=1.0))
     optimizer.step(gradient)
@@ -316,7 +316,7 @@ def test_the_gradient_given_is_left_alone():
         (torch.optim.SparseAdam, "SparseAdam cannot be used: it requires sparse gradients"),
     ],
 )
-def test_optimizers_that_cannot_work_are_refused_by_name(make, text):
+def test_unusable_optimizers_are_rejected_by_name(make, text):
     with pytest.raises(ValueError, match=text):
         ParameterOptimizer(
             torch.ones(26), Layout.of(network()), lambda named: make([p for _, p in named])
@@ -326,7 +326,7 @@ def test_optimizers_that_cannot_work_are_refused_by_name(make, text):
 LARGE = Layout(("w", "v"), ((300_000,), (2, 5)))
 
 
-def test_a_large_gradient_is_read_where_it_lies_and_let_go():
+def test_a_large_gradient_is_used_without_a_copy_and_then_released():
     vector, gradient = torch.ones(LARGE.size), torch.randn(LARGE.size)
     seen = []
 
@@ -346,7 +346,7 @@ def test_a_large_gradient_is_read_where_it_lies_and_let_go():
 
 
 class Scribbling(torch.optim.SGD):
-    """Writes into its gradients, as some optimizers from elsewhere do."""
+    """Modifies its gradients in place, as some third-party optimizers do."""
 
     def step(self, closure=None):
         for group in self.param_groups:
@@ -356,7 +356,7 @@ class Scribbling(torch.optim.SGD):
 
 
 @pytest.mark.parametrize("layout", [LARGE, Layout(("w",), ((4,),))])
-def test_an_optimizer_from_elsewhere_may_write_into_its_copy(layout):
+def test_an_optimizer_that_modifies_gradients_gets_a_copy(layout):
     vector, gradient = torch.zeros(layout.size), torch.ones(layout.size)
     optimizer = ParameterOptimizer(
         vector, layout, lambda named: Scribbling([p for _, p in named], lr=1.0)
@@ -368,8 +368,8 @@ def test_an_optimizer_from_elsewhere_may_write_into_its_copy(layout):
 
 
 @pytest.mark.parametrize("foreach", [None, False, True])
-def test_two_parameters_may_have_one_gradient_whatever_the_optimizer_writes(foreach):
-    # With foreach torch's SGD adds Nesterov's momentum to the gradients in place.
+def test_parameters_can_share_one_gradient_tensor_with_foreach_nesterov(foreach):
+    # With `foreach`, PyTorch's SGD adds the Nesterov momentum to the gradients in place.
     layout, gradient = Layout(("w", "v"), ((300_000,), (300_000,))), torch.ones(300_000)
     vector = torch.zeros(layout.size)
     pieces = PiecewiseVector(
@@ -383,7 +383,7 @@ def test_two_parameters_may_have_one_gradient_whatever_the_optimizer_writes(fore
     assert vector.eq(-1.5 - 1.75).all()
 
 
-def test_flatten_writes_where_it_is_told():
+def test_flatten_writes_to_out():
     layout, out = Layout.of(network()), torch.empty(26)
     tensors = layout.views(torch.arange(26.0))
     assert layout.flatten(tensors, out=out) is out
@@ -392,7 +392,7 @@ def test_flatten_writes_where_it_is_told():
 
 @pytest.mark.parametrize("hidden", [16, 128, 8192])
 @pytest.mark.parametrize("name", ["SGD", "Adam", "AdamW", "RMSprop", "Adagrad"])
-def test_a_step_along_pieces_has_the_bits_of_one_along_the_vector(name, hidden):
+def test_piecewise_and_flat_gradients_give_bitwise_identical_steps(name, hidden):
     module = nn.Sequential(nn.Linear(64, hidden), nn.Linear(hidden, 1))
     layout, factory = Layout.of(module), getattr(torch.optim, name)
     ends = []
@@ -414,7 +414,7 @@ def test_a_step_along_pieces_has_the_bits_of_one_along_the_vector(name, hidden):
     assert torch.equal(*ends)
 
 
-def test_a_vector_is_applied_with_its_version_only():
+def test_applying_a_plain_vector_requires_taken_at():
     class Forgetful(SGD):
         async def step(self, node):
             gradient = await node.gradient()

@@ -26,7 +26,7 @@ def way(request, monkeypatch) -> str:
 
 @pytest.fixture
 def one_thread() -> Generator[None]:
-    """As worker processes have it that share a machine: torch would not be faster with more."""
+    """Use one thread, like workers that share a machine. With more, large vectors use PyTorch."""
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -38,12 +38,12 @@ def drawn(seed: int, *shape: int, dtype=torch.float32) -> torch.Tensor:
 
 
 def same(found: torch.Tensor, expected: torch.Tensor) -> bool:
-    """Equal to the bit, and of one kind."""
+    """Return whether two tensors have the same dtype and exactly equal values."""
     return found.dtype == expected.dtype and torch.equal(found, expected)
 
 
 @given(SIZES, FACTORS)
-def test_small_vectors_get_the_bits_that_torch_gives(size, factor):
+def test_vector_operations_are_bitwise_identical_to_pytorch(size, factor):
     x, add, third = (drawn(seed, size) for seed in range(3))
     assert same(vectors.scaled(x, factor), x * factor)
     assert same(vectors.mean_of([x, add]), (x + add) / 2)
@@ -54,7 +54,7 @@ def test_small_vectors_get_the_bits_that_torch_gives(size, factor):
 
 
 @given(SIZES, st.booleans(), st.sampled_from([0.0, 0.9]), st.sampled_from([0.0, 1e-3]), FACTORS)
-def test_a_small_step_of_sgd_has_the_bits_of_torchs(size, fused, momentum, decay, rate):
+def test_the_c_sgd_step_is_bitwise_identical_to_pytorch(size, fused, momentum, decay, rate):
     if vectors._mix is None:
         pytest.skip("without a C compiler, or a processor that rounds once")
     x, gradient, velocity = (drawn(seed, size) for seed in range(3))
@@ -75,8 +75,8 @@ def test_a_small_step_of_sgd_has_the_bits_of_torchs(size, fused, momentum, decay
 
 @pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("offset", [0, 1, 3])
-def test_large_vectors_get_them_too_wherever_they_lie(way, offset):
-    size = (1 << 18) + 7  # Beyond what is small.
+def test_large_vectors_match_pytorch_at_any_alignment(way, offset):
+    size = (1 << 18) + 7  # Just above the C kernels' limit for small vectors.
     x, y, out = (drawn(seed, size + offset)[offset:] for seed in range(3))
     mean, beyond = (x + y) / 2, out.new_full((3,), 7.0)
     memory = torch.cat([out, beyond])
@@ -94,7 +94,7 @@ def test_large_vectors_get_them_too_wherever_they_lie(way, offset):
     assert same(out, expected)
 
 
-def test_what_is_no_small_vector_is_computed_too(way):
+def test_strided_float64_and_broadcast_inputs_fall_back_to_pytorch(way):
     strided, double = drawn(0, 20)[::2], drawn(1, 10, dtype=torch.float64)
     assert same(vectors.scaled(strided, 0.3), strided * 0.3)
     assert same(vectors.scaled(double, 0.3), double * 0.3)
@@ -104,17 +104,17 @@ def test_what_is_no_small_vector_is_computed_too(way):
     assert same(x, torch.full((10,), 4.0))
 
 
-def test_a_mean_is_written_to_the_memory_that_is_given(way):
+def test_mean_of_writes_to_out(way):
     out, terms = torch.empty(5), [drawn(seed, 5) for seed in range(4)]
     assert vectors.mean_of(terms, out) is out
     assert same(out, (terms[0] + terms[1] + terms[2] + terms[3]) / 4)
-    # Also to that of a term.
+    # `out` may be one of the terms.
     expected = (terms[0] + terms[1]) / 2
     vectors.mean_of(terms[:2], terms[1])
     assert same(terms[1], expected)
 
 
-def test_tensors_of_every_layout_are_joined(way):
+def test_concatenate_copies_dense_sparse_and_channels_last_tensors(way):
     dense = drawn(0, 2, 3)
     image = drawn(1, 2, 3, 4, 4).to(memory_format=torch.channels_last)
     sparse = torch.eye(3).to_sparse()
@@ -123,14 +123,14 @@ def test_tensors_of_every_layout_are_joined(way):
         expected = torch.cat([tensor.to_dense().reshape(-1) for tensor in tensors])
         found = vectors.concatenate(tensors, size)
         assert same(found, expected)
-        # It is new memory, whose owner may write to it.
+        # The result is a copy, so writing to it leaves the inputs unchanged.
         found.zero_()
         assert dense.abs().min() > 0
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("odd", [math.nan, math.inf, -math.inf])
-def test_one_number_that_is_not_finite_is_found(way, dtype, odd):
+def test_a_single_non_finite_element_is_detected(way, dtype, odd):
     values = drawn(0, 1003, dtype=dtype)
     values[0] = torch.finfo(dtype).max
     values[1] = torch.finfo(dtype).max
@@ -143,7 +143,7 @@ def test_one_number_that_is_not_finite_is_found(way, dtype, odd):
         assert not vectors.are_finite(torch.stack([values, wrong], 1)[:, 1])
 
 
-def test_a_compiled_function_refuses_what_it_cannot_read():
+def test_c_kernels_reject_or_decline_unsupported_arguments():
     compiled = pytest.importorskip("offbeat.tensors._vectors")
     x = torch.ones(4)
     with pytest.raises(TypeError, match="1 arguments, not"):

@@ -1,8 +1,8 @@
 /* Arithmetic on vectors, for `vectors.py`.
  *
- * Every function says whether it has done what was asked. It leaves to torch what is no contiguous
- * float32 tensor on the CPU, what does not fit together, and, except for `all_finite`, what is large
- * where torch has several threads for it.
+ * Each function returns whether it did the work. If not, the caller falls back to PyTorch. That
+ * happens for tensors that are not contiguous float32 on the CPU, for mismatched sizes and, except
+ * in `all_finite`, for large tensors when PyTorch has several threads.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -18,7 +18,7 @@
 #define FUSES 1
 #else
 #define FUSED
-#define FUSES 0 /* It would be a call of the C library. */
+#define FUSES 0 /* Software FMA would be a call into libm. */
 #endif
 
 #if defined(__SSE2__)
@@ -27,11 +27,11 @@
 
 enum {
     SMALL = 1 << 20, /* bytes */
-    BLOCK = 1 << 11, /* numbers that stay in the nearest cache while all terms are added */
-    TERMS = 16,      /* of a mean */
+    BLOCK = 1 << 11, /* elements that stay in the L1 cache while all terms are added */
+    TERMS = 16,      /* the maximum number of terms in a mean */
 };
 
-static PyObject *single, *get_num_threads; /* torch's */
+static PyObject *single, *get_num_threads; /* torch.float32 and torch.get_num_threads */
 static PyObject *dtype, *is_cpu, *is_contiguous, *nbytes, *data_ptr, *storage_offset; /* names */
 
 typedef struct {
@@ -40,7 +40,7 @@ typedef struct {
 } Vector;
 
 static int is_true(PyObject *answer) {
-    Py_XDECREF(answer); /* True is never freed. */
+    Py_XDECREF(answer); /* Safe, because True is never freed. */
     return answer == Py_True;
 }
 
@@ -80,7 +80,7 @@ static void find_dlpack(PyObject *torch) {
     PyErr_Clear();
 }
 
-/* The common case of `look`. Returns 0 if the attributes have to decide. */
+/* The fast path of `look`. Returns 0 if the tensor's Python attributes must be checked instead. */
 static int look_directly(PyObject *tensor, Vector *vector) {
     DLTensor t;
     PyObject *type = (PyObject *)Py_TYPE(tensor);
@@ -103,7 +103,7 @@ static int look_directly(PyObject *tensor, Vector *vector) {
     return 1;
 }
 
-/* Whether a tensor is fit for this, and where its numbers lie. */
+/* Return whether a tensor is contiguous float32 on the CPU, and store its address and size. */
 static int look(PyObject *tensor, Vector *vector) {
     if (look_directly(tensor, vector))
         return 1;
@@ -132,7 +132,7 @@ static int look(PyObject *tensor, Vector *vector) {
     return !PyErr_Occurred() && (uintptr_t)vector->numbers != offset * sizeof(float);
 }
 
-/* Whether torch would do it in one thread, too. */
+/* Return whether to handle `size` bytes here: the vector is small, or PyTorch has one thread. */
 static int is_ours(Py_ssize_t size) {
     if (size <= SMALL)
         return 1;
@@ -142,8 +142,8 @@ static int is_ours(Py_ssize_t size) {
     return alone;
 }
 
-/* Large vectors are written past the caches: they would not stay there, and what lay in their
- * memory before need not be read first, which is a third of what is moved. */
+/* Large vectors use streaming stores, which bypass the caches. The data would not stay cached, and
+ * the destination need not be read first, which saves a third of the memory traffic. */
 
 static void copy_large(char *to, const char *from, Py_ssize_t size) {
     Py_ssize_t done = 0;
@@ -216,12 +216,12 @@ static PyObject *mix(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssiz
 }
 
 typedef struct {
-    float lr, momentum, taken, decay; /* `taken` of a gradient goes into the velocity. */
+    float lr, momentum, taken, decay; /* `taken` is 1 - dampening. */
     int nesterov;
 } Descent;
 
-/* Of `late` ones the velocity is the other product's sum: where torch fills no vector register, its
- * compiler has chosen so. */
+/* `late` marks the tail of a tensor, which fills no vector register. There PyTorch's compiler fuses
+ * the other product of the velocity update into the addition, so this does too. */
 FUSED static void descend_all(float *x, const float *gradient, float *velocity, Descent d,
                               Py_ssize_t count, int late) {
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -236,7 +236,8 @@ FUSED static void descend_all(float *x, const float *gradient, float *velocity, 
     }
 }
 
-/* Look at item `i` of a list of `n` small tensors. */
+/* Call `look` on item `i` of a list, and check that the list has `n` items and the item is
+ * small. */
 static int look_in(PyObject *list, Py_ssize_t n, Py_ssize_t i, Vector *vector) {
     return PyList_Check(list) && PyList_GET_SIZE(list) == n &&
            PyList_GET_ITEM(list, i) != Py_None && look(PyList_GET_ITEM(list, i), vector) &&
@@ -276,7 +277,7 @@ static PyObject *descend(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     return say(1);
 }
 
-/* `out` may be the first or the second term, of which a compiler has to be told. */
+/* `out` may alias the first or second term. `ivdep` tells the compiler that this is safe. */
 static void mean_of_block(float *out, Vector *terms, Py_ssize_t n, Py_ssize_t at, Py_ssize_t size) {
     const float *first = terms[0].numbers + at, *second = terms[1].numbers + at;
     float divisor = (float)n, factor = 1 / divisor;
@@ -298,7 +299,7 @@ static void mean_of_block(float *out, Vector *terms, Py_ssize_t n, Py_ssize_t at
     if (n & (n - 1))
         for (Py_ssize_t i = 0; i < size; i++)
             out[i] /= divisor;
-    else /* The same bits, sooner. */
+    else /* For a power of two, multiplying is bitwise identical and faster. */
         for (Py_ssize_t i = 0; i < size; i++)
             out[i] *= factor;
 }

@@ -6,7 +6,7 @@ def scale(x: Tensor, factor: float, out: Tensor, /) -> bool:
     """out <- factor * x"""
 
 def mix(x: Tensor, scale: float, add: Tensor, /) -> bool:
-    """x <- scale * x + add, rounded once; of small ones only."""
+    """x <- scale * x + add, rounded once. Handles only small tensors."""
 
 def descend(
     xs: list[Tensor],
@@ -20,13 +20,13 @@ def descend(
     width: int,
     /,
 ) -> bool:
-    """A step of SGD, of small ones only, as torch makes it that takes `width` numbers at a time."""
+    """Take an SGD step on small tensors, rounding like a PyTorch kernel with `width` lanes."""
 
 def mean(terms: Sequence[Tensor], out: Tensor, /) -> bool:
-    """out <- (((t_0 + t_1) + t_2) + ...) / n; it may be t_0 or t_1."""
+    """out <- (((t_0 + t_1) + t_2) + ...) / n. `out` may alias t_0 or t_1."""
 
 def join(pieces: Sequence[Tensor], out: Tensor, /) -> bool:
-    """Copy them to `out`, one after the other."""
+    """Concatenate `pieces` into `out`."""
 
 def all_finite(*tensors: Tensor) -> bool:
-    """False if an element is not finite, or if a tensor is left to torch."""
+    """Return False if an element is not finite, or if a tensor is not supported."""

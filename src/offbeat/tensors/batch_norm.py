@@ -15,9 +15,9 @@ from torch.func import replace_all_batch_norm_modules_
 from ..util.torch_private import BatchNorm
 
 SAMPLES = 2048
-"""Training samples from which statistics are estimated, or all if there are fewer."""
+"""The maximum number of training samples from which statistics are estimated."""
 AT_ONCE = 512
-"""Samples of one minibatch of the estimate, at most."""
+"""The maximum size of one minibatch in that estimate."""
 
 Synchronizer = Callable[[Sequence[Tensor]], contextlib.AbstractContextManager[None]]
 """Returns a context that makes the given statistics equal across ranks on exit."""
@@ -115,10 +115,10 @@ def set_synchronizer(model: nn.Module, synchronizer: Synchronizer | None) -> Non
 
 
 def estimation_batches(inputs: Tensor) -> list[Tensor]:
-    """The minibatches of the training inputs (N, ...) from which a runtime estimates statistics.
+    """Return the minibatches of the training inputs (N, ...) used to estimate statistics.
 
-    Samples evenly spaced over all, dealt out in turn to minibatches of about equal size: data in
-    the order of their classes give no minibatch of one class.
+    Evenly spaced samples are assigned round-robin to minibatches of about equal size, so that data
+    sorted by class does not give single-class minibatches.
     """
     count = min(SAMPLES, len(inputs))
     chosen = torch.arange(count, device=inputs.device) * len(inputs) // count
@@ -127,10 +127,10 @@ def estimation_batches(inputs: Tensor) -> list[Tensor]:
 
 
 def require_reestimable(module: nn.Module) -> None:
-    """Refuse layers whose running statistics `reestimate_statistics` could not make right.
+    """Check that `reestimate_statistics` can recompute all running statistics of `module`.
 
     Raises:
-        ValueError: in one line that names the layer, and what to do.
+        ValueError: if a layer other than batch norm tracks running statistics.
     """
     for name, layer in module.named_modules():
         tracks = getattr(layer, "track_running_stats", False)

@@ -13,7 +13,7 @@ from .parameters import Layout
 
 
 def require_same_layout(expected: Layout, found: Layout, expected_at: str, found_at: str) -> None:
-    """Every node must hold the same model.
+    """Check that two nodes hold the same model. `expected_at` and `found_at` name the nodes.
 
     Raises:
         RunError: naming the first parameter that differs, and both shapes.
@@ -34,14 +34,14 @@ def require_same_layout(expected: Layout, found: Layout, expected_at: str, found
 
 
 def require_shapes(module: nn.Module, before: str) -> None:
-    """Refuse lazy layers that have not seen a batch; `before` says until when they have to."""
+    """Raise ValueError for an uninitialized lazy layer. `before` completes the error message."""
     for name, tensor in [*module.named_parameters(), *module.named_buffers()]:
         if is_lazy(tensor):
             raise ValueError(f"{name} is uninitialized: run a forward pass before {before}")
 
 
 def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
-    """Refuse parameters that one vector cannot hold."""
+    """Raise ValueError unless all parameters have the same dtype and device."""
     first_name, first = named[0]
     for name, parameter in named:
         for what, ours, theirs in (
@@ -56,7 +56,7 @@ def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
 
 
 def require_separate(named: Sequence[tuple[str, nn.Parameter]]) -> None:
-    """Refuse parameters that share their memory."""
+    """Raise ValueError if two distinct parameters share memory."""
     places: dict[tuple[int, torch.Size], str] = {}
     for name, parameter in named:
         if parameter.numel():

@@ -23,7 +23,7 @@ except ImportError:  # Installed without a C compiler.
     _conv_pool = None
 
 LANES = _conv_pool.LANES if _conv_pool else 0
-"""The floats in this processor's widest vectors, or 0 if the kernels are not installed."""
+"""The number of floats in the widest SIMD register, or 0 if the kernels are not installed."""
 MAX_THREADS = 2
 """The kernels use one thread, so runs with more threads than this use PyTorch's."""
 MAX_ELEMENTS = 1 << 24

@@ -120,7 +120,7 @@ def is_simple_sgd(optimizer: Optimizer) -> bool:
 
 
 def sgd_step_in_c(optimizer: Optimizer, grads: list[Tensor | None]) -> bool:
-    """Step a simple SGD along one gradient per parameter, or change nothing and return False.
+    """Step a simple SGD with one gradient per parameter, or change nothing and return False.
 
     The parameters' version counters do not change.
     """

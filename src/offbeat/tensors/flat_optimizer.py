@@ -20,7 +20,7 @@ from .parameters import COPIED, Dense, Layout
 OptimizerFactory = Callable[[Iterable[tuple[str, nn.Parameter]]], Optimizer]
 """Builds the inner optimizer on named parameters: a `torch.optim` class with its settings bound."""
 COPIED_AS_ONE = 1 << 14
-"""As `COPIED`, of a gradient where all tensors are stepped as one."""
+"""Like `COPIED`, but for the gradient of fused tensors, in bytes."""
 ELEMENTWISE = (
     torch.optim.SGD,
     torch.optim.Adam,
@@ -34,7 +34,7 @@ ELEMENTWISE = (
     torch.optim.ASGD,
     torch.optim.Rprop,
 )
-"""Optimizers of which each number's step depends on nothing but that number's gradients."""
+"""Optimizers whose update of each element depends only on that element's gradients."""
 UNUSABLE = {
     "LBFGS": "it evaluates the loss several times per step",
     "SparseAdam": "it requires sparse gradients, but optimizers receive dense ones",
@@ -42,7 +42,11 @@ UNUSABLE = {
 
 
 class ParameterOptimizer:
-    """A `torch.optim` optimizer over the views of one flat vector, which it updates in place."""
+    """A `torch.optim` optimizer over the views of one flat vector, which it updates in place.
+
+    For a small model and an elementwise optimizer, adjacent parameters are fused ("joined") into
+    one tensor to reduce call overhead. `states` still reports each parameter separately.
+    """
 
     unusable: ClassVar[Mapping[str, str]] = UNUSABLE
     is_separate = False
@@ -56,11 +60,11 @@ class ParameterOptimizer:
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
         self._only_reads = _only_reads(self.inner)
         self.part: slice | None = None
-        """What of the vector it steps; all of it if None."""
+        """The slice of the vector that is updated, or None for all of it."""
         self._may_join = (
             not self.is_separate and parameters.nbytes <= COPIED and _may_join(self.inner)
         )
-        """Whether neighbouring tensors are worth stepping as one."""
+        """Whether fusing adjacent tensors is valid and worthwhile."""
         self._arrange(joined=self._may_join and not self.inner.state)
         if self._may_join and not self.joined:
             self.load_states(self.states())
@@ -71,15 +75,15 @@ class ParameterOptimizer:
             raise ValueError(f"optimizer {type(self.inner).__name__} cannot be used: {refusal}")
         self._base_rates = [group["lr"] for group in self.inner.param_groups]
         self._given = [_without_params(group) for group in self.inner.param_groups]
-        """Settings of each group as others have set them."""
+        """Each group's hyperparameters as set by the caller, without the optimizer's changes."""
         self._scale = 1.0
         self.has_stepped = False
-        """Or goes on from where one has that was saved."""
+        """Whether it has stepped, or was restored from saved state."""
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
-        """One step along `gradient` (d,), every learning rate multiplied by `scale`.
+        """Take one step with `gradient` (d,), multiplying every learning rate by `scale`.
 
-        Where it steps a part only, the gradient is that part's.
+        If `part` is set, the gradient covers only that slice.
         """
         if scale != self._scale:
             self.scale(scale)
@@ -117,13 +121,13 @@ class ParameterOptimizer:
 
     @property
     def only_reads(self) -> bool:
-        """Whether nothing writes to the gradient that a step is made along, hooks neither."""
+        """Whether a step leaves its gradient unchanged, which also requires having no hooks."""
         return self._only_reads and is_untouched(self.inner)
 
     def states(self) -> tuple[dict[str, Any] | None, ...]:
-        """What the optimizer has of each tensor, in the order of its groups; None of those without.
+        """Return each parameter's optimizer state, or None, in the order of the groups.
 
-        Of a tensor that is cut by `part`, of that part. What is large is not copied.
+        A parameter that `part` cuts has only the state of that slice. Large tensors are not copied.
         """
         homes = {tensor: stepped for stepped in self._stepped for tensor in stepped.spans}
         return tuple(
@@ -133,16 +137,16 @@ class ParameterOptimizer:
         )
 
     def states_by_name(self) -> dict[str, dict[str, Any]]:
-        """The same by the layout's names, of those of which it has something."""
+        """Return the optimizer state by parameter name, omitting parameters without state."""
         names = dict(zip(self._tensors, self._layout.names, strict=True))
         order = [names[tensor] for tensors in self._groups for tensor in tensors]
         pairs = zip(order, self.states(), strict=True)
         return {name: state for name, state in pairs if state is not None}
 
     def counted(self) -> dict[int, dict[str, Any]]:
-        """Numbers among each group's settings that the optimizer itself has changed.
+        """Return the numeric group settings that the optimizer changed itself, such as counters.
 
-        By the group's position in the original; rates are not among them.
+        The keys are the groups' indices in the original optimizer. Learning rates are excluded.
         """
         found: dict[int, dict[str, Any]] = {}
         for position, group in enumerate(self.inner.param_groups):
@@ -155,9 +159,9 @@ class ParameterOptimizer:
         return found
 
     def load_states(self, states: Sequence[dict[str, Any] | None]) -> None:
-        """Forget what it has, and go on from what was `states` of whole tensors.
+        """Replace the optimizer's state with a result of `states` that covers whole tensors.
 
-        Neighbouring tensors are stepped as one where they have the like of each other to say.
+        Adjacent tensors are fused only if their states are compatible.
         """
         known = dict(zip((t for tensors in self._groups for t in tensors), states, strict=True))
         self._arrange(joined=self._may_join)
@@ -191,14 +195,14 @@ class ParameterOptimizer:
 
     @property
     def has_extra_state(self) -> bool:
-        """Whether the optimizer keeps state of anything but what it steps."""
+        """Whether the optimizer has state that belongs to none of the tensors it updates."""
         return not {s.parameter for s in self._stepped}.issuperset(self.inner.state)
 
     def _arrange(self, *, joined: bool) -> None:
-        """Step what lies side by side in one group as one tensor, or every tensor by itself."""
+        """Rebuild the groups, fusing adjacent tensors within each group if `joined` is true."""
         pairs = zip(self._tensors, self._layout.spans, strict=True)
         apart = {tensor: Stepped(tensor, span, {tensor: span}) for tensor, span in pairs}
-        # In the order of a gradient's pieces, and also what no group has.
+        # Unfused, this follows the layout's order and includes tensors that are in no group.
         self._stepped = list(apart.values())
         if joined:
             self._stepped = []
@@ -225,9 +229,9 @@ class ParameterOptimizer:
             self._let_go()
 
     def keep(self, part: slice) -> None:
-        """Step that part of the vector only from now on, and forget what it has of the rest.
+        """Update only this slice of the vector from now on, and discard the state of the rest.
 
-        The step has to be elementwise (`ELEMENTWISE`).
+        The optimizer must be in `ELEMENTWISE`.
         """
         kept: dict[nn.Parameter, nn.Parameter] = {}
         for stepped in self._stepped:
@@ -256,7 +260,7 @@ class ParameterOptimizer:
     def _make_gradient(self, size: int) -> None:
         """Prepare for gradients of `size` elements."""
         self._is_one = self.joined and [s.parameter.numel() for s in self._stepped] == [size]
-        """Whether the whole gradient is one tensor's."""
+        """Whether a single fused tensor takes the whole gradient."""
         self._size = size
         self._gradient: Tensor | None = None
         self._views: list[tuple[Tensor, Tensor, int]] = []
@@ -276,7 +280,7 @@ class ParameterOptimizer:
         return self._gradient
 
     def _cut(self, gradient: Tensor) -> list[Tensor]:
-        """What of a vector (d,), or of a part's, is each tensor's."""
+        """Split a gradient of the vector, or of `part`, into one view per stepped tensor."""
         if self._is_one:
             return [gradient]
         begin = 0 if self.part is None else self.part.start
@@ -290,7 +294,7 @@ class ParameterOptimizer:
             stepped.parameter.grad = gradient
 
     def _let_go(self) -> None:
-        """A gradient's memory may be another node's, who waits to use it again."""
+        """Clear `.grad`, because its memory may belong to another node that waits to reuse it."""
         for stepped in self._stepped:
             stepped.parameter.grad = None
 
@@ -301,7 +305,7 @@ class ParameterOptimizer:
                 group["lr"] = rate * scale
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
-        """Take over hyper-parameters that changed, a mapping for each group of the original."""
+        """Apply changed hyperparameters, given as one mapping per group of the original."""
         for position, group in enumerate(self.inner.param_groups):
             # A server's optimizer may hold only some of the groups.
             changed = settings[group.get("original", position)]
@@ -313,12 +317,12 @@ class ParameterOptimizer:
 
     @property
     def lr(self) -> float:
-        """The present learning rate; the largest of those of several parameter groups."""
+        """The current learning rate, or the largest one if the parameter groups differ."""
         return max(float(group["lr"]) for group in self.inner.param_groups)
 
     @property
     def rates(self) -> float | Tensor:
-        """The present learning rate; of each number (d,) where parameter groups have their own."""
+        """The current learning rate, or one per element (d,) if the parameter groups differ."""
         groups = self.inner.param_groups
         if all(group["lr"] == groups[0]["lr"] for group in groups):
             return float(groups[0]["lr"])
@@ -331,11 +335,11 @@ class ParameterOptimizer:
 
     @property
     def heeds_length(self) -> bool:
-        """Whether a gradient half as long makes a step half as long, as under SGD."""
+        """Whether the step is proportional to the gradient's magnitude, as with SGD."""
         return type(self.inner) is SGD
 
     def reset(self) -> None:
-        """Forget momentum and every other buffer."""
+        """Clear the momentum and all other optimizer state."""
         self.inner.state.clear()
 
 
@@ -359,7 +363,7 @@ class OuterOptimizer:
     def step(self, gradient: Tensor) -> Tensor:
         """Apply `gradient` and return the updated parameters, on the gradient's device."""
         self._optimizer.step(gradient.to(self.parameters.device))
-        torch.autograd.graph.increment_version(self.parameters)  # Not every step of ours counts.
+        torch.autograd.graph.increment_version(self.parameters)  # Fast paths may skip this.
         return self.parameters.to(gradient.device)
 
 
@@ -375,38 +379,39 @@ def _without_params(group: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _may_join(optimizer: Optimizer) -> bool:
-    """Whether neighbouring tensors, stepped as one, get the bits that they would get apart.
+    """Return whether fusing adjacent tensors leaves the result of a step bitwise identical.
 
-    Fused steps give the last few numbers of each tensor other bits, and are joined all the same.
+    With `fused=True`, the last few elements of each tensor round differently. That is accepted.
     """
     return type(optimizer) in ELEMENTWISE and is_untouched(optimizer) and _are_wide(optimizer)
 
 
 def _are_wide(optimizer: Optimizer) -> bool:
-    """Whether vector registers and single numbers are computed alike."""
+    """Return whether all dtypes are float32 or float64, where SIMD and scalar code round alike."""
     groups = optimizer.param_groups
     return all(p.dtype in (torch.float32, torch.float64) for g in groups for p in g["params"])
 
 
 def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
-    """Whether parts cut at `ALIGNED` numbers, stepped apart, get the bits that the whole would.
+    """Return whether stepping slices cut at multiples of `ALIGNED` matches a whole step bitwise.
 
-    Threads cut tensors anywhere, so with several only what computes every number alike will do.
+    Several threads split a tensor at arbitrary points, so they require dtypes in which every
+    element is rounded the same way.
     """
     if type(optimizer) not in ELEMENTWISE or not is_untouched(optimizer):
         return False
     fused = any(group.get("fused") for group in optimizer.param_groups)
-    if fused:  # The last few numbers of a tensor get other bits, of half precision in any case.
+    if fused:  # A tensor's tail rounds differently, and in half precision always does.
         return threads == 1 and _are_wide(optimizer)
     return threads == 1 or _are_wide(optimizer)
 
 
 def _only_reads(optimizer: Optimizer) -> bool:
-    """Whether it never writes to a gradient, so that a large one need not be copied for it."""
+    """Return whether the optimizer never modifies gradients, so large ones need not be copied."""
     if type(optimizer) is Combined:
         return all(map(_only_reads, optimizer.optimizers))
     if isinstance(optimizer, SGD):
-        # With `foreach` torch adds Nesterov's momentum to the gradients themselves.
+        # With `foreach`, PyTorch adds the Nesterov momentum to the gradients in place.
         groups = optimizer.param_groups
         if any(group["nesterov"] and group["foreach"] is not False for group in groups):
             return False

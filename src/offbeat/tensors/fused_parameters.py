@@ -12,20 +12,20 @@ from torch import Tensor, nn
 
 @dataclass(eq=False)
 class Stepped:
-    """What an optimizer steps as one tensor."""
+    """A tensor that the optimizer updates: one parameter, or several adjacent ones fused."""
 
     parameter: nn.Parameter
     span: slice
-    """Where in the vector it lies."""
+    """Its slice of the flat vector."""
     spans: dict[nn.Parameter, slice]
-    """Of the layout's tensors that it consists of, or of what it has of them."""
+    """The slice of each model parameter that it covers, which is partial after `cut`."""
 
     @property
     def tensors(self) -> list[nn.Parameter]:
         return list(self.spans)
 
     def cut(self, part: slice, vector: Tensor) -> None:
-        """Be what of it lies in that part of the vector; of no tensor if nothing does."""
+        """Shrink to the overlap with `part` of the vector. `spans` is empty if there is none."""
         cut = {tensor: _overlap(span, part) for tensor, span in self.spans.items()}
         self.spans = {tensor: span for tensor, span in cut.items() if span.start < span.stop}
         span = _overlap(self.span, part)
@@ -38,7 +38,7 @@ def _overlap(one: slice, other: slice) -> slice:
 
 
 def join_neighbours(apart: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
-    """The same, with those that touch as one."""
+    """Return a new list in which each run of adjacent entries is fused into one."""
     found: list[Stepped] = []
     for stepped in apart:
         if found and found[-1].span.stop == stepped.span.start:
@@ -54,16 +54,16 @@ def join_neighbours(apart: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
 def join_states(
     states: Sequence[dict[str, Any] | None], tensors: Sequence[nn.Parameter]
 ) -> dict[str, Any] | None:
-    """What an optimizer that had these states of neighbours would have of them as one tensor.
+    """Merge the optimizer states of adjacent tensors into the state of their fused tensor.
 
-    None if nothing would be like it.
+    Returns None if the states are incompatible, for example in their step counts.
     """
     first = states[0]
     if len(tensors) == 1 and tensors[0].dim() == 1:
         return first or {}
     if not any(states):
         return {}
-    # Of a single number nobody knows whether it is the tensor's or a count of steps.
+    # If all tensors are scalars, elementwise state cannot be told apart from a step count.
     if first is None or not any(tensor.dim() for tensor in tensors):
         return None
     found: dict[str, Any] = {}
@@ -85,10 +85,10 @@ def _is_same(one: object, other: object) -> bool:
 
 
 def own_count(value: Any) -> Any:
-    """A count that may be changed in place."""
+    """Return a copy of a step counter, which the caller may modify in place."""
     return value.clone() if isinstance(value, Tensor) else value
 
 
 def is_like(value: object, parameter: Tensor) -> bool:
-    """Whether a value of an optimizer's state has a number for each of the parameter's."""
+    """Return whether an optimizer state value is a tensor with the parameter's shape."""
     return isinstance(value, Tensor) and value.shape == parameter.shape

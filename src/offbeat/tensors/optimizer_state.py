@@ -25,14 +25,14 @@ class ExternalOptimizer(ParameterOptimizer, ABC):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class OptimizerState:
-    """What an optimizer remembers."""
+    """An optimizer's hyperparameters and per-parameter state."""
 
     groups: tuple[dict[str, Any], ...]
-    """Hyper-parameters of each parameter group."""
+    """The hyperparameters of each parameter group."""
     buffers: tuple[Any, ...]
-    """Of each parameter, in the order of the groups; None where it has none."""
+    """Each parameter's state, or None, in the order of the groups."""
     own: Any
-    """Of an optimizer with a `state_dict` of its own, that; None otherwise."""
+    """The result of `state_dict()` if the optimizer's class overrides it, and otherwise None."""
     base_rates: tuple[Any, ...]
     scale: float
 
@@ -55,10 +55,10 @@ class OptimizerState:
         )
 
     def restore(self, optimizer: ParameterOptimizer) -> None:
-        """Go on as the one did that this was taken of.
+        """Load this state into `optimizer`.
 
         Raises:
-            CaptureError: other groups, or another number of parameters.
+            CaptureError: if the number of groups or parameters differs.
         """
         if isinstance(optimizer, ExternalOptimizer):
             optimizer.restore(self)
@@ -73,7 +73,7 @@ class OptimizerState:
         if self.own is not None:
             inner.load_state_dict(self.own)
         else:
-            # Not load_state_dict, which casts whatever it finds to the parameter's type.
+            # `load_state_dict` would cast every state tensor to the parameter's dtype.
             optimizer.load_states(self.buffers)
         for group, saved in zip(inner.param_groups, self.groups, strict=True):
             group.update(saved)
@@ -84,7 +84,7 @@ class OptimizerState:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class OuterState:
-    """An optimizer of the method's own, and its vector."""
+    """The saved parameters and optimizer state of an `OuterOptimizer`."""
 
     vector: Tensor
     optimizer: OptimizerState

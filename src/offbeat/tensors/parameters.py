@@ -13,33 +13,36 @@ from torch import Tensor, nn
 from .vectors import concatenate
 
 ALIGNMENT = 64
-"""Bytes: that of all memory that torch allocates. The bits of a matrix product may depend on it."""
+"""The byte alignment of PyTorch's allocations. A matrix product's rounding may depend on it."""
 
 COPIED = 1 << 20
-"""Bytes of a vector up to which a copy costs less than to do without."""
+"""The vector size in bytes up to which making a copy is cheaper than avoiding it."""
 ALIGNED = 64
-"""Numbers. Torch computes a tensor's last few, which fill no vector register, by instructions whose
-bits can differ; a tensor that is cut after a multiple of these has none but at its end."""
+"""The number of elements at whose multiples a tensor can be cut without changing any rounding.
+
+PyTorch computes the tail of a tensor, which fills no vector register, with instructions that may
+round differently. Cutting at these points creates no additional tail.
+"""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SparseVector:
-    """A vector (d,) of which only some coordinates may be other than zero."""
+    """A vector (d,) stored as the indices and values of its possibly nonzero elements."""
 
     size: int
-    """d."""
+    """The length d of the dense vector."""
     indices: Tensor
     """(k,) int64, increasing."""
     values: Tensor
     """(k,)"""
 
     def dense(self) -> Tensor:
-        """The whole vector (d,), newly made."""
+        """Return a new dense vector (d,)."""
         return self.values.new_zeros(self.size).index_copy_(0, self.indices, self.values)
 
 
 def trained_parameters(module: nn.Module) -> list[tuple[str, nn.Parameter]]:
-    """Those that require gradients, by name. Frozen ones are constants, as buffers are."""
+    """Return the named parameters that require gradients. Frozen ones are treated like buffers."""
     return [(name, p) for name, p in module.named_parameters() if p.requires_grad]
 
 
@@ -61,7 +64,7 @@ class Layout:
 
     @cached_property
     def size(self) -> int:
-        """d."""
+        """The total number of elements, d."""
         return sum(self.sizes)
 
     @cached_property
@@ -71,15 +74,15 @@ class Layout:
         return tuple(slice(end - size, end) for end, size in zip(ends, self.sizes, strict=True))
 
     def views(self, vector: Tensor) -> list[Tensor]:
-        """Shaped views of a vector (d,), in the order of `names`."""
+        """Return each parameter's view of a vector (d,), in the order of `names`."""
         return [vector[s].view(shape) for s, shape in zip(self.spans, self.shapes, strict=True)]
 
     def flatten(self, tensors: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
-        """A vector (d,) of one tensor per parameter, dense or sparse; new if `out` is not given."""
+        """Concatenate one dense or sparse tensor per parameter into `out` or a new vector (d,)."""
         return concatenate(tensors, self.size, out)
 
     def flatten_sparse(self, tensors: Sequence[Tensor]) -> SparseVector:
-        """The same, keeping what sparse COO tensors leave out; dense ones give every coordinate."""
+        """Like `flatten`, but sparse COO tensors stay sparse. Dense ones list every element."""
         indices: list[Tensor] = []
         values: list[Tensor] = []
         for span, tensor in zip(self.spans, tensors, strict=True):
@@ -89,10 +92,10 @@ class Layout:
         return SparseVector(size=self.size, indices=torch.cat(indices), values=torch.cat(values))
 
     def split(self, parts: int) -> tuple[Layout, ...]:
-        """Consecutive parts, cut at tensor boundaries, as even in size as those allow.
+        """Split into consecutive layouts of nearly equal size, cutting only between tensors.
 
         Raises:
-            ValueError: fewer tensors than parts.
+            ValueError: if there are fewer tensors than parts.
         """
         if not 1 <= parts <= len(self.names):
             raise ValueError(
@@ -113,9 +116,9 @@ class Layout:
         )
 
     def even_spans(self, parts: int) -> tuple[slice, ...]:
-        """Slices of the whole vector of nearly even size: tensors are cut, after every 64 numbers.
+        """Return slices of nearly equal size, cutting tensors at multiples of `ALIGNED` elements.
 
-        An optimizer whose step is elementwise gives a slice the bits that it gives the whole.
+        An elementwise optimizer gives bitwise identical results on these slices and on the whole.
         """
         cuts = [0]
         for part in range(1, parts):
@@ -125,13 +128,13 @@ class Layout:
         return tuple(slice(start, stop) for start, stop in pairwise([*cuts, self.size]))
 
     def split_spans(self, parts: int) -> tuple[slice, ...]:
-        """The slices of the whole vector that `split(parts)` cuts."""
+        """Return the slice of the vector that each layout of `split(parts)` occupies."""
         ends = list(accumulate(layout.size for layout in self.split(parts)))
         return tuple(slice(start, end) for start, end in zip([0, *ends], ends, strict=False))
 
 
 def _coordinates(tensor: Tensor) -> tuple[Tensor, Tensor]:
-    """Where in the flattened tensor (m,) its stored values lie, increasing, and the values."""
+    """Return the increasing flat indices of a tensor's stored values, and those values."""
     if not tensor.is_sparse:
         return torch.arange(tensor.numel(), device=tensor.device), tensor.reshape(-1)
     tensor = tensor.coalesce()
@@ -147,15 +150,15 @@ def _coordinates(tensor: Tensor) -> tuple[Tensor, Tensor]:
 
 @dataclass(kw_only=True, eq=False)
 class PiecewiseVector:
-    """A vector (d,) as one dense tensor per parameter, joined only where it is wanted whole.
+    """A vector (d,) stored as one dense tensor per parameter, and concatenated only on demand.
 
-    That costs a pass over memory, and what is not sent seldom needs it.
+    Concatenating costs a pass over memory, and is rarely needed unless the vector is sent.
     """
 
     layout: Layout
     tensors: Sequence[Tensor]
     new: Callable[[], Tensor]
-    """Makes memory (d,) for it."""
+    """Allocates the vector (d,) that `dense` fills."""
 
     @property
     def shape(self) -> tuple[int]:
@@ -167,21 +170,21 @@ class PiecewiseVector:
         return self.layout.size * self.tensors[0].itemsize
 
     def dense(self) -> Tensor:
-        """The whole vector (d,), newly made."""
+        """Return the tensors concatenated into a new vector (d,)."""
         return self.layout.flatten(self.tensors, out=self.new())
 
     def keep(self) -> None:
-        """Copy the tensors, which somebody will use anew."""
+        """Copy the tensors, because their owner will reuse the memory."""
         self.tensors = self.layout.views(self.dense())
 
     @property
     def can_stand(self) -> bool:
-        """Whether an optimizer takes the tensors as they are: dense, each in one piece, alike."""
+        """Whether an optimizer can use the tensors directly: dense, contiguous and of one dtype."""
         dtype = self.tensors[0].dtype
         return all(not t.is_sparse and t.is_contiguous() and t.dtype == dtype for t in self.tensors)
 
     def parts(self, start: int, stop: int) -> list[Tensor]:
-        """What lies from `start` to `stop` in the whole: flat views, one of each tensor there."""
+        """Return a flat view of each tensor's overlap with elements `start:stop` of the vector."""
         spans = self.layout.spans
         return [
             tensor.reshape(-1)[max(start - span.start, 0) : stop - span.start]
@@ -192,9 +195,9 @@ class PiecewiseVector:
 
 Dense = Tensor | PiecewiseVector
 Values = Dense | SparseVector
-"""Of a gradient (d,), as the model gives it."""
+"""The forms that a model's gradient (d,) can take."""
 
 
 def joined(values: Dense) -> Tensor:
-    """(d,) as one tensor, which is `values` itself if that is one."""
+    """Return `values` as one tensor (d,), without copying if it already is one."""
     return values if isinstance(values, Tensor) else values.dense()

@@ -1,10 +1,11 @@
 """Vector arithmetic in C (`_vectors.c`), bitwise identical to PyTorch's.
 
-After a gradient the first call of a torch operation takes 50 to 100 us, however few its numbers:
-its code has been pushed out of the caches. Ours takes half of that. Large vectors, which no cache
-holds, are written past the caches, in half the time.
+After a gradient computation, the first call of a PyTorch operator takes 50 to 100 us even on a tiny
+tensor, because its code has been evicted from the CPU caches. These kernels take half as long. They
+also write vectors that are too large for the caches in half the time, with streaming stores.
 
-What C does not take is left to torch, and without a compiler everything is.
+Inputs that the kernels do not support fall back to PyTorch, as do all inputs if the package was
+installed without a C compiler.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if not hasattr(_vectors, "all_finite"):  # An editable install that has not been
     _vectors = None
 
 BLOCK = 1 << 19
-"""Numbers that are added and divided while they are in the cache."""
+"""The number of elements that `mean_of` processes at a time, so that they stay in the cache."""
 SMALL = 1 << 16
 """The size in bytes up to which call overhead dominates the cost of a copy."""
 LARGE = 16 << 20
@@ -36,7 +37,7 @@ _COLUMNS = 1 << 14
 
 
 def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
-    """factor * x, in new memory without `out`."""
+    """Return `factor * x` in `out` or a new tensor."""
     if out is None:
         out = torch.empty_like(x)
     if _vectors is None or not _vectors.scale(x, factor, out):
@@ -83,7 +84,7 @@ class Cloner:
 def mix(x: Tensor, scale: float, add: Tensor) -> None:
     """x <- scale * x + add."""
     if _mix is None or not _mix(x, scale, add):
-        # One pass: x may be large, and read and written at the speed of memory.
+        # One fused pass, because memory bandwidth limits the speed for a large x.
         torch.add(add, x, alpha=scale, out=x)
 
 
@@ -97,7 +98,7 @@ def descend(
 
     Args:
         velocities: the momentum buffers; None without momentum.
-        group: its rate is a number, and it does not maximize.
+        group: the parameter group. Its `lr` must be a number, and `maximize` must be False.
     """
     width = _widths.get(bool(group["fused"]))
     if _vectors is None or width is None:
@@ -116,7 +117,7 @@ def descend(
 
 
 def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
-    """(((t_0 + t_1) + t_2) + ...) / n, all (d,), in one pass over memory; new without `out`."""
+    """Return (((t_0 + t_1) + t_2) + ...) / n in `out` or a new vector (d,), in one memory pass."""
     n = len(terms)
     first, second, *others = terms
     size = first.numel()
@@ -132,7 +133,7 @@ def mean_of(terms: Sequence[Tensor], out: Tensor | None = None) -> Tensor:
     torch.add(first, second, out=out)
     for other in others:
         out += other
-    # Where a division gives the same bits as a product, that costs less.
+    # If n is a power of two, multiplying is bitwise identical to dividing, and faster.
     return out.div_(n) if n & (n - 1) else out.mul_(1 / n)
 
 
@@ -155,9 +156,9 @@ def is_reduced_in_parts(vector: Tensor) -> bool:
 
 
 def concatenate(tensors: Sequence[Tensor], size: int, out: Tensor | None = None) -> Tensor:
-    """All numbers of some tensors, dense or sparse, one after the other (size,); new without `out`.
+    """Flatten and concatenate dense or sparse tensors into `out` or a new vector (size,).
 
-    It is a copy, also of a single tensor.
+    The result is always a copy, even of a single tensor.
     """
     if _vectors is not None:
         whole = tensors[0].new_empty(size) if out is None else out
@@ -168,10 +169,10 @@ def concatenate(tensors: Sequence[Tensor], size: int, out: Tensor | None = None)
 
 
 def are_finite(values: Tensor) -> bool:
-    """Whether none is infinite or no number."""
+    """Return whether no element is infinite or NaN."""
     if are_surely_finite((values,)):
         return True
-    # One pass is enough where the sum is finite; that of large numbers may overflow.
+    # A finite sum proves it in one pass. An infinite sum may only be an overflow.
     return math.isfinite(values.sum().item()) or bool(values.isfinite().all())
 
 
@@ -181,7 +182,7 @@ def are_surely_finite(tensors: Sequence[Tensor]) -> bool:
 
 
 def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
-    """Ours, if torch too rounds once where it multiplies and adds; it does on most processors."""
+    """Return the C kernel for `mix` if PyTorch also uses a fused multiply-add, as on most CPUs."""
     if _vectors is None:
         return None
     x, add = torch.linspace(0.1, 7, 67), torch.linspace(-3, 0.2, 67)
@@ -190,8 +191,8 @@ def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
 
 
 def _descend_alike(width: int, *, fused: bool) -> bool:
-    """Whether ours has the bits of torch's, if torch takes so many numbers at a time."""
-    # Rows of 15 numbers have an end of their own whatever the width; most of their bits are alike.
+    """Return whether the C SGD step with `width` lanes matches PyTorch's step bitwise."""
+    # Rows of 15 elements have a tail at every SIMD width. Most results agree anyway, so use many.
     x, gradient, velocity = theirs = [
         torch.linspace(first, 2, 64 * 15).view(64, 15) for first in (0.1, -3, -1)
     ]
@@ -222,7 +223,7 @@ def _descend_alike(width: int, *, fused: bool) -> bool:
 
 
 def _found_widths() -> dict[bool, int]:
-    """Of torch's fused step and of its other one; none where ours would have other bits."""
+    """Return the matching SIMD width for PyTorch's SGD, keyed by `fused`. Omit it if none does."""
     found = {
         fused: [width for width in widths if _descend_alike(width, fused=fused)]
         for fused, widths in ((True, (16, 8, 4, 1)), (False, (1,)))
