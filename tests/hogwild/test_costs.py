@@ -33,7 +33,7 @@ PROBLEMS = [
 
 @compiled
 def full_gradient(costs, x, edges, touched, places):
-    """The mean of all edges' gradients; `touched` of edge e begin at `places[e]`."""
+    """Return the mean gradient over edges. Edge e's coordinates start at `touched[places[e]]`."""
     total = np.zeros(len(x))
     for edge in range(edges):
         mine = touched[places[edge] : places[edge + 1]]
@@ -45,7 +45,7 @@ def full_gradient(costs, x, edges, touched, places):
 
 
 def coordinates(instance):
-    """The coordinates that each edge touches, one edge after the other, and where each begins."""
+    """Return the coordinates of all edges, concatenated, and the offset of each edge."""
     if instance.hypergraph is None:
         touched = np.tile(np.arange(instance.vertices), instance.edges)
         return touched, np.arange(instance.edges + 1) * instance.vertices
@@ -55,7 +55,7 @@ def coordinates(instance):
 
 
 def by_torch(problem, instance, x):
-    """The objective as the docstrings have it."""
+    """Compute the objective in PyTorch, from the formulas in the problems' docstrings."""
     costs = instance.costs
     if isinstance(problem, Perceptron):
         return perceptron_by_torch(costs, x)
@@ -78,7 +78,7 @@ def linear_by_torch(problem, instance, x):
         SparseLeastSquares: (scores - labels) ** 2 / 2,
     }[type(problem)]
     used = torch.from_numpy(edges.degrees() > 0)
-    # Of every feature that a sample has, l2 x_u^2 in all.
+    # Each feature that occurs in any sample contributes l2 x_u^2 in total.
     return losses.mean() + problem.l2 * (x[used] ** 2).sum() / instance.edges
 
 
@@ -112,7 +112,7 @@ def perceptron_by_torch(costs, x):
 
 
 @pytest.mark.parametrize("problem", PROBLEMS, ids=lambda p: type(p).__name__)
-def test_objective_and_gradient_are_autograd_s(problem):
+def test_objective_and_gradient_match_autograd(problem):
     instance = problem.build(np.float64)
     rng = np.random.default_rng(0)
     at = instance.start + 0.3 * rng.standard_normal(len(instance.start))
@@ -144,12 +144,12 @@ def test_projection_is_the_nearest_point_of_the_simplex(values):
     assert ((projected - point) ** 2).sum() <= best.fun + 1e-6
 
 
-def test_a_cut_s_least_objective_is_the_minimum_cut_s():
+def test_no_labeling_has_a_lower_objective_than_the_minimum_cut():
     problem = GraphCut(rows=8, columns=8)
     instance = problem.build(np.float64)
     edges = instance.hypergraph
     labels = np.array([0, 1])
-    # Every labelling of the pixels that follows their intensity's cut costs at least the optimum.
+    # Each random labeling costs at least the optimum, and its objective is proportional to its cut.
     rng = np.random.default_rng(0)
     for _ in range(200):
         x = np.eye(2)[rng.choice(labels, instance.vertices)].ravel()
@@ -157,7 +157,7 @@ def test_a_cut_s_least_objective_is_the_minimum_cut_s():
         assert instance.errors(x)["cut"] * 2 / edges.edges == pytest.approx(instance.objective(x))
 
 
-def test_a_known_optimum_is_reached_at_the_hidden_model():
+def test_noise_free_least_squares_has_an_optimum_of_zero():
     problem = SparseLeastSquares(rows=60, features=20, nonzeros=4, noise=0, l2=0)
     instance = problem.build(np.float64)
     assert instance.optimum == 0

@@ -1,4 +1,4 @@
-"""Ratings, graphs, images and LIBSVM files: what is read, and what is refused."""
+"""Reading and validating ratings, graphs, images and LIBSVM files."""
 
 import re
 
@@ -34,7 +34,7 @@ def _entries(found):
     ],
     ids=["u.data", "dat", "csv", "bom", "semicolons", "quoted", "index", "reordered"],
 )
-def test_movielens_formats(tmp_path, text):
+def test_ratings_are_read_in_every_movielens_format(tmp_path, text):
     path = tmp_path / "ratings"
     path.write_text(text)
     found = read_ratings(path, 0.5, 5)
@@ -57,14 +57,14 @@ def test_movielens_formats(tmp_path, text):
         (COMMAS.splitlines()[0] + "\n", "has no ratings"),
     ],
 )
-def test_ratings_that_are_refused(tmp_path, text, said):
+def test_invalid_ratings_files_are_rejected(tmp_path, text, said):
     path = tmp_path / "ratings"
     path.write_text(text)
     with pytest.raises(DataError, match=said):
         read_ratings(path, 0.5, 5)
 
 
-def test_ratings_that_are_not_there(tmp_path):
+def test_a_missing_ratings_file_is_reported(tmp_path):
     with pytest.raises(DataError, match="does not exist"):
         read_ratings(tmp_path / "none", 0.5, 5)
 
@@ -94,12 +94,12 @@ a 2 1 1
 """
 
 
-def test_dimacs(tmp_path):
+def test_training_on_a_dimacs_graph_finds_its_minimum_cut(tmp_path):
     path = tmp_path / "square.max"
     path.write_text(SQUARE)
     graph = read_dimacs(path)
     assert graph.vertices == 4
-    # 1-2 and 1-3 are the cheapest way to part 1, which is with s, from 4, which is with t.
+    # Cutting 1-2 and 1-3 is the cheapest way to separate 1 (with s) from 4 (with t).
     assert graph.minimum_cut() == 3
     problem = GraphCut(graph=str(path))
     found = train(problem, Settings(scheme="serial", workers=1, epochs=200, decay=0.97, step=0.05))
@@ -123,14 +123,14 @@ def test_dimacs(tmp_path):
         (("p max 6 7", "p max 7 7"), "has no arc incident to vertex 7"),
     ],
 )
-def test_graphs_that_are_refused(tmp_path, change, said):
+def test_invalid_dimacs_files_are_rejected(tmp_path, change, said):
     path = tmp_path / "square.max"
     path.write_text(SQUARE.replace(*change))
     with pytest.raises(DataError, match=said):
         read_dimacs(path)
 
 
-def test_a_graph_of_terminals_alone_is_refused(tmp_path):
+def test_a_graph_whose_only_arc_joins_the_terminals_is_rejected(tmp_path):
     path = tmp_path / "empty.max"
     path.write_text("p max 3 2\nn 1 s\nn 2 t\na 1 2 5\na 1 3 0\n")
     with pytest.raises(
@@ -139,7 +139,7 @@ def test_a_graph_of_terminals_alone_is_refused(tmp_path):
         read_dimacs(path)
 
 
-def test_an_image_is_parted_at_its_edge(tmp_path):
+def test_a_black_and_white_image_is_cut_along_its_boundary(tmp_path):
     picture = np.zeros((12, 16), np.uint8)
     picture[:, 8:] = 255
     path = tmp_path / "halves.png"
@@ -149,11 +149,11 @@ def test_an_image_is_parted_at_its_edge(tmp_path):
     found = train(problem, Settings(scheme="serial", workers=1))
     labels = found.x.reshape(12, 16, 2).argmax(2)
     assert (labels == (picture > 0)).all()
-    # Neighbours across the edge have weight 10 exp(-1), rounded.
+    # Neighbors across the boundary have weight 10 exp(-1), rounded.
     assert found.errors["cut"] == instance.optimum * instance.edges / 2 == 12 * 4
 
 
-def test_what_is_no_picture_is_refused(tmp_path):
+def test_a_file_that_is_not_an_image_is_rejected(tmp_path):
     path = tmp_path / "text.png"
     path.write_text("hello")
     with pytest.raises(DataError, match="is not a readable image"):
@@ -163,7 +163,7 @@ def test_what_is_no_picture_is_refused(tmp_path):
 GOOD = "+1 1:0.5 3:1\n-1 2:1\n+1 1:1 2:-1\n"
 
 
-def test_a_file_of_samples(tmp_path):
+def test_libsvm_train_and_test_files_are_read(tmp_path):
     path, test = tmp_path / "train.svm", tmp_path / "test.svm"
     path.write_text(GOOD)
     test.write_text("-1 4:1\n")
@@ -186,7 +186,7 @@ def test_a_file_of_samples(tmp_path):
     ],
 )
 @pytest.mark.parametrize("made", [SparseSVM, SparseLogistic])
-def test_samples_that_are_refused(tmp_path, made, text, said):
+def test_invalid_libsvm_files_are_rejected(tmp_path, made, text, said):
     path = tmp_path / "train.svm"
     path.write_text(text)
     with pytest.raises(DataError, match=said):
@@ -216,7 +216,7 @@ def test_samples_that_are_refused(tmp_path, made, text, said):
         (GraphCut, {"image": "y", "graph": "x"}, "are mutually exclusive"),
     ],
 )
-def test_settings_that_cannot_be(made, settings, said):
+def test_invalid_problem_settings_are_rejected(made, settings, said):
     with pytest.raises(ValueError, match=said):
         made(**settings)
 
@@ -230,18 +230,18 @@ def test_settings_that_cannot_be(made, settings, said):
         ("p max 3 2", "line 4: duplicate `p max VERTICES ARCS` line"),
     ],
 )
-def test_dimacs_numbers_out_of_range(tmp_path, lines, said):
+def test_invalid_dimacs_capacities_and_duplicate_headers_are_rejected(tmp_path, lines, said):
     path = tmp_path / "graph.max"
     path.write_text(f"p max 4 3\nn 1 s\nn 4 t\n{lines}\na 2 3 5\na 3 4 5\n", encoding="utf-8")
     with pytest.raises(DataError, match=said):
         read_dimacs(path)
 
 
-def test_none_left_to_train_on():
+def test_holding_out_all_entries_is_rejected():
     with pytest.raises(ValueError, match="leaves none of 1 entries to train on"):
         MatrixCompletion(entries=1, held_out=0.9).instance()
 
 
-def test_a_skew_that_would_draw_forever():
+def test_a_skew_too_large_to_sample_distinct_features_is_rejected():
     with pytest.raises(ValueError, match=r"skew is 9, too large .* use a smaller skew"):
         SparseSVM(rows=20, features=1000, nonzeros=50, skew=9).instance()

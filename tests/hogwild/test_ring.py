@@ -1,4 +1,4 @@
-"""HogWild++: what clusters exchange, when, and that nothing else differs from Hogwild!."""
+"""HogWild++: what clusters exchange and when, and that it otherwise equals Hogwild!."""
 
 import dataclasses
 
@@ -30,7 +30,7 @@ exchange = compiled(exchange)
 SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
 
 
-def test_shares_are_the_paper_s():
+def test_beta_and_lambda_satisfy_the_equations_of_the_paper():
     assert shares(1) == (1.0, 0.0)
     golden = (5**0.5 - 1) / 2
     assert shares(2) == pytest.approx((golden, 1 - golden))
@@ -41,7 +41,7 @@ def test_shares_are_the_paper_s():
 
 
 def exchanged(x, snapshots, cluster):
-    """The exchange, as the paper writes it; both are changed."""
+    """Apply the paper's exchange formula to `x` and `snapshots` in place."""
     beta, mixing = shares(len(x))
     following = (cluster + 1) % len(x)
     change, there = x[cluster] - snapshots[cluster], x[following].copy()
@@ -52,7 +52,7 @@ def exchanged(x, snapshots, cluster):
 
 @pytest.mark.parametrize("problem", [SMALL, MatrixCompletion(rows=30, columns=30, entries=200)])
 @pytest.mark.parametrize("clusters", [2, 3])
-def test_an_exchange_is_the_paper_s(problem, clusters):
+def test_an_exchange_matches_the_formula_of_the_paper(problem, clusters):
     costs = problem.build(np.float32).costs
     coordinates = len(problem.build(np.float32).start)
     rng = np.random.default_rng(0)
@@ -66,7 +66,7 @@ def test_an_exchange_is_the_paper_s(problem, clusters):
         np.testing.assert_allclose(ring.snapshots, snapshots, rtol=1e-5, atol=1e-6)
 
 
-def test_what_is_exchanged_of_a_cut_stays_on_the_simplex():
+def test_exchanged_graph_cut_replicas_stay_on_the_simplex():
     costs = GraphCut(rows=4, columns=4).build(np.float32).costs
     rng = np.random.default_rng(0)
     points = rng.dirichlet([0.1] * costs.ways, (3, 16)).reshape(3, -1)
@@ -80,7 +80,7 @@ def test_what_is_exchanged_of_a_cut_stays_on_the_simplex():
     assert points.min() >= 0
     assert np.array_equal(ring.snapshots[0], ring.x[0])
     inside = (x.reshape(-1, costs.ways) > 0).all(1)
-    # A projection moves points that are on the plane by nothing, or on to the simplex.
+    # The projection does not move points that are already on the simplex.
     on_plane = inside & np.isclose(x.reshape(-1, costs.ways).sum(1), 1)
     assert on_plane.any()
     assert not inside.all()
@@ -100,7 +100,7 @@ def instance_of(rows: int):
 
 
 def step_on(instance, x, edge, seen=None):
-    """A step by the gradient where x was seen, or is."""
+    """Step x with the edge's gradient at `seen`, or by default at x."""
     costs = instance.costs
     own = slice(costs.offsets[edge], costs.offsets[edge + 1])
     touched, values = costs.vertices[own], costs.values[own]
@@ -110,8 +110,8 @@ def step_on(instance, x, edge, seen=None):
 
 @pytest.mark.parametrize("hold", [1, 3])
 @pytest.mark.parametrize("workers", [2, 3])
-def test_simulated_clusters_are_the_paper_s_pseudocode(workers, hold):
-    """All edges take equally long, and workers finish theirs one after the other."""
+def test_simulated_clusters_match_the_pseudocode_of_the_paper(workers, hold):
+    """All edges take equally long, and the workers finish their edges in turn."""
     instance = instance_of(20 * workers)
     order = np.random.default_rng(2).permutation(20 * workers)
     given = [order[k::workers] for k in range(workers)]
@@ -167,13 +167,13 @@ def test_a_thread_exchanges_while_it_holds_the_token_and_passes_it_on(thread):
             thread,
         )
 
-    # Without the token it works alone.
+    # Without the token, the thread does not exchange.
     ring.token[0] = 1 - thread
     go(order)
     for edge in order:
         step_on(instance, x[thread], edge)
     np.testing.assert_allclose(ring.x, x, rtol=1e-5, atol=1e-6)
-    # With it there is an exchange after the first edge.
+    # With the token, it exchanges after the first edge.
     ring.token[0] = thread
     go(order)
     for place, edge in enumerate(order):
@@ -182,15 +182,15 @@ def test_a_thread_exchanges_while_it_holds_the_token_and_passes_it_on(thread):
             exchanged(x, snapshots, thread)
     np.testing.assert_allclose(ring.x, x, rtol=1e-5, atol=1e-6)
     assert ring.token[0] == 1 - thread
-    # It is passed on at the end too, if it is still held.
+    # A thread that still holds the token after its last edge passes it on.
     ring.token[0] = thread
     go(order[:2])
     assert ring.token[0] == 1 - thread
 
 
 @pytest.mark.parametrize("hold", [1, 3])
-def test_a_token_is_held_for_so_many_edges(hold):
-    """What passes it on ends this thread: the token is what tells threads to stop."""
+def test_the_token_is_passed_on_after_hold_edges(hold):
+    """The token doubles as the stop flag here, so passing it on ends the thread."""
     edges = Hypergraph(offsets=np.arange(21), vertices=np.arange(20, dtype=np.int32), count=20)
     samples = Samples(hypergraph=edges, values=np.ones(20), labels=np.ones(20))
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
@@ -199,12 +199,12 @@ def test_a_token_is_held_for_so_many_edges(hold):
     shared = shared_by_threads(20)._replace(stop=ring.token)
     order, step = np.arange(20), np.float32(0.1)
     work(instance.costs, order, ring.x[0], step, rules, shared, no_watch(2), ring, 0)
-    # One before the exchange, and then so many.
+    # One edge before the exchange, and `hold` edges after it.
     assert np.count_nonzero(ring.x[0]) == 1 + hold
     assert ring.token[0] == 1
 
 
-def test_one_cluster_is_hogwild():
+def test_one_cluster_equals_plain_hogwild():
     settings = Settings(workers=6, epochs=3)
     plain = simulate(SMALL, settings)
     one = simulate(SMALL, dataclasses.replace(settings, scheme="hogwild++", clusters=1))
@@ -215,7 +215,7 @@ def test_one_cluster_is_hogwild():
         assert np.array_equal(getattr(plain.collisions, name), found)
 
 
-def test_clusters_collide_only_within():
+def test_workers_collide_only_within_their_cluster():
     settings = Settings(scheme="hogwild++", workers=8, epochs=2)
     whole = SparseSVM(rows=600, features=200, nonzeros=20)
     rates = {}
@@ -227,18 +227,18 @@ def test_clusters_collide_only_within():
     assert 0.05 < rates[2] < rates[1]
 
 
-def test_exchanges_take_their_time():
+def test_exchanges_add_to_the_simulated_time():
     settings = Settings(scheme="hogwild++", workers=2, epochs=1, hold=50)
     free = AccessTimes(transfer=0, exchange=0, jitter=0)
     seconds = [
         simulate(SMALL, settings, times).seconds
         for times in (free, dataclasses.replace(free, exchange=1e-9))
     ]
-    # In 300 edges each exchanges 3,000 coordinates three times, and once at the end.
+    # Over its 300 edges, each worker exchanges 3,000 coordinates three times, and once at the end.
     assert seconds[1] - seconds[0] == pytest.approx(5 * 3000e-9, rel=0.01)
 
 
-def test_after_an_exchange_both_x_are_in_the_cache_of_whoever_made_it():
+def test_an_exchange_moves_both_replicas_into_the_exchanging_cache():
     own = Hypergraph(offsets=np.arange(0, 15, 3), vertices=np.arange(12, dtype=np.int32), count=12)
     samples = Samples(hypergraph=own, values=np.ones(12), labels=np.ones(4))
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
@@ -247,15 +247,15 @@ def test_after_an_exchange_both_x_are_in_the_cache_of_whoever_made_it():
     )
     settings = Settings(scheme="hogwild++", workers=2, hold=5)
     together = Interleaved(instance, settings, times, np.zeros((2, 12), np.float32))
-    # An edge takes 12. After the first the first worker exchanges; then the second reads three
-    # vertices, and loads them, from the first one's cache.
+    # An edge takes 12 s. Worker 0 exchanges after its first edge. Worker 1 then reads and loads
+    # three vertices from the cache of worker 0.
     taken = together.epoch(0.1, [np.array([0, 1]), np.array([2, 3])], np.ones(4))
     assert taken == 2 * 12 + 6 * 100
 
 
 @pytest.mark.parametrize("run", [train, simulate])
 @pytest.mark.parametrize("workers", [2, 6])
-def test_it_ends_where_serial_does(run, workers):
+def test_hogwild_plus_plus_reaches_the_serial_objective(run, workers):
     problem = SparseLeastSquares(rows=6000, features=1500, nonzeros=20, noise=0.3)
     serial = train(problem, Settings(scheme="serial", workers=1))
     for clusters in (2, None):
@@ -264,16 +264,16 @@ def test_it_ends_where_serial_does(run, workers):
         assert found.objective == pytest.approx(serial.objective, rel=0.02)
 
 
-def test_the_token_is_held_for_as_long_as_exchanges_are_cheap():
+def test_the_default_hold_amortizes_the_cost_of_exchanges():
     assert default_hold(47_236, 75, 2) == 2520
     assert default_hold(47_236, 75, 4) == 1260
     assert default_hold(100, 20, 2) == 64
-    # The problem's own, in the outcome.
+    # The outcome's settings include the hold computed for the problem.
     assert train(SMALL, Settings(scheme="hogwild++", epochs=1)).settings.hold == 592
     assert train(SMALL, Settings(epochs=1)).settings.hold is None
 
 
-def test_there_are_few_clusters_unless_more_are_asked_for():
+def test_the_default_is_one_cluster_per_worker_up_to_four():
     for workers, clusters in ((1, 1), (3, 3), (9, 4)):
         assert Settings(scheme="hogwild++", workers=workers).copies == clusters
     assert Settings(scheme="hogwild++", workers=9, clusters=6).copies == 6
@@ -289,6 +289,6 @@ def test_there_are_few_clusters_unless_more_are_asked_for():
         ({"watch": True}, r"watch is not supported with hogwild\+\+"),
     ],
 )
-def test_bad_settings(changed, message):
+def test_invalid_hogwild_plus_plus_settings_are_rejected(changed, message):
     with pytest.raises(ValueError, match=message):
         Settings(**{"scheme": "hogwild++"} | changed)

@@ -1,4 +1,4 @@
-"""Workers under virtual time: what they do, what they lose, and the paper's orderings."""
+"""Simulated Hogwild! workers: results, lost updates, and the schemes' relative speeds."""
 
 import dataclasses
 
@@ -27,7 +27,7 @@ SMALL = SparseSVM(rows=600, features=3000, nonzeros=20)
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_the_same_settings_give_the_same_bits(scheme):
+def test_the_same_settings_give_bitwise_identical_results(scheme):
     settings = Settings(scheme=scheme, workers=1 if scheme == "serial" else 7, epochs=2)
     one, two = simulate(SMALL, settings), simulate(SMALL, settings)
     assert np.array_equal(one.x, two.x)
@@ -39,7 +39,7 @@ def test_the_same_settings_give_the_same_bits(scheme):
 @pytest.mark.parametrize(
     "problem", [SMALL, MatrixCompletion(rows=50, columns=50, entries=500), Perceptron(hidden=2)]
 )
-def test_one_worker_is_one_thread_to_the_bit(problem):
+def test_one_simulated_worker_is_bitwise_identical_to_one_thread(problem):
     settings = Settings(scheme="serial", workers=1, epochs=2)
     simulated = simulate(problem, settings)
     assert np.array_equal(simulated.x, train(problem, settings).x)
@@ -48,13 +48,13 @@ def test_one_worker_is_one_thread_to_the_bit(problem):
 
 
 @pytest.mark.parametrize("scheme", SCHEMES)
-def test_schemes_end_where_serial_does(scheme):
+def test_simulated_schemes_reach_the_serial_objective(scheme):
     serial = simulate(SMALL, Settings(scheme="serial", workers=1))
     found = simulate(SMALL, Settings(scheme=scheme, workers=1 if scheme == "serial" else 10))
     assert found.objective == pytest.approx(serial.objective, rel=0.02)
 
 
-def test_one_worker_s_time_is_the_closed_form():
+def test_the_time_of_one_worker_matches_the_closed_form():
     times = AccessTimes(jitter=0.3)
     settings = Settings(scheme="serial", workers=1, epochs=1, delay=1e-7)
     serial = simulate(SMALL, settings, times)
@@ -69,7 +69,7 @@ def test_one_worker_s_time_is_the_closed_form():
 
 
 def two_workers(times: AccessTimes, **changed):
-    """Two edges on the same three coordinates, by a worker each; x is 1 where an update is kept."""
+    """Two workers each update the same three coordinates once. x counts the surviving updates."""
     edges = circulant(2, 3, np.arange(3))
     samples = Samples(hypergraph=edges, values=np.ones(6), labels=np.full(2, 1e12))
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
@@ -84,7 +84,7 @@ def two_workers(times: AccessTimes, **changed):
 EVEN = AccessTimes(read=1.0, compute=1.0, load=1.0, store=1.0, transfer=0, lock=0, handoff=0)
 
 
-def test_two_equal_workers_write_over_each_other():
+def test_two_simultaneous_workers_overwrite_each_other():
     x, taken, met = two_workers(EVEN)
     # Both read at 0, 1, 2, compute until 6, and load and store at the same instants.
     assert taken == 12
@@ -104,20 +104,20 @@ def test_atomic_adds_lose_nothing_but_collide():
 
 
 @pytest.mark.parametrize(("scheme", "taken"), [("vector-lock", 18), ("locked", 18)])
-def test_locks_make_the_second_wait(scheme, taken):
+def test_locks_make_the_second_worker_wait(scheme, taken):
     x, seconds, met = two_workers(EVEN, scheme=scheme)
     assert seconds == taken
     assert x.tolist() == [2, 2, 2]
     assert met.lost.tolist() == [0, 0, 0]
-    # It had read before the first one wrote.
+    # The second worker read the vertices before the first one wrote them.
     assert met.collided.tolist() == [1, 1, 1]
     assert (met.mean_lag, met.max_lag) == (0.5, 1)
 
 
-def test_times_of_locks_and_transfers():
+def test_locks_handoffs_and_transfers_add_to_the_simulated_time():
     costly = dataclasses.replace(EVEN, lock=10.0, transfer=100.0, handoff=1000.0)
-    # Read 3, compute 3; the lock, 10; three loads and stores; then the second: the lock with a
-    # handoff, and each load with a transfer.
+    # The first worker reads (3), computes (3), locks (10), and loads and stores (6). The second
+    # then pays for the lock with a handoff, and for a transfer on each load.
     _, seconds, _ = two_workers(costly, scheme="vector-lock")
     assert seconds == 6 + 10 + 6 + 1010 + 6 + 300
     # Three locks, which the second takes one by one with a transfer each.
@@ -127,8 +127,8 @@ def test_times_of_locks_and_transfers():
 
 @pytest.mark.parametrize("labels", [[1, -1], [-1, 1]])
 @pytest.mark.parametrize("scheme", ["hogwild", "locked", "vector-lock", "round-robin"])
-def test_a_gradient_that_moves_nothing_is_not_written(scheme, labels):
-    """Beyond the margin, without a penalty; the other edge of the two is written."""
+def test_a_zero_gradient_is_not_written(scheme, labels):
+    """One sample is beyond the margin and has no penalty, so only the other one is written."""
     edges = circulant(2, 3, np.arange(3))
     samples = Samples(hypergraph=edges, values=np.ones(6), labels=np.array(labels))
     instance = linear_instance(samples, loss=HINGE, precision=np.float32)
@@ -143,21 +143,21 @@ def test_a_gradient_that_moves_nothing_is_not_written(scheme, labels):
 
 
 @pytest.mark.parametrize("scheme", ["locked", "vector-lock"])
-def test_who_writes_nothing_frees_no_lock_of_another(scheme):
+def test_a_worker_with_a_zero_gradient_does_not_release_other_locks(scheme):
     edges = circulant(3, 3, np.arange(3))
     labels = np.array([-1.0, 1.0, -1.0])
     samples = Samples(hypergraph=edges, values=np.ones(9), labels=labels)
     instance = linear_instance(samples, loss=HINGE, precision=np.float32)
     x = np.full(3, 5, np.float32)
     together = Interleaved(instance, Settings(workers=3, scheme=scheme), EVEN, x[None])
-    # The first has the locks from 6 on; the second is done at 8, and the third comes at 9.
+    # Worker 0 holds the locks from time 6. Worker 1 finishes at 8, and worker 2 needs them at 9.
     shares = [np.array([k]) for k in range(3)]
     taken = together.epoch(0.25, shares, np.array([3, 5, 6]) / 3)
     assert taken == pytest.approx(18)
     assert x.tolist() == [4.5] * 3
 
 
-def test_lost_updates_are_those_that_x_lacks():
+def test_the_count_of_lost_updates_matches_what_is_missing_from_x():
     """Every update adds 1 to a coordinate, unless it is lost."""
     edges = circulant(500, 5, np.arange(3))
     samples = Samples(hypergraph=edges, values=np.ones(1500), labels=np.full(500, 1e15))
@@ -196,8 +196,8 @@ def test_collisions_grow_with_density_and_with_workers():
     assert met.gradient_collision_rate == pytest.approx(expected, rel=0.15)
 
 
-def test_hogwild_is_before_locked_is_before_round_robin():
-    """The paper's order in time, with ten cores."""
+def test_hogwild_is_faster_than_locked_which_is_faster_than_round_robin():
+    """This is the paper's ranking by time, with ten cores."""
     problem = SparseSVM(rows=1500)
     seconds = [
         simulate(problem, Settings(scheme=scheme, workers=10, epochs=1)).seconds
@@ -208,7 +208,7 @@ def test_hogwild_is_before_locked_is_before_round_robin():
     assert seconds[0] < serial / 3
 
 
-def test_the_gap_closes_with_the_time_that_a_gradient_takes():
+def test_round_robin_approaches_the_speed_of_hogwild_as_gradients_get_slower():
     problem = SparseSVM(rows=1000)
     ratios = []
     for delay in (1e-6, 1e-5, 1e-4, 1e-3):
@@ -222,7 +222,7 @@ def test_the_gap_closes_with_the_time_that_a_gradient_takes():
 
 
 def test_the_speed_up_falls_as_density_rises():
-    """Samples of as many features, of fewer and fewer in all, so that more are shared."""
+    """Each sample has 20 nonzeros, so fewer features in total mean more overlap."""
     speed_ups = []
     for features in (40_000, 4000, 400, 40):
         problem = SparseSVM(rows=1000, features=features, nonzeros=20)
@@ -232,8 +232,8 @@ def test_the_speed_up_falls_as_density_rises():
     assert speed_ups[0] > 1.15 * speed_ups[-1]
 
 
-def test_whole_seconds_are_no_other_code():
-    """Of times of another type all of it would be compiled anew."""
+def test_integer_access_times_are_converted_to_float():
+    """Times of another type would make Numba compile everything again."""
     instance = SparseSVM(rows=20).instance()
     whole = AccessTimes(read=1, transfer=0, lock=2)
     times = Interleaved(instance, Settings(workers=2), whole, instance.start[None]).times
@@ -241,6 +241,6 @@ def test_whole_seconds_are_no_other_code():
     assert (times.read, times.transfer, times.lock) == (1.0, 0.0, 2.0)
 
 
-def test_times_that_cannot_be():
+def test_negative_access_times_are_rejected():
     with pytest.raises(ValueError, match="load is -1; it must not be negative"):
         AccessTimes(load=-1)

@@ -16,7 +16,7 @@ def conditions(**changed) -> Conditions:
     return Conditions(**(known | changed))
 
 
-def test_the_formulas_by_hand():
+def test_step_size_and_updates_match_worked_examples():
     # 1 + 6 * 0.1 * 4 + 4 * 16 * 3 * 0.2 = 41.8;  2 * 2 * 9 * 3 = 108
     assert step_size(conditions(), 0.01, 0.5) == pytest.approx(0.5 * 0.01 * 0.5 / (108 * 41.8))
     # 1 + 2.4 + 6 * 16 * 3 * 0.2 = 61;  log(2 * 5 / 0.01) = log 1000
@@ -24,13 +24,13 @@ def test_the_formulas_by_hand():
     assert updates(conditions(), 0.01, 5.0, 0.5) == math.ceil(expected)
 
 
-def test_without_lag_it_is_serial_sgd_s():
+def test_zero_lag_gives_the_bounds_of_serial_sgd():
     alone = conditions(lag=0.0)
     assert step_size(alone, 0.01) == pytest.approx(0.01 * 0.5 / 108)
     assert updates(alone, 0.01, 5.0) == math.ceil(108 * math.log(1000) / (0.25 * 0.01))
 
 
-def test_the_step_falls_with_lag_and_with_density():
+def test_the_step_size_falls_with_lag_and_with_density():
     lags = [step_size(conditions(lag=lag), 0.01) for lag in (0, 1, 10)]
     dense = Sparsity(omega=3, delta=1.0, rho=1.0)
     assert lags == sorted(lags, reverse=True)
@@ -38,7 +38,7 @@ def test_the_step_falls_with_lag_and_with_density():
 
 
 @pytest.mark.parametrize("lag", [0, 2])
-def test_so_many_updates_with_that_step_do_reach_the_error(lag):
+def test_the_predicted_step_size_and_updates_reach_the_target_error(lag):
     """Least squares on a ring, where c, L and M are known, with gradients `lag` updates old."""
     vertices, pattern, error = 8, np.array([0, 1]), 0.02
     edges = circulant(vertices, vertices, pattern)
@@ -51,7 +51,7 @@ def test_so_many_updates_with_that_step_do_reach_the_error(lag):
     rng = np.random.default_rng(0)
     hidden = rng.standard_normal(vertices) * 0.5
     labels = rows @ hidden
-    # M holds where points are so far from the optimum at most, and that is looked at below.
+    # M is a valid bound within this distance of the optimum. The last assertion checks that.
     radius = 3 * np.linalg.norm(hidden)
     known = Conditions(
         convexity=convexity,
@@ -72,10 +72,10 @@ def test_so_many_updates_with_that_step_do_reach_the_error(lag):
 
 @compiled
 def descend(rows, labels, pattern, step, count, lag, seed):
-    """x after `count` updates of one coordinate, and the largest norm that it had."""
+    """Return x after `count` single-coordinate updates, and the largest norm that it reached."""
     np.random.seed(seed)
     vertices, touched = len(labels), len(pattern)
-    # The last points, of which a gradient is taken at the oldest.
+    # The latest iterates. The gradient is computed at the oldest.
     recent = np.zeros((lag + 1, vertices))
     x, largest = np.zeros(vertices), 0.0
     for k in range(count):
@@ -102,12 +102,12 @@ def descend(rows, labels, pattern, step, count, lag, seed):
         ({"lag": -1.0}, "lag is -1; it must not be negative"),
     ],
 )
-def test_conditions_that_cannot_be(changed, said):
+def test_invalid_conditions_are_rejected(changed, said):
     with pytest.raises(ValueError, match=said):
         conditions(**changed)
 
 
-def test_arguments_that_cannot_be():
+def test_invalid_error_theta_and_distance_are_rejected():
     with pytest.raises(ValueError, match="error is 0; it must be positive"):
         step_size(conditions(), 0)
     with pytest.raises(ValueError, match=r"theta is 2; it must be in \(0, 1\]"):

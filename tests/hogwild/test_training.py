@@ -1,4 +1,4 @@
-"""Training by threads: schemes, gates, locks, and what is noted of collisions."""
+"""Threaded Hogwild! training: schemes, logic gates, locks and collision statistics."""
 
 import os
 import signal
@@ -49,19 +49,19 @@ BY_EDGE = LOCKS[:3]
 
 
 @pytest.mark.parametrize("problem", CONVEX, ids=lambda p: type(p).__name__)
-def test_all_schemes_end_where_serial_does(problem: SparseProblem):
+def test_all_threaded_schemes_reach_the_serial_objective(problem: SparseProblem):
     serial = train(problem, Settings(scheme="serial", workers=1))
     assert serial.objective < 0.9 * serial.epochs[0].objective
     for scheme in SCHEMES[1:]:
         found = train(problem, Settings(scheme=scheme))
-        # The mean of several runs may be better than each of them, and is on the cuts.
+        # The mean of several runs may be better than each of them, as it is for graph cuts.
         least = 0.95 if scheme == "averaging" else 0.98
-        # On the cuts clusters end some 5 % higher: docs/reference/hogwild.md says so.
+        # On graph cuts, HogWild++ ends about 5% higher; see docs/reference/hogwild.md.
         most = 1.1 if scheme == "hogwild++" and isinstance(problem, GraphCut) else 1.02
         assert least < found.objective / serial.objective < most, scheme
 
 
-def test_factors_end_where_serial_s_do_unless_they_are_averaged():
+def test_matrix_completion_reaches_the_serial_objective_except_with_averaging():
     problem = MatrixCompletion(rows=500, columns=500, entries=60_000, rank=5)
     serial = train(problem, Settings(scheme="serial", workers=1))
     for scheme in BY_EDGE:
@@ -88,7 +88,7 @@ GATES = {
 
 
 def gate(labels: list[int], loss: int) -> Instance:
-    """The four inputs of a gate many times over, with a third feature that is always 1."""
+    """Build 50 copies of a logic gate's truth table, with a third feature that is always 1."""
     rows = [[2], [1, 2], [0, 2], [0, 1, 2]] * 50
     offsets = np.cumsum([0, *map(len, rows)])
     vertices = np.concatenate(rows).astype(np.int32)
@@ -101,7 +101,7 @@ def gate(labels: list[int], loss: int) -> Instance:
 
 @pytest.mark.parametrize("loss", [HINGE, LOGISTIC], ids=["hinge", "logistic"])
 @pytest.mark.parametrize("labels", GATES.values(), ids=GATES)
-def test_gates_are_learned(labels, loss):
+def test_linear_models_learn_logic_gates(labels, loss):
     instance = gate(labels, loss)
     x = instance.start.copy()
     settings = Settings(scheme="hogwild", workers=2)
@@ -111,10 +111,10 @@ def test_gates_are_learned(labels, loss):
 
 
 @pytest.mark.parametrize("labels", GATES.values(), ids=GATES)
-def test_gates_are_learned_by_a_network(labels):
+def test_a_perceptron_learns_logic_gates(labels):
     inputs = np.array([[0.0, 0], [0, 1], [1, 0], [1, 1]] * 50)
     classes = (np.array(labels * 50) + 1) // 2
-    # A second class that no sample has when all labels are 0.
+    # The extra sample provides a second class even if all other labels are 0.
     instance = perceptron_instance(
         np.concatenate([inputs, [[0.5, -5]]]),
         np.concatenate([classes, [1]]),
@@ -128,7 +128,7 @@ def test_gates_are_learned_by_a_network(labels):
 
 
 def run_epoch(instance: Instance, x, settings: Settings, *, step: float, seed: int) -> None:
-    """One epoch by threads, as `train` makes it; several x begin alike and end in their mean."""
+    """Run one threaded epoch like `train`. Replicas start from x, and x receives their mean."""
     ring = ring_of(np.repeat(x[None], settings.copies, axis=0), 8)
     run_threads(instance, ring, settings, step=step, seed=seed)
     x[:] = ring.x.mean(0)
@@ -151,7 +151,7 @@ def run_threads(instance: Instance, ring, settings: Settings, *, step: float, se
         thread.join()
 
 
-def test_one_thread_is_the_paper_s_loop():
+def test_one_thread_matches_the_algorithm_of_the_paper():
     problem = SparseSVM(rows=200, features=100, nonzeros=8, l2=0.5)
     instance = problem.build(np.float32)
     costs, x = instance.costs, np.zeros(100, np.float32)
@@ -167,7 +167,7 @@ def test_one_thread_is_the_paper_s_loop():
     np.testing.assert_allclose(found, x, rtol=1e-5, atol=1e-6)
 
 
-def test_the_step_is_the_same_within_an_epoch_and_smaller_in_the_next():
+def test_the_step_size_decays_only_between_epochs():
     problem = SparseLeastSquares(rows=300, features=100, nonzeros=5)
     outcome = train(problem, Settings(scheme="serial", workers=1, epochs=3, step=0.2, decay=0.5))
     instance, rng = problem.instance(), np.random.default_rng(0)
@@ -180,7 +180,7 @@ def test_the_step_is_the_same_within_an_epoch_and_smaller_in_the_next():
 
 @pytest.mark.parametrize("scheme", SCHEMES[1:])
 def test_each_edge_is_taken_once_an_epoch(scheme):
-    """Of edges that touch a coordinate of their own each, whose update depends on its x."""
+    """Each edge has its own coordinate, whose value shows how often it was updated."""
     own = Hypergraph(offsets=np.arange(101), vertices=np.arange(100, dtype=np.int32), count=100)
     samples = Samples(hypergraph=own, values=np.ones(100), labels=np.ones(100))
     instance = linear_instance(samples, loss=SQUARED, precision=np.float32)
@@ -191,7 +191,7 @@ def test_each_edge_is_taken_once_an_epoch(scheme):
             assert len({tuple(order) for order in drawn}) == workers
         elif scheme == "hogwild++":
             ring = ring_of(np.zeros((workers, 100), np.float32), 8)
-            # Nobody has the token, so that there is no exchange.
+            # No cluster holds the token, so there is no exchange.
             ring.token[0] = workers
             settings = Settings(scheme=scheme, workers=workers, clusters=workers)
             run_threads(instance, ring, settings, step=0.1, seed=0)
@@ -203,7 +203,7 @@ def test_each_edge_is_taken_once_an_epoch(scheme):
 
 
 @pytest.mark.parametrize("block", [1, 4, 7])
-def test_blocks_stay_together(block):
+def test_blocks_of_edges_stay_together_when_shuffled_and_partitioned(block):
     settings = Settings(block=block, workers=3)
     (order,) = orders(30, settings, np.random.default_rng(0))
     assert sorted(order.tolist()) == list(range(30))
@@ -217,7 +217,7 @@ def test_blocks_stay_together(block):
     assert [share.tolist() for share in in_turn] == [order[k::3].tolist() for k in range(3)]
 
 
-def test_averaging_is_the_mean_of_runs_apart():
+def test_averaging_is_the_mean_of_independent_runs():
     problem = SparseLeastSquares(rows=300, features=100, nonzeros=5)
     outcome = train(problem, Settings(scheme="averaging", workers=2, epochs=1))
     instance, rng = problem.instance(), np.random.default_rng(0)
@@ -233,32 +233,32 @@ STEP = 2.0**-50
 
 
 def counting(edges: int) -> Instance:
-    """Every edge adds 1 to the same coordinates: each has to be at `edges` in the end."""
+    """Build a problem where every edge adds 1 to all coordinates, which must end at `edges`."""
     graph = circulant(edges, 16, np.arange(16))
     samples = Samples(hypergraph=graph, values=np.ones(16 * edges), labels=np.full(edges, 1 / STEP))
-    # Beside such labels the scores are nothing.
+    # The scores are negligible next to such large labels.
     return linear_instance(samples, loss=SQUARED, precision=np.float32)
 
 
 @pytest.mark.parametrize("scheme", ["locked", "round-robin", "vector-lock"])
-def test_nothing_is_lost_under_locks(scheme):
+def test_no_update_is_lost_under_locks(scheme):
     instance = counting(30_000)
     x = instance.start.copy()
     run_epoch(instance, x, Settings(scheme=scheme, workers=4), step=STEP, seed=0)
     assert (x == 30_000).all()
 
 
-def test_nothing_is_lost_by_atomic_adds():
+def test_no_update_is_lost_with_atomic_adds():
     instance = counting(30_000)
     x = instance.start.copy()
     run_epoch(instance, x, Settings(adds="atomic", workers=4), step=STEP, seed=0)
     assert (x == 30_000).all()
 
 
-def test_threads_update_in_turn():
-    """In the order of one thread: sums of unlike numbers tell the order by their last bits."""
+def test_round_robin_threads_update_in_the_serial_order():
+    """The rounding of a sum of different numbers reveals the order of the additions."""
     graph = circulant(2000, 16, np.arange(16))
-    # So small that scores are nothing, and a gradient does not depend on x.
+    # The values are so small that scores are negligible, and gradients do not depend on x.
     values = 1e-15 * np.random.default_rng(0).standard_exponential(16 * 2000)
     samples = Samples(hypergraph=graph, values=values, labels=np.ones(2000))
     instance = linear_instance(samples, loss=HINGE, precision=np.float32)
@@ -272,7 +272,7 @@ def test_threads_update_in_turn():
     assert not np.array_equal(x, reverse)
 
 
-def test_what_is_watched():
+def test_watch_records_updates_collisions_and_lag():
     problem = SparseSVM(**SMALL, skew=0.75)
     found = train(problem, Settings(watch=True, epochs=3))
     met = found.collisions
@@ -286,7 +286,7 @@ def test_what_is_watched():
     assert any("slows down" in note for note in found.notes)
 
 
-def test_only_what_moves_something_is_written():
+def test_only_nonzero_gradients_are_written():
     problem = SparseSVM(rows=300, features=40, nonzeros=8, noise=0, l2=0)
     settings = Settings(scheme="serial", workers=1, epochs=2, step=1.0, decay=1.0, watch=True)
     costs, x, written = problem.instance().costs, np.zeros(40, np.float32), np.zeros(40)
@@ -305,7 +305,7 @@ def test_only_what_moves_something_is_written():
 
 
 @pytest.mark.parametrize("scheme", LOCKS)
-def test_threads_go_on_where_nothing_moves(scheme):
+def test_threads_finish_when_all_gradients_are_zero(scheme):
     graph = circulant(500, 16, np.arange(4))
     samples = Samples(hypergraph=graph, values=np.ones(2000), labels=np.ones(500))
     instance = linear_instance(samples, loss=HINGE)
@@ -314,8 +314,8 @@ def test_threads_go_on_where_nothing_moves(scheme):
     assert np.array_equal(x, np.ones(16))
 
 
-def test_labels_that_agree_move_nothing():
-    """Not even last bits, as projecting once more onto the simplex would."""
+def test_a_cut_edge_with_equal_labels_leaves_them_unchanged():
+    """Not even rounding changes them, as another projection onto the simplex would."""
     cut = GraphCut(rows=8, columns=8).instance()
     edge = np.flatnonzero(cut.costs.terminals < 0)[:1]
     first, second = cut.costs.vertices[cut.costs.offsets[edge[0]] :][:2]
@@ -333,8 +333,8 @@ def test_labels_that_agree_move_nothing():
 
 
 def test_dense_costs_collide_where_sparse_ones_do_not():
-    # With a delay every thread is always in the middle of a gradient. On a machine whose cores are
-    # busy they take turns, and meet only where one is taken off its core.
+    # With a delay, every thread is always computing a gradient. On a busy machine the threads take
+    # turns, and collide only when one is preempted.
     settings = Settings(watch=True, epochs=3, delay=50e-6, workers=4)
     dense = train(Perceptron(), settings).collisions
     sparse = train(SparseSVM(rows=1500, nonzeros=5), settings).collisions
@@ -342,12 +342,12 @@ def test_dense_costs_collide_where_sparse_ones_do_not():
     assert dense.collision_rate > 10 * sparse.collision_rate
 
 
-def test_locks_lose_nothing_that_is_watched():
+def test_watch_reports_no_lost_updates_under_locks():
     found = train(Perceptron(), Settings(scheme="locked", watch=True, epochs=1))
     assert found.collisions.lost.sum() == 0
 
 
-def test_more_threads_than_cores_are_said_to_be():
+def test_more_threads_than_cores_add_a_note():
     workers = len(os.sched_getaffinity(0)) + 1
     found = train(SparseSVM(rows=100, nonzeros=5), Settings(workers=workers, epochs=1))
     assert f"{workers} threads on" in found.notes[0]
@@ -360,18 +360,18 @@ def test_thousands_of_threads_are_refused():
         train(SparseSVM(rows=100, nonzeros=5), Settings(workers=1025))
 
 
-def test_the_delay_is_waited_after_every_gradient():
+def test_the_delay_is_applied_after_every_gradient():
     problem = SparseSVM(rows=200, nonzeros=5)
     found = train(problem, Settings(scheme="serial", workers=1, epochs=1, delay=1e-4))
     assert found.seconds >= 200 * 1e-4
 
 
-def test_a_step_that_is_too_large_is_said_to_be():
+def test_a_step_size_that_is_too_large_raises_diverged():
     with pytest.raises(Diverged, match=r"serial diverged in epoch \d+ with step 1000; use a"):
         train(SparseLeastSquares(**SMALL), Settings(scheme="serial", workers=1, step=1000))
 
 
-def test_a_projection_is_no_atomic_addition():
+def test_graph_cuts_reject_atomic_adds():
     with pytest.raises(ValueError, match="graph cuts do not support atomic adds"):
         train(GraphCut(rows=4, columns=4), Settings(adds="atomic"))
 
@@ -391,13 +391,13 @@ def test_a_projection_is_no_atomic_addition():
         ({"scheme": "averaging", "watch": True}, "watch is not supported with averaging"),
     ],
 )
-def test_settings_that_cannot_be(changed, said):
+def test_invalid_training_settings_are_rejected(changed, said):
     with pytest.raises(ValueError, match=said):
         Settings(**changed)
 
 
 def train_until_interrupted(pipe: Connection) -> None:
-    """By each of the schemes in turn, in an epoch that would take a minute."""
+    """For each scheme, start an epoch that would take a minute, and report the interrupt."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     problem = SparseSVM(rows=3000, nonzeros=5)
@@ -422,7 +422,7 @@ def test_ctrl_c_ends_all_threads():
             assert ours.recv() == "ready", scheme
             time.sleep(0.3)
             os.kill(child.pid, signal.SIGINT)
-            # It comes out of the epoch long before its end.
+            # The interrupt ends training long before the epoch would finish.
             assert ours.poll(30), scheme
             assert ours.recv() == "ended", scheme
         child.join(30)

@@ -126,7 +126,7 @@ class MatrixCompletion(SparseProblem):
         return Ratings(row=row, column=column, values=values, rows=self.rows, columns=self.columns)
 
     def _error(self, part: Ratings, x: NDArray[Any]) -> float:
-        """The root of the mean square."""
+        """Return the root mean square error on the ratings in `part`."""
         factors = x.reshape(-1, self.rank)
         predicted = (factors[part.row] * factors[part.rows + part.column]).sum(1)
         return float(np.sqrt(np.mean((predicted - part.values) ** 2)))

@@ -15,9 +15,9 @@ from .kernels.kinds import CutCosts
 from .problem import Instance, SparseProblem, at_least
 
 SOLVED = 50_000
-"""Vertices up to which the least cut is computed: beyond them it takes seconds."""
+"""The most vertices for which the exact minimum cut is computed. Larger graphs take seconds."""
 CAPACITY = 10
-"""The largest weight of a drawn edge."""
+"""The largest edge weight in a graph built from an image."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,12 +77,12 @@ class GraphCut(SparseProblem):
             graph = grid(image, self.ways, CAPACITY)
         else:
             graph = grid(self._draw(), self.ways, CAPACITY)
-        # Edges that lie side by side are taken one after the other, and should not be neighbours.
+        # Training visits stored edges in blocks, so shuffle them to separate neighboring pixels.
         order = np.random.default_rng(self.seed).permutation(len(graph.weights))
         return cut_instance(graph.take(order), precision)
 
     def _draw(self) -> NDArray[np.float64]:
-        """Intensities (depth, rows, columns)."""
+        """Return the intensities (depth, rows, columns) of a synthetic image."""
         rng = np.random.default_rng(self.seed)
         shape = np.array([self.depth, self.rows, self.columns])
         places = np.stack(np.meshgrid(*map(np.arange, shape), indexing="ij"), axis=-1)
@@ -121,7 +121,7 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
         apart = labels[graph.ends[:, 0]] != ends
         return {"cut": float(graph.weights[apart].sum())}
 
-    # The flow is at most the weight of all edges, and is added up in 32 bits.
+    # SciPy sums the flow in 32 bits, and the total weight bounds the flow.
     small = ways == 2 and graph.vertices <= SOLVED and graph.weights.sum() < 2**31
     return Instance(
         costs=costs,
@@ -130,6 +130,6 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
         vertices=graph.vertices,
         start=start.astype(precision),
         errors=rounded,
-        # Both coordinates of a vertex on the other side differ by 1.
+        # A cut edge costs twice its weight, since its ends differ by 1 in both coordinates.
         optimum=2 * graph.minimum_cut() / edges.edges if small else None,
     )

@@ -13,7 +13,7 @@ from ..problems.problem import DataError
 from ..textio.text import read_lines
 
 LARGEST = 2**30 - 1
-"""The largest capacity in a file: scipy adds up flows of both directions in 32 bits."""
+"""The largest capacity allowed in a file. SciPy sums the flows of both directions in 32 bits."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -21,11 +21,12 @@ class Graph:
     """An undirected graph with terminals.
 
     Args:
-        vertices: how many there are beside the terminals.
-        ways: how many terminals there are.
-        ends: of each edge (|E|, 2), the smaller first; (v, v) for an edge from v to a terminal.
-        terminals: of each edge (|E|,), that terminal; -1 for an edge between two vertices.
-        weights: of each edge (|E|,), positive whole numbers.
+        vertices: number of vertices, excluding the terminals.
+        ways: number of terminals.
+        ends: endpoints of each edge (|E|, 2), the smaller first; (v, v) for an edge from v to a
+            terminal.
+        terminals: terminal of each edge (|E|,), or -1 for an edge between two vertices.
+        weights: positive integer weight of each edge (|E|,).
     """
 
     vertices: int
@@ -35,7 +36,7 @@ class Graph:
     weights: NDArray[np.int64]
 
     def take(self, edges: NDArray[np.int64]) -> Graph:
-        """The graph of some of its edges, in that order."""
+        """Return the graph with only these edges, in this order."""
         return Graph(
             vertices=self.vertices,
             ways=self.ways,
@@ -45,8 +46,8 @@ class Graph:
         )
 
     def minimum_cut(self) -> int:
-        """The weight of the cheapest cut between two terminals, 1 as source and 0 as sink."""
-        # Here, because it takes a moment to import.
+        """Return the weight of the minimum cut between terminal 1 (source) and 0 (sink)."""
+        # Imported here, because the import is slow.
         from scipy.sparse import csr_array
         from scipy.sparse.csgraph import maximum_flow
 
@@ -62,12 +63,12 @@ class Graph:
 
 
 def grid(image: NDArray[np.float64], ways: int, capacity: int) -> Graph:
-    """The graph of an image (depth, rows, columns) with intensities from 0 to 1.
+    """Build the graph of an image (depth, rows, columns) with intensities from 0 to 1.
 
-    Neighbours are joined with weight capacity * exp(-(difference * (ways - 1))^2), rounded; a
-    pixel and a terminal, whose intensity is label / (ways - 1), with capacity * max(0, 1 -
-    distance * (ways - 1)). Edges of weight 0 are left out, and so there is at least one of each
-    pixel: its neighbours' or its nearest terminal's.
+    The weight between neighboring pixels is capacity * exp(-(difference * (ways - 1))^2), rounded.
+    The weight between a pixel and a terminal, whose intensity is label / (ways - 1), is capacity *
+    max(0, 1 - distance * (ways - 1)). Edges of weight 0 are omitted, but each pixel keeps at least
+    one edge, to a neighbor or to its nearest terminal.
     """
     number = np.arange(image.size).reshape(image.shape)
     ends, terminals, weights = list[NDArray[np.int64]](), list[NDArray[np.int64]](), []
@@ -98,12 +99,12 @@ def grid(image: NDArray[np.float64], ways: int, capacity: int) -> Graph:
 
 
 def read_image(path: Path) -> NDArray[np.float64]:
-    """A picture's brightness (1, rows, columns), from 0 to 1.
+    """Read an image file as grayscale intensities (1, rows, columns) from 0 to 1.
 
     Raises:
-        DataError: if it is none.
+        DataError: if the file is missing or is not an image.
     """
-    # Here, because it takes a moment to import.
+    # Imported here, because the import is slow.
     from PIL import Image, UnidentifiedImageError
 
     if not path.is_file():
@@ -116,13 +117,13 @@ def read_image(path: Path) -> NDArray[np.float64]:
 
 
 def read_dimacs(path: Path) -> Graph:
-    """A graph in DIMACS's format for maximum flow: lines `p max N M`, `n ID s`, `a U V CAPACITY`.
+    """Read a DIMACS maximum-flow file, with lines `p max N M`, `n ID s` and `a U V CAPACITY`.
 
-    Each arc counts in both directions; one that goes back beside another has to have the same
-    capacity. Capacities are whole numbers.
+    Arcs are undirected, so an arc and its reverse must have the same capacity. Capacities are
+    integers.
 
     Raises:
-        DataError: naming the line, if it says something else.
+        DataError: if the file is invalid. The message names the offending line, if any.
     """
     reader = _Dimacs()
     for number, line in enumerate(read_lines(path, "graph file"), 1):
@@ -139,12 +140,12 @@ def read_dimacs(path: Path) -> Graph:
 
 
 def _whole(word: str) -> bool:
-    """Whether it is a whole number that is not negative; of reasonable length."""
+    """Return whether `word` is a nonnegative integer of at most 18 digits."""
     return word.isascii() and word.isdigit() and len(word) <= 18
 
 
 class _Dimacs:
-    """What has been read so far."""
+    """A line-by-line parser of DIMACS maximum-flow files."""
 
     def __init__(self) -> None:
         self.vertices = 0
@@ -152,7 +153,7 @@ class _Dimacs:
         self.arcs: dict[tuple[int, int], int] = {}
 
     def take(self, words: list[str]) -> str | None:
-        """Take a line; what is wrong with it."""
+        """Parse the words of one line. Return an error message, or None if the line is valid."""
         match words:
             case [] | ["c", *_]:
                 return None
@@ -214,7 +215,7 @@ class _Dimacs:
         place = {vertex: k for k, vertex in enumerate(rest)}
         ends, terminals, weights = [], [], []
         for (low, high), weight in self.arcs.items():
-            # Between the terminals there is nothing to be chosen.
+            # An arc between the terminals is in every cut, so it does not affect the solution.
             if not weight or (low in label and high in label):
                 continue
             inner = [place[v] for v in (low, high) if v in place]

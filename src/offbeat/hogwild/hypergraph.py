@@ -16,11 +16,11 @@ from numpy.typing import NDArray
 from .kernels.compiling import compiled
 
 WORK = 400_000_000
-"""Incidences that are looked at for rho; more of them take seconds."""
+"""The most vertex-edge incidences visited to compute rho. More would take seconds."""
 RAREST = 1e-4
-"""The least chance of drawing a vertex that the largest edge has not got yet."""
+"""The lowest accepted probability that a draw gives the largest edge a vertex that it lacks."""
 DRAWS = 1 << 20
-"""Vertices that are drawn at once."""
+"""The most vertices drawn in one batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +67,7 @@ class Hypergraph:
             raise ValueError(wrong)
         inside = np.ones(len(self.vertices), bool)
         inside[self.offsets[:-1]] = False
-        # Threads take their locks in this order, so that none waits for another in a circle.
+        # Threads acquire vertex locks in this order, which prevents deadlock.
         if (inside[1:] & (np.diff(self.vertices) <= 0)).any():
             raise ValueError(wrong)
 
@@ -82,7 +82,7 @@ class Hypergraph:
     def sparsity(self) -> Sparsity:
         degrees = self.degrees()
         sizes = np.diff(self.offsets)
-        # The edges of each vertex, one vertex after the other.
+        # `incident[starts[v] : starts[v + 1]]` lists the edges that contain vertex v.
         incident = np.repeat(np.arange(self.edges), sizes)[np.argsort(self.vertices, kind="stable")]
         starts = np.concatenate([[0], np.cumsum(degrees)])
         bounds = np.add.reduceat(degrees[self.vertices], self.offsets[:-1]) - sizes + 1
@@ -101,7 +101,11 @@ class Hypergraph:
 def _most_met(
     offsets: Any, vertices: Any, starts: Any, incident: Any, bounds: Any, order: Any, work: int
 ) -> Any:
-    """The largest number of edges that one edge meets, and whether all that could be were tried."""
+    """Return the most edges that intersect one edge, and whether the search was exhaustive.
+
+    Edges are tried in decreasing `order` of their upper `bounds`, until no bound exceeds the best
+    count or `work` incidences have been visited.
+    """
     met_by = np.full(len(order), -1)
     most = 0
     for edge in order:
@@ -122,7 +126,7 @@ def _most_met(
 
 
 def circulant(edges: int, vertices: int, pattern: NDArray[np.int64]) -> Hypergraph:
-    """Edge e touches the vertices (e + a) mod `vertices` for all a in the pattern (Omega,).
+    """Build a hypergraph whose edge e has vertices (e + a) mod `vertices`, for a in `pattern`.
 
     If `edges` is a multiple of `vertices`, every vertex is in the same number of edges, Delta is
     Omega / vertices, and rho is the number of differences a - b of the pattern over `vertices`.
@@ -135,11 +139,11 @@ def circulant(edges: int, vertices: int, pattern: NDArray[np.int64]) -> Hypergra
 
 
 def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
-    """The pattern (omega,) of a circulant hypergraph whose rho is as near to `rho` as was found.
+    """Search for a pattern (omega,) whose circulant hypergraph has a rho close to `rho`.
 
-    The least is (2 Omega - 1) / vertices, of neighbours, and the most (Omega^2 - Omega + 1) /
-    vertices, where no difference occurs twice. Between them a pattern begins with neighbours and
-    goes on with vertices that are far from one another.
+    Consecutive vertices give the minimum, (2 Omega - 1) / vertices. A pattern in which no
+    difference occurs twice gives the maximum, (Omega^2 - Omega + 1) / vertices. The patterns in
+    between start with consecutive vertices and continue with widely spaced ones.
     """
     few, many = 1, omega
     found: list[NDArray[np.int64]] = []
@@ -155,20 +159,20 @@ def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
 
 
 def differences(pattern: NDArray[np.int64], vertices: int) -> int:
-    """How many differences modulo `vertices` the pattern has, 0 among them."""
+    """Count the pattern's distinct pairwise differences modulo `vertices`, including 0."""
     present = np.zeros(vertices, bool)
-    # One after the other: all at once they are Omega^2.
+    # Loop, because all differences at once would take Omega^2 memory.
     for vertex in pattern:
         present[(vertex - pattern) % vertices] = True
     return int(present.sum())
 
 
 def _spread(omega: int, vertices: int, together: int) -> NDArray[np.int64]:
-    """`together` neighbours, then of some random vertices that which adds most differences."""
+    """Start with `together` consecutive vertices, then greedily add those with new differences."""
     rng = np.random.default_rng(omega)
     pattern = np.arange(together, dtype=np.int64)
     present = np.zeros(vertices, bool)
-    # Of the neighbours.
+    # Mark the differences between the consecutive vertices.
     present[pattern] = present[-pattern % vertices] = True
     while len(pattern) < omega:
         candidates = rng.integers(together, vertices, 32)
@@ -184,12 +188,13 @@ def _spread(omega: int, vertices: int, together: int) -> NDArray[np.int64]:
 def random_edges(
     sizes: NDArray[np.int64], vertices: int, skew: float, rng: np.random.Generator
 ) -> Hypergraph:
-    """Edges of those sizes; vertex number k of a random order is drawn as often as 1 / k^skew.
+    """Sample edges of the given sizes, each with distinct vertices.
 
-    A vertex that an edge has already is drawn again.
+    The k-th vertex of a random order has probability proportional to 1 / k^skew. A duplicate within
+    an edge is redrawn.
 
     Raises:
-        ValueError: if so few vertices are drawn nearly always that this takes too long.
+        ValueError: if `skew` is so large that drawing distinct vertices would take too long.
     """
     weights = np.arange(1, vertices + 1, dtype=np.float64) ** -skew
     chances = np.cumsum(weights)
@@ -207,11 +212,11 @@ def random_edges(
     chances /= chances[-1]
     place = 0
     while place < len(drawn):
-        # No more than are needed in any case: what is drawn later depends on how many these are.
+        # Draw no more than is certainly needed, since extra draws would change later results.
         numbers = np.searchsorted(chances, rng.random(min(len(drawn) - place, DRAWS)))
         numbers = np.minimum(numbers, vertices - 1)
         place = _give(numbers, names, owners, taken_by, drawn, place)
-    # Not in compiled code: numba's own sort takes seconds to compile.
+    # Sort outside the compiled code, because Numba's sort takes seconds to compile.
     for begin, end in pairwise(offsets.tolist()):
         drawn[begin:end].sort()
     return Hypergraph(offsets=offsets, vertices=drawn, count=vertices)
@@ -219,7 +224,7 @@ def random_edges(
 
 @compiled
 def _give(numbers: Any, names: Any, owners: Any, taken_by: Any, drawn: Any, place: int) -> int:
-    """Give edges the vertices that they lack, from `place` on; returns the first place left."""
+    """Fill `drawn` from index `place`, skipping duplicates in an edge. Return the next index."""
     for number in numbers:
         if taken_by[number] != owners[place]:
             taken_by[number] = owners[place]

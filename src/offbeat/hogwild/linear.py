@@ -16,19 +16,19 @@ from .kernels.kinds import HINGE, LOGISTIC, SQUARED, LinearCosts
 from .problem import Errors, Instance, SparseProblem, at_least
 
 HELD_OUT = 0.2
-"""Samples that are drawn beside the training samples, as a fraction of those."""
+"""The size of the synthetic test set, as a fraction of the training set."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Samples:
-    """Sparse samples: `values` (entries,) of the features that each edge touches, `labels` (N,)."""
+    """Sparse samples, one per edge, with their feature `values` (entries,) and `labels` (N,)."""
 
     hypergraph: Hypergraph
     values: NDArray[np.float64]
     labels: NDArray[np.float64]
 
     def scores(self, x: NDArray[Any]) -> NDArray[Any]:
-        """Of every sample, the weighted sum of its values (N,); no sample may be empty."""
+        """Return each sample's dot product with `x`, shape (N,). No sample may be empty."""
         products = self.values * x[self.hypergraph.vertices]
         return np.add.reduceat(products, self.hypergraph.offsets[:-1])
 
@@ -206,7 +206,7 @@ def linear_instance(
     optimum: float | None = None,
     precision: DTypeLike = np.float32,
 ) -> Instance:
-    """The problem of some samples, whose labels are -1 and 1 unless the loss is SQUARED."""
+    """Build a linear problem from samples. Labels must be -1 or 1 unless the loss is SQUARED."""
     edges = train.hypergraph
     degrees = edges.degrees()
     shrinkage = 2 * l2 / degrees[edges.vertices]
@@ -232,7 +232,7 @@ def linear_instance(
 
 
 def _errors(parts: dict[str, Samples], loss: int) -> Errors:
-    """The fraction of wrong classes, or the root of the mean square."""
+    """Return a function that gives each part's error rate, or its RMSE for the squared loss."""
 
     def error(samples: Samples, x: NDArray[Any]) -> float:
         scores = samples.scores(x)
@@ -244,7 +244,7 @@ def _errors(parts: dict[str, Samples], loss: int) -> Errors:
 
 
 def _from_file(rows: SparseRows, features: int, rng: np.random.Generator) -> Samples:
-    # Files are often sorted by class; samples that lie side by side are taken together.
+    # Shuffle, because files are often sorted by class and training takes samples in blocks.
     order = rng.permutation(rows.matrix.shape[0])
     matrix = rows.matrix[order]
     edges = Hypergraph(

@@ -137,7 +137,7 @@ _BY_VERTEX = ("updates", "collided", "lost")
 
 
 def _to_json(outcome: Outcome) -> dict[str, Any]:
-    """All of it but x and what there is of each vertex, as JSON can hold it."""
+    """Return an outcome as JSON-compatible data, without x and the per-vertex arrays."""
     found = {name: getattr(outcome, name) for name in _PLAIN}
     met = outcome.collisions
     found |= {
@@ -150,7 +150,7 @@ def _to_json(outcome: Outcome) -> dict[str, Any]:
 
 
 def _finite(data: Any) -> Any:
-    """JSON has no infinities."""
+    """Replace infinities and NaN, which JSON cannot represent, with None."""
     if isinstance(data, dict):
         return {name: _finite(value) for name, value in data.items()}
     if isinstance(data, list):
@@ -215,7 +215,7 @@ def load(directory: Path | str) -> list[Outcome]:
 
 @functools.cache
 def machine() -> str:
-    """This machine's processor, and the cores that this process may use."""
+    """Describe this machine's processor and the number of cores available to this process."""
     name = platform.processor() or platform.machine()
     try:
         with open("/proc/cpuinfo", encoding="utf-8") as info:

@@ -63,7 +63,7 @@ def perceptron_instance(
     test: tuple[NDArray[np.float64], NDArray[np.int64]] | None = None,
     precision: DTypeLike = np.float32,
 ) -> Instance:
-    """The problem of some inputs (N, features) and labels (N,) from 0."""
+    """Build a perceptron problem from inputs (N, features) and zero-based class labels (N,)."""
     features, classes = inputs.shape[1], int(labels.max()) + 1
     first = rng.uniform(-1, 1, (hidden, features)) / np.sqrt(features)
     second = rng.uniform(-1, 1, (classes, hidden)) / np.sqrt(hidden)

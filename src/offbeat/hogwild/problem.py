@@ -100,7 +100,7 @@ def _built(problem: SparseProblem, precision: np.dtype[Any]) -> Instance:
 
 
 def at_least(least: float, **values: float) -> None:
-    """Refuse settings below `least`, by their names."""
+    """Raise ValueError, naming the setting, if any of `values` is below `least`."""
     for name, value in values.items():
         if not value >= least:
             raise ValueError(f"{name} is {value:g}; it must be at least {least:g}")

@@ -1,8 +1,10 @@
-"""Ratings in MovieLens's formats, with errors that name the line.
+"""Read ratings in the MovieLens formats.
 
-u.data: `user item rating timestamp` between tabs; ratings.dat: the same between double colons;
-ratings.csv: between commas, below a line of names. Source: Harper, Konstan, "The MovieLens
-Datasets: History and Context", ACM TiiS 2015 (https://grouplens.org/datasets/movielens/).
+Each row is `user item rating timestamp`. The separator is a tab in u.data, a double colon in
+ratings.dat, and a comma in ratings.csv, which also has a header.
+
+Source: Harper, Konstan, "The MovieLens Datasets: History and Context", ACM TiiS 2015
+(https://grouplens.org/datasets/movielens/).
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ class Ratings:
     """Known entries of a matrix.
 
     Args:
-        row: of each entry (N,) int64, from 0.
-        column: of each entry (N,) int64, from 0.
-        values: of each entry (N,).
-        rows: how many rows there are.
-        columns: how many columns there are.
+        row: zero-based row of each entry; (N,) int64.
+        column: zero-based column of each entry; (N,) int64.
+        values: value of each entry; (N,).
+        rows: number of rows.
+        columns: number of columns.
     """
 
     row: NDArray[np.int64]
@@ -36,7 +38,7 @@ class Ratings:
     columns: int
 
     def take(self, chosen: NDArray[np.int64]) -> Ratings:
-        """Some of the entries, of the same matrix."""
+        """Return the entries at the indices `chosen`, in a matrix of the same size."""
         return Ratings(
             row=self.row[chosen],
             column=self.column[chosen],
@@ -47,16 +49,16 @@ class Ratings:
 
 
 def read_ratings(path: Path, least: float, most: float) -> Ratings:
-    """Read a file; users become rows and items columns, in the order of their numbers.
+    """Read a ratings file. Users become rows and items become columns, sorted by ID.
 
     Args:
-        path: of the file.
-        least: the lowest rating that there may be.
-        most: the highest.
+        path: the file to read.
+        least: the lowest valid rating.
+        most: the highest valid rating.
 
     Raises:
-        DataError: naming the line, if it does not parse, a rating is out of range, or an item has
-            two ratings of a user.
+        DataError: if a line cannot be parsed, a rating is out of range, or a user rates an item
+            twice. The message names the line.
     """
     table = read_table(path, "ratings file", comments=True)
     if not len(table):

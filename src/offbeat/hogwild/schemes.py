@@ -34,13 +34,13 @@ LOCKED: dict[Scheme, int] = {
     "averaging": NOTHING,
 }
 UNWATCHED: tuple[Scheme, ...] = ("hogwild++", "averaging")
-"""Threads under these share no one x."""
+"""Schemes with several replicas of x, for which `watch` is not supported."""
 Adds = Literal["plain", "atomic"]
 MAX_WORKERS = 65_536
 MOST_CLUSTERS = 4
-"""Of "hogwild++", if their number is not given."""
+"""The maximum default number of clusters for "hogwild++"."""
 LONGEST = 3600.0
-"""Seconds of waiting after a gradient that are allowed."""
+"""The maximum `delay`, in seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -143,7 +143,7 @@ def orders(edges: int, settings: Settings, rng: np.random.Generator) -> list[NDA
 
 
 def _order(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64]:
-    """Blocks of edges that lie side by side, in random order."""
+    """Return the edge indices, shuffled in blocks of `block` consecutive edges."""
     block = min(block, edges)
     begins = block * rng.permutation(-(-edges // block))
     order = (begins[:, None] + np.arange(block)).ravel()

@@ -27,7 +27,7 @@ from .schemes import Settings, dealt, orders
 from .training import Report, Training
 
 WILDEST = 10.0
-"""The largest jitter: of much more the exponential is infinite."""
+"""The maximum jitter. With a much larger one, the exponential overflows."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,15 +110,15 @@ def simulate(
 
 
 class Interleaved:
-    """Workers that share x, over any number of epochs, and what is noted of how they meet.
+    """Simulated workers that share x, and their collision statistics over all epochs.
 
-    Worker w has the x numbered w modulo their number.
+    Worker w trains replica w mod `copies`.
 
     Args:
         instance: the problem with its data.
-        settings: scheme, adds and delay; and hold, where x are exchanged.
-        times: of accesses.
-        x: the one or several (copies, d), contiguous; they are trained in place.
+        settings: supplies the scheme, `adds`, `delay` and, for HogWild++, `hold`.
+        times: the simulated access times.
+        x: the contiguous replicas (copies, d), which are trained in place.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class Interleaved:
         self.exchanging = settings.scheme == "hogwild++" and len(x) > 1
         self.locked, self.atomic, _ = settings.rules
         fields = {name: getattr(times, name) for name in Times._fields if name != "delay"}
-        # A whole number would have everything compiled anew.
+        # Convert to float, because an int would make Numba compile everything again.
         self.times = Times(*map(float, Times(**fields, delay=settings.delay)))
         self.memory = np.zeros(instance.vertices * len(x), VERTEX)
         self.memory["writer"] = self.memory["holder"] = NOBODY
@@ -139,12 +139,12 @@ class Interleaved:
     def epoch(
         self, step: float, shares: list[NDArray[np.int64]], slower: NDArray[np.float64]
     ) -> float:
-        """Go through the edges of all workers; returns the virtual seconds that it took.
+        """Simulate one epoch, and return its duration in virtual seconds.
 
         Args:
-            step: gamma.
-            shares: of each worker, its edges in their order.
-            slower: of each edge, in the order of the shares, how much longer its gradient takes.
+            step: the step size gamma.
+            shares: each worker's edges, in processing order.
+            slower: the factor on each edge's gradient time, in the order of `shares`.
         """
         self.counts[["left", "had", "has"]] = 0, NOBODY, NOBODY
         taken = interleave(
@@ -166,7 +166,7 @@ class Interleaved:
         return float(taken)
 
     def collisions(self) -> Collisions:
-        """How they have met so far."""
+        """Return the collision statistics of all epochs so far."""
         memory, counts = self.memory, self.counts[0]
 
         def by_vertex(of_all: NDArray[np.int64]) -> NDArray[np.int64]:

@@ -18,11 +18,11 @@ from .schemes import Settings, orders
 from .training import Report, Training, go_through, no_watch, shared_by_threads
 
 MOST_BLOCKS = 64
-"""Blocks that a thread takes at a time, where there are many."""
+"""The maximum number of blocks that a thread claims at a time."""
 MOST_THREADS = 1024
-"""More would start one after the other, and hardly run; `simulate` has workers without number."""
+"""More threads would start one after another and barely overlap. Use `simulate` instead."""
 LEAST_TURNS = 64
-"""How often each thread takes edges in an epoch, so that all end at about the same time."""
+"""The target minimum of chunks per thread and epoch, so that threads finish at similar times."""
 
 
 def train(problem: SparseProblem, settings: Settings, report: Report | None = None) -> Outcome:
@@ -48,7 +48,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     chunk = block * min(MOST_BLOCKS, max(1, turns))
     rules = Rules(*settings.rules, most=instance.most, chunk=chunk)
     stop = np.zeros(1, np.int64)
-    # What is averaged does not meet before the end.
+    # Only HogWild++ exchanges. The replicas of "averaging" stay independent during training.
     exchanged = training.x if settings.scheme == "hogwild++" else training.x[:1]
     ring = ring_of(exchanged, training.settings.hold or 0)
 
@@ -58,7 +58,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     def epoch(step: Any, rng: np.random.Generator) -> float:
         begun = time.perf_counter()
         drawn = orders(instance.edges, settings, rng)
-        # Where there is an order for each thread they have nothing in common.
+        # Threads with separate orders ("averaging") also get separate locks and counters.
         every = [shared_by_threads(instance.vertices)._replace(stop=stop) for _ in drawn]
         jobs = [
             pool.submit(
@@ -81,12 +81,12 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
 
     with ThreadPoolExecutor(settings.workers) as pool:
         try:
-            # Compiles; there is nothing to do but that.
+            # Compile the kernels on empty inputs, so that compilation is not timed.
             go_through(instance, np.empty(0, np.int64), training.x[0], training.x.dtype.type(0))
             go_round(instance.costs, ring_of(training.x[:, :0], 0))
             training.run(epoch, report)
         except BaseException:
-            # The pool waits for its threads.
+            # Stop the threads, because the pool waits for them on exit.
             stop[0] = 1
             raise
     return training.outcome(

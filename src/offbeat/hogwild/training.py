@@ -25,10 +25,10 @@ class Diverged(ValueError):
 
 
 def instance_for(problem: SparseProblem, settings: Settings) -> Instance:
-    """The problem with its data.
+    """Return the problem's instance, after checking that it supports these settings.
 
     Raises:
-        ValueError: the data is missing or damaged, or cannot be trained with these settings.
+        ValueError: if the data is missing or corrupt, or does not support the settings.
     """
     instance = problem.instance()
     if settings.adds == "atomic" and isinstance(instance.costs, CutCosts):
@@ -40,10 +40,10 @@ def instance_for(problem: SparseProblem, settings: Settings) -> Instance:
 
 
 class Training:
-    """A problem with its data, x as it is trained, and the progress.
+    """The state of a training run: the problem instance, the replicas of x and the metrics.
 
     Raises:
-        ValueError: if the problem and the settings do not go together.
+        ValueError: if the problem does not support the settings.
     """
 
     def __init__(self, problem: SparseProblem, settings: Settings) -> None:
@@ -56,20 +56,21 @@ class Training:
             hold = default_hold(len(self.instance.start), touched, settings.copies)
         self.settings = dataclasses.replace(settings, step=self.step, hold=hold)
         self.x: NDArray[Any] = np.repeat(self.instance.start[None], settings.copies, axis=0)
-        """(copies, d): of each worker if averaged, of each cluster of HogWild++, else one."""
+        """The replicas (copies, d): one per averaged worker or HogWild++ cluster, else one."""
         self.epochs = [self._state(0.0)]
 
     def run(
         self, epoch: Callable[[Any, np.random.Generator], float], report: Report | None
     ) -> None:
-        """Go through all epochs.
+        """Train for all epochs, evaluating after each.
 
         Args:
-            epoch: trains with a step, drawing orders from a stream; returns the seconds it took.
-            report: called with the number of each epoch and the state after it.
+            epoch: trains one epoch, given the step size and a generator for shuffling, and returns
+                its duration in seconds.
+            report: called after each epoch with its number and metrics.
 
         Raises:
-            Diverged: x is not finite any more.
+            Diverged: if the objective becomes non-finite.
         """
         rng = np.random.default_rng(self.settings.seed)
         for number in range(self.settings.epochs):
@@ -100,7 +101,7 @@ class Training:
         machine: str = "",
         notes: list[str] | None = None,
     ) -> Outcome:
-        """What came out of it."""
+        """Return the run's result. Its parameters are the mean of the replicas."""
         return Outcome(
             problem=label(self.problem),
             settings=self.settings,
@@ -118,7 +119,7 @@ class Training:
 
 
 def no_watch(threads: int) -> Watch:
-    """Nothing is noted."""
+    """Return a `Watch` that records nothing."""
     nothing = np.zeros(0, np.int64)
     return Watch(
         on=False,
@@ -132,7 +133,7 @@ def no_watch(threads: int) -> Watch:
 
 
 def shared_by_threads(vertices: int) -> Shared:
-    """No lock is held, and it is the first one's turn."""
+    """Return the shared state for the start of an epoch: all locks free and all counters zero."""
     return Shared(
         locks=np.zeros(vertices, np.int32),
         taken=np.zeros(1, np.int64),
@@ -142,7 +143,7 @@ def shared_by_threads(vertices: int) -> Shared:
 
 
 def go_through(instance: Instance, order: NDArray[np.int64], x: NDArray[Any], step: Any) -> None:
-    """Train x (d,) by one thread, this one, on the edges of `order`."""
+    """Train x (d,) on the edges of `order`, using only the calling thread."""
     rules = Rules(locked=NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order))
     ring = ring_of(x[None, :0], 0)
     work(instance.costs, order, x, step, rules, shared_by_threads(0), no_watch(1), ring, 0)

@@ -1,7 +1,7 @@
 """Numba intrinsics for atomic operations, prefetching, yielding and reading the clock.
 
-Each is one instruction or one call of the C library, written in LLVM's terms. Arrays are
-one-dimensional and contiguous; an index is not checked.
+Each is a single instruction or C library call, written in LLVM IR. Arrays must be one-dimensional
+and contiguous. Indices are not bounds-checked.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ _I8, _I32, _I64 = ir.IntType(8), ir.IntType(32), ir.IntType(64)
 # The id differs between Linux and macOS. Windows has none, but must be able to import this module.
 CLOCK_MONOTONIC: int = getattr(time, "CLOCK_MONOTONIC", -1)
 
-# The decorator takes the first parameter away, which no annotation says.
+# The decorator removes the first parameter, which its type annotations do not express.
 intrinsic: Any = _intrinsic
 
 
 def _element(context: Any, builder: Any, array_type: Any, array: Any, index: Any) -> Any:
-    """The address of `array[index]`."""
+    """Return the address of `array[index]`."""
     return builder.gep(context.make_array(array_type)(context, builder, array).data, [index])
 
 
 @intrinsic
 def atomic_add(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
-    """array[index] += value, in one indivisible step; returns what was there before."""
+    """Atomically add `value` to `array[index]`, and return the previous value."""
     kind = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
@@ -42,7 +42,7 @@ def atomic_add(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def atomic_load(typingctx: Any, array: Any, index: Any) -> Any:
-    """array[index] (integers); what its writer wrote before it is seen from here on."""
+    """Load the integer `array[index]` with acquire ordering."""
     kind = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
@@ -54,7 +54,7 @@ def atomic_load(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def atomic_store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
-    """array[index] = value (integers), after all that was written before it."""
+    """Store the integer `value` in `array[index]` with release ordering."""
     kind = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
@@ -67,7 +67,7 @@ def atomic_store(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def atomic_swap(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
-    """array[index] = value (integers), in one indivisible step; returns what was there before."""
+    """Atomically store the integer `value` in `array[index]`, and return the previous value."""
     kind = array.dtype
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
@@ -79,7 +79,7 @@ def atomic_swap(typingctx: Any, array: Any, index: Any, value: Any) -> Any:
 
 @intrinsic
 def prefetch(typingctx: Any, array: Any, index: Any) -> Any:
-    """Fetch array[index] into the nearest cache, to be written to."""
+    """Prefetch `array[index]` into the L1 cache for writing."""
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         address = _element(context, builder, signature.args[0], arguments[0], arguments[1])
@@ -98,7 +98,7 @@ def prefetch(typingctx: Any, array: Any, index: Any) -> Any:
 
 @intrinsic
 def yield_core(typingctx: Any) -> Any:
-    """Let another thread have the core, if one waits for it."""
+    """Yield the core to another runnable thread, if there is one."""
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         function = cgutils.get_or_insert_function(
@@ -112,7 +112,7 @@ def yield_core(typingctx: Any) -> Any:
 
 @intrinsic
 def nanoseconds(typingctx: Any) -> Any:
-    """The monotonic clock, in nanoseconds."""
+    """Return the monotonic clock's time in nanoseconds."""
 
     def codegen(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         times = cgutils.alloca_once(builder, ir.ArrayType(_I64, 2))

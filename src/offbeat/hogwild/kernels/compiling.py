@@ -11,46 +11,44 @@ import numba
 from numba.core import config as _config
 from numba.extending import register_jitable
 
-# Its settings have no annotations.
+# Numba's config has no type annotations.
 config: Any = _config
 
 KEPT = Path.home() / ".cache" / "offbeat" / "compiled"
-"""Machine code that was compiled before; NUMBA_CACHE_DIR names another folder."""
+"""The directory for cached machine code. NUMBA_CACHE_DIR overrides it."""
 FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
-"""Sums may be reordered, so that they use vector registers; infinities and NaN stay what they are,
-for they tell that a run diverged."""
+"""Fast-math flags that let sums be vectorized, but keep inf and NaN, which signal divergence."""
 
 
 def compiled(function: Callable[..., Any]) -> Any:
-    """`function` as machine code that runs without Python's lock, compiled when first called.
+    """Compile `function` on its first call, to machine code that releases the GIL.
 
-    The code is kept between processes. numba asks only whether the function's own file has
-    changed, and code of other files is part of it, so what is kept is kept by the contents of the
-    whole package.
+    The code is cached on disk. Numba checks only the function's own file for changes, although it
+    includes code from other files, so the cache directory is named after a hash of this package.
     """
     before = config.CACHE_DIR
     config.CACHE_DIR = before or str(KEPT / _digest())
     try:
         return numba.njit(nogil=True, cache=True, error_model="numpy", fastmath=FASTMATH)(function)
     except RuntimeError:
-        # No folder can be written to: every process compiles for itself.
+        # No cache directory is writable, so every process compiles its own code.
         return numba.njit(nogil=True, error_model="numpy", fastmath=FASTMATH)(function)
     finally:
         config.CACHE_DIR = before
 
 
 def part(function: Callable[..., Any]) -> Any:
-    """`function` as machine code where compiled ones call it, and as it is where Python does.
+    """Compile `function` only for compiled callers. Calls from Python run it uncompiled.
 
-    What lets Python call machine code can take as long to compile as the function itself.
+    This skips the Python wrapper, which can take as long to compile as the function itself.
     """
     return register_jitable(error_model="numpy", fastmath=FASTMATH, no_cfunc_wrapper=True)(function)
 
 
 def inlined(function: Callable[..., Any]) -> Any:
-    """`function` as a part of each compiled one that calls it.
+    """Inline `function` into its compiled callers.
 
-    To hand a tuple of arrays over takes as long as a hundred additions.
+    Passing a tuple of arrays to a call takes as long as a hundred additions.
     """
     return numba.njit(inline="always")(function)
 

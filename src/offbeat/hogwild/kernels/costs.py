@@ -1,9 +1,9 @@
 """Compiled separable costs: f(x) = mean over edges e of f_e(x_e).
 
-An edge touches some vertices, and a vertex is one coordinate of x or a block of them: a row of a
-factor, the label of a pixel. The vertices of edge e are `vertices[begin(costs, e):end(costs, e)]`.
-Each kind of cost is one class of arrays, and says in compiled functions what an edge's gradient and
-value are, given the values that were seen at its vertices.
+An edge is one term of the objective, such as a sample, and depends on a few vertices. A vertex is
+one coordinate of x or a block of them, such as a row of a factor or the label of a pixel. The
+vertices of edge e are `vertices[begin(costs, e):end(costs, e)]`. Each kind of cost is a named tuple
+of arrays in `kinds`, with functions for an edge's gradient and value.
 """
 
 from __future__ import annotations
@@ -32,53 +32,53 @@ from .kinds import (
 )
 
 LINE = 16
-"""Elements of four bytes in a cache line."""
+"""The number of 4-byte elements in a cache line."""
 
 
-# These are called in compiled functions only, where what a kind of costs has of its own stands in
-# their place: see the overloads below.
+# These stubs are called only from compiled code. There, the overloads below replace each one with
+# the implementation for the type of `costs`.
 
 
 def width(costs: Any) -> int:
-    """Coordinates of a vertex."""
+    """Return the number of coordinates per vertex."""
     raise NotImplementedError
 
 
 def begin(costs: Any, edge: int) -> int:
-    """Where the vertices of an edge begin."""
+    """Return the index of an edge's first vertex in `costs.vertices`."""
     raise NotImplementedError
 
 
 def end(costs: Any, edge: int) -> int:
-    """Where they end."""
+    """Return the index after an edge's last vertex in `costs.vertices`."""
     raise NotImplementedError
 
 
 def gradient(costs: Any, edge: int, seen: Any, change: Any) -> bool:
-    """Write the (sub)gradient of f_e at the coordinates `seen` of its vertices to `change`.
+    """Write the (sub)gradient of f_e to `change`, given the edge's coordinates in `seen`.
 
-    Returns whether it moves anything; where it does not, `change` may be left as it was.
+    Returns False if the gradient is known to be zero. `change` may then be left unchanged.
     """
     raise NotImplementedError
 
 
 def value(costs: Any, edge: int, seen: Any) -> float:
-    """f_e where its coordinates are `seen`."""
+    """Return f_e, given the edge's coordinates in `seen`."""
     raise NotImplementedError
 
 
 def fetch(costs: Any, edge: int, x: Any) -> None:
-    """Have what is needed for an edge brought near, as it comes up soon."""
+    """Prefetch the data of an edge that will be processed soon."""
     raise NotImplementedError
 
 
 def update(costs: Any, x: Any, first: int, change: Any, at: int, step: Any) -> None:
-    """The block of x from `first` on moves by -step times the `change` from `at` on."""
+    """Update the vertex that starts at `x[first]` by `-step` times the block at `change[at]`."""
     raise NotImplementedError
 
 
 def projected(costs: Any) -> bool:
-    """Whether an updated vertex is projected, and not only added to."""
+    """Return whether `update` also projects the vertex onto a constraint set."""
     raise NotImplementedError
 
 
@@ -160,7 +160,7 @@ def _projected(costs: Any) -> Any:
 
 
 def _fetch_row(costs: Any, edge: Any, x: Any) -> None:
-    # x itself mostly fits into a core's cache; the samples do not, and come in random order.
+    # Prefetch the samples, which are read in random order. x usually fits in the core's cache.
     for k in range(costs.offsets[edge], costs.offsets[edge + 1], LINE):
         prefetch(costs.vertices, k)
         prefetch(costs.values, k)
@@ -186,7 +186,7 @@ def look(costs: Any, edge: int, x: Any, seen: Any) -> None:
     """Read the coordinates of the edge's vertices into `seen`."""
     wide, vertices = width(costs), costs.vertices[begin(costs, edge) : end(costs, edge)]
     if wide == 1:
-        # Written out, or it takes half as long again: this and the update are most of the work.
+        # Without this special case the read takes 50% longer, and reads and updates dominate.
         for j in range(len(vertices)):
             seen[j] = x[vertices[j]]
         return
@@ -197,7 +197,7 @@ def look(costs: Any, edge: int, x: Any, seen: Any) -> None:
 
 @compiled
 def widest(costs: Any, edges: int) -> int:
-    """Coordinates of the edge that touches most."""
+    """Return the number of coordinates in the largest edge."""
     most = 0
     for edge in range(edges):
         most = max(most, end(costs, edge) - begin(costs, edge))
@@ -206,7 +206,7 @@ def widest(costs: Any, edges: int) -> int:
 
 @compiled
 def objective(costs: Any, edges: int, x: Any) -> float:
-    """f(x): the mean of f_e over all edges."""
+    """Return f(x), the mean of f_e over all edges."""
     seen = np.empty(widest(costs, edges), x.dtype)
     total = 0.0
     for edge in range(edges):

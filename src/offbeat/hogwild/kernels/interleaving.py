@@ -1,10 +1,11 @@
 """Compiled simulation of interleaved vertex accesses in virtual time.
 
-A worker goes through its edges as a thread does in `loops`, but each of its accesses is an event
-with a time of its own. The events of all workers are taken in the order of their times.
+A worker processes its edges like a thread in `loops`, but each memory access is a separate event.
+The events of all workers run in order of virtual time.
 
-What is known of one worker, or of one vertex, is a record. An array for each field would double the
-machine code, and the time to compile it: every call counts references to the arrays it is given.
+The state of a worker or a vertex is one record of a structured array. One array per field would
+double the machine code and the compile time, because each call updates the reference counts of its
+array arguments.
 """
 
 from __future__ import annotations
@@ -20,68 +21,71 @@ from .loops import EDGE, NOTHING, TURNS
 from .ring import exchange
 
 READ, ENTER, LOAD, STORE, LEAVE, EXCHANGE = 0, 1, 2, 3, 4, 5
-"""What a worker does next: read its edge's vertices one by one, take what is locked, then load and
-store each vertex, and leave the edge; at once, if the gradient moves nothing. Between two edges the
-first of a cluster may exchange its x."""
+"""The phases in which a worker processes an edge.
+
+It reads the vertices one by one, acquires any locks (ENTER), loads and stores each vertex, and
+releases the locks (LEAVE). A zero gradient skips the loads and stores. In HogWild++, the first
+worker of a cluster may exchange updates with the next cluster between two edges.
+"""
 NO_LOCK, OF_ALL, TURN = -1, -2, -3
-"""What a worker can wait for beside the lock of a vertex: nothing, that of all of x, its turn."""
+"""Values of `waits_for` other than a vertex: nothing, the global lock and the round-robin turn."""
 NEVER = np.inf
-"""The time of the next event of a worker that waits or has done."""
+"""The next event time of a worker that is blocked or finished."""
 NOBODY = -1
 
 VERTEX = np.dtype(
     [
         ("stores", np.int64),
         ("collided", np.int64),
-        ("kept", np.int64),  # updates whose effect is in the vertex now
+        ("kept", np.int64),  # updates that have not been overwritten
         ("writer", np.int64),  # the worker that wrote it last, or NOBODY
         ("holder", np.int64),  # the worker that holds its lock, or NOBODY
     ]
 )
-"""What is known of a vertex of x."""
+"""The simulation state of one vertex."""
 
 WORKER = np.dtype(
     [
         ("number", np.int64),
-        ("place", np.int64),  # of its edge, in `Workers.order`
-        ("stop", np.int64),  # where its edges end there
-        ("turn", np.int64),  # the edge's number, if workers take turns
-        ("time", np.float64),  # of its next event
-        ("doing", np.int64),
+        ("place", np.int64),  # the index of its current edge in `Workers.order`
+        ("stop", np.int64),  # the index after its last edge there
+        ("turn", np.int64),  # the edge's position in the round-robin order
+        ("time", np.float64),  # the time of its next event
+        ("doing", np.int64),  # its phase
         ("first", np.int64),  # where the edge's vertices begin in `costs.vertices`
-        ("touched", np.int64),  # how many they are
-        ("vertex", np.int64),  # to how many of them that was done
-        ("moves", np.int64),  # whether the gradient moves anything
+        ("touched", np.int64),  # the number of vertices in the edge
+        ("vertex", np.int64),  # how many of them the current phase has processed
+        ("moves", np.int64),  # whether the gradient is nonzero
         ("collided", np.int64),  # whether the update has collided in any vertex
-        ("kept", np.int64),  # the vertex's when it was loaded
-        ("waits_for", np.int64),  # a lock
-        ("since", np.int64),  # counted in waits
-        ("cluster", np.int64),  # whose x it works on; also the first worker that does
-        ("base", np.int64),  # where the vertices of that x begin
-        ("finished", np.int64),  # the updates of its cluster, if it is the first
-        ("before", np.int64),  # how many they were when the edge was begun
-        ("held", np.int64),  # 1 and the edges since it exchanged; 0 without the token
+        ("kept", np.int64),  # the vertex's `kept` when it was loaded
+        ("waits_for", np.int64),  # a vertex, NO_LOCK, OF_ALL or TURN
+        ("since", np.int64),  # the value of `waits` when it began to wait
+        ("cluster", np.int64),  # its replica of x, and the number of that cluster's first worker
+        ("base", np.int64),  # the index of that replica's first vertex
+        ("finished", np.int64),  # the cluster's completed updates; used only in its first worker
+        ("before", np.int64),  # the cluster's `finished` when the current edge began
+        ("held", np.int64),  # 1 + edges since its exchange, or 0 without the token
     ]
 )
-"""What a worker is at."""
+"""The simulation state of one worker."""
 
 COUNTS = np.dtype(
     [
-        ("left", np.int64),  # edges
+        ("left", np.int64),  # edges completed in this epoch
         ("waits", np.int64),
-        ("had", np.int64),  # who had the lock of all of x, or the turn, last
-        ("has", np.int64),  # who has it
+        ("had", np.int64),  # the latest worker to hold the global lock or the turn
+        ("has", np.int64),  # the current holder of the global lock
         ("updates", np.int64),
         ("collided", np.int64),  # updates that collided in at least one vertex
         ("lag", np.int64),  # the sum over all updates
         ("most", np.int64),  # the largest lag
     ]
 )
-"""What is counted of all workers together."""
+"""Counters and lock state shared by all workers."""
 
 
 class Times(NamedTuple):
-    """What accesses take, in seconds; see `simulated.AccessTimes`."""
+    """Access times in seconds; see `simulated.AccessTimes`."""
 
     read: float
     compute: float
@@ -96,13 +100,13 @@ class Times(NamedTuple):
 
 class Workers(NamedTuple):
     state: NDArray[Any]  # (workers,) WORKER
-    order: NDArray[np.int64]  # (|E|,) edges, those of one worker after those of another
-    slower: NDArray[np.float64]  # (|E|,) how much longer than usual a gradient takes
+    order: NDArray[np.int64]  # (|E|,) each worker's edges, concatenated
+    slower: NDArray[np.float64]  # (|E|,) random factor on each gradient's compute time
     seen: NDArray[Any]  # (workers, coordinates of an edge)
     change: NDArray[Any]  # (workers, coordinates of an edge)
-    stamps: NDArray[np.int64]  # (workers, vertices of an edge) `stores` when it was read
-    register: NDArray[Any]  # (workers, width) what was loaded
-    earliest: NDArray[np.int64]  # (2 workers,) a tree: see `schedule`
+    stamps: NDArray[np.int64]  # (workers, vertices of an edge) each vertex's `stores` when read
+    register: NDArray[Any]  # (workers, width) the loaded vertex
+    earliest: NDArray[np.int64]  # (2 workers,) a tournament tree; see `schedule`
 
 
 @compiled
@@ -119,7 +123,7 @@ def interleave(
     ring: Any,
     exchanging: bool,
 ) -> float:
-    """Have the workers go through their edges; returns the virtual seconds that this took."""
+    """Run all workers through their edges, and return the elapsed virtual seconds."""
     taken = 0.0
     for w in range(len(workers.state)):
         me = workers.state[w]
@@ -155,10 +159,10 @@ def interleave(
 
 @inlined
 def schedule(workers: Any, w: int, time: float) -> None:
-    """Set the time of the worker's next event, and find whose is the earliest of all.
+    """Set the time of worker `w`'s next event, and update which worker has the earliest one.
 
-    Workers are the leaves of a tree, from the middle of `earliest` on, and node k has the earlier
-    of what nodes 2k and 2k + 1 have: so node 1 has that of all. Of equal times the first worker's.
+    `earliest` is a tournament tree whose second half holds the workers as leaves. Node k holds the
+    earlier of nodes 2k and 2k + 1, so node 1 holds the earliest. Ties go to the lower worker.
     """
     state, earliest = workers.state, workers.earliest
     state[w].time = time
@@ -173,13 +177,13 @@ def schedule(workers: Any, w: int, time: float) -> None:
 
 @inlined
 def far(vertex: Any, me: Any) -> bool:
-    """Whether another worker wrote the vertex last."""
+    """Return whether another worker wrote the vertex last, so that it is in another cache."""
     return vertex.writer != NOBODY and vertex.writer != me.number
 
 
 @inlined
 def read(costs: Any, x: Any, locked: int, times: Any, memory: Any, workers: Any, me: Any) -> float:
-    """Read a vertex, and after the last one compute the gradient."""
+    """Read one vertex, and compute the gradient after the last. Return the next event's time."""
     edge, j, w, wide = workers.order[me.place], me.vertex, me.number, width(costs)
     if j == 0:
         me.first = begin(costs, edge)
@@ -202,14 +206,14 @@ def read(costs: Any, x: Any, locked: int, times: Any, memory: Any, workers: Any,
     return after
 
 
-# What is given vertices, and not the costs, is compiled once for costs of all kinds.
+# Functions that take `vertices` instead of `costs` are compiled only once for all kinds of cost.
 
 
 @part
 def enter(
     vertices: Any, locked: int, times: Any, memory: Any, counts: Any, me: Any, now: float
 ) -> float:
-    """Take a lock or one's turn, or wait for it."""
+    """Acquire a lock or the round-robin turn. Return the next event's time, or NEVER if blocked."""
     vertex = vertices[me.first + me.vertex]
     if locked == EDGE:
         wanted, free = vertex, memory[vertex].holder == NOBODY
@@ -240,7 +244,7 @@ def enter(
 
 @inlined
 def load(costs: Any, x: Any, times: Any, memory: Any, workers: Any, counts: Any, me: Any) -> float:
-    """Load a vertex, to add to it."""
+    """Load one vertex in order to update it. Return the next event's time."""
     vertex, wide = me.base + costs.vertices[me.first + me.vertex], width(costs)
     if me.vertex == 0:
         others = workers.state[me.cluster].finished - me.before
@@ -256,7 +260,7 @@ def load(costs: Any, x: Any, times: Any, memory: Any, workers: Any, counts: Any,
 
 @inlined
 def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any, me: Any) -> None:
-    """Store what was loaded and added to; the edge's last vertex finishes the update."""
+    """Update and store the loaded vertex. Storing the last vertex completes the edge's update."""
     j, w, wide = me.vertex, me.number, width(costs)
     at = me.base + costs.vertices[me.first + j]
     vertex = memory[at]
@@ -283,7 +287,7 @@ def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any
 def leave(
     vertices: Any, locked: int, memory: Any, workers: Any, counts: Any, me: Any, now: float
 ) -> None:
-    """The edge is done with: unlock what is locked, and go on to the next one."""
+    """Finish an edge: release its locks, wake waiting workers and advance to the next edge."""
     count = len(workers.state)
     counts.left += 1
     counts.collided += me.collided
@@ -305,7 +309,7 @@ def leave(
 
 @part
 def wake_longest(workers: Any, lock: int, now: float) -> None:
-    """The worker that has waited longest for that lock tries again."""
+    """Wake the worker that has waited longest for `lock`."""
     longest = -1
     for w in range(len(workers.state)):
         if workers.state[w].waits_for == lock and (
@@ -318,7 +322,7 @@ def wake_longest(workers: Any, lock: int, now: float) -> None:
 
 @part
 def wake(workers: Any, w: int, now: float) -> None:
-    """A worker tries again, if it waits."""
+    """Let worker `w` retry now if it is blocked."""
     if workers.state[w].waits_for != NO_LOCK:
         workers.state[w].waits_for = NO_LOCK
         schedule(workers, w, now)
@@ -326,7 +330,7 @@ def wake(workers: Any, w: int, now: float) -> None:
 
 @inlined
 def attend(ring: Any, me: Any) -> None:
-    """After an edge: exchange when the token comes, and pass it on when its time is over."""
+    """After an edge, start an exchange if the token has arrived, or pass it on if it is due."""
     if me.held > 0:
         me.held += 1
         if me.held > ring.hold:
@@ -337,7 +341,7 @@ def attend(ring: Any, me: Any) -> None:
 
 @inlined
 def swap(costs: Any, memory: Any, ring: Any, me: Any) -> None:
-    """Exchange; what both clusters have is in this worker's cache then."""
+    """Exchange with the next cluster, which moves both replicas into this worker's cache."""
     exchange(costs, ring, me.number)
     vertices = len(memory) // len(ring.x)
     for cluster in (me.number, (me.number + 1) % len(ring.x)):
@@ -349,7 +353,7 @@ def swap(costs: Any, memory: Any, ring: Any, me: Any) -> None:
 
 @inlined
 def pass_on(ring: Any, me: Any) -> None:
-    """The token, if the worker holds it: to the next cluster."""
+    """Pass the token to the next cluster if this worker holds it."""
     if me.held > 0:
         me.held = 0
         ring.token[0] = (me.number + 1) % len(ring.x)

@@ -1,6 +1,6 @@
 """Data layouts, gradients and values for each kind of separable cost.
 
-`costs` says what the functions mean, and finds the ones of a kind.
+`costs` documents the interface of these functions, and dispatches to them by kind.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ Costs = LinearCosts | FactorCosts | CutCosts | PerceptronCosts
 
 
 def linear_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
-    # Slices would be counted, at every edge and in memory that all threads write to; and an index
-    # that has a sign could count from the end, which keeps the loops from vector registers.
+    # Avoid slices, whose reference counts all threads would update at every edge. Use unsigned
+    # indices, because handling negative ones prevents vectorization.
     first = np.uint64(costs.offsets[edge])
     touched = np.uint64(costs.offsets[edge + 1]) - first
     score = seen[0] * 0
@@ -93,14 +93,14 @@ def linear_value(costs: Any, edge: Any, seen: Any) -> Any:
     if costs.loss == HINGE:
         return max(0.0, 1 - margin) + penalty
     if costs.loss == LOGISTIC:
-        # Of large arguments either exponential would overflow.
+        # This form keeps the exponential from overflowing for large margins of either sign.
         return math.log1p(math.exp(-abs(margin))) + max(0.0, -margin) + penalty
     return (score - costs.labels[edge]) ** 2 / 2 + penalty
 
 
 @part
 def slope_of(loss: Any, label: Any, score: Any) -> Any:
-    """The derivative of the loss with respect to the score."""
+    """Return the derivative of the loss with respect to the score."""
     margin = label * score
     if loss == HINGE:
         return -label if margin < 1 else label * 0
@@ -163,14 +163,14 @@ def projected_update(costs: Any, x: Any, first: Any, change: Any, at: Any, step:
 
 @part
 def project(point: Any) -> None:
-    """Move `point` (k,) to the nearest point of the simplex: not negative, sum 1.
+    """Project `point` (k,) in place onto the simplex of nonnegative vectors that sum to 1.
 
     Source: Duchi et al., "Efficient Projections onto the l1-Ball for Learning in High Dimensions",
     ICML 2008, figure 1.
     """
     ordered = np.empty_like(point)
     for k in range(len(point)):
-        # They are few, and numba's own sort takes seconds to compile.
+        # Insertion sort: there are few elements, and Numba's sort takes seconds to compile.
         at = k
         while at > 0 and ordered[at - 1] < point[k]:
             ordered[at] = ordered[at - 1]
@@ -213,7 +213,7 @@ def perceptron_value(costs: Any, edge: Any, seen: Any) -> Any:
 
 @part
 def forward(costs: Any, edge: Any, seen: Any) -> Any:
-    """The hidden layer (hidden,) and the probabilities (classes,) of a sample."""
+    """Return a sample's hidden activations (hidden,) and class probabilities (classes,)."""
     features, hidden, classes = costs.inputs.shape[1], costs.hidden, costs.classes
     first_bias = hidden * features
     second = first_bias + hidden
@@ -228,7 +228,7 @@ def forward(costs: Any, edge: Any, seen: Any) -> Any:
         scores[c] = seen[second_bias + c]
         for h in range(hidden):
             scores[c] += seen[second + c * hidden + h] * active[h]
-    # Written out: functions of whole arrays take long to compile.
+    # Explicit loops, because whole-array functions are slow to compile.
     top = scores[0]
     for c in range(1, classes):
         top = max(top, scores[c])

@@ -8,8 +8,8 @@
             for v in e:  x_v <- x_v - step * gradient_v
             [unlock]
 
-The schemes differ in what is locked around the update: nothing, the edge's vertices, all of x, or
-all of x with the threads taking turns; and in HogWild++ clusters of threads have an x each.
+The schemes differ in what they lock around the update: nothing, the edge's vertices, all of x, or
+all of x in round-robin order. In HogWild++, each cluster of threads has its own replica of x.
 """
 
 from __future__ import annotations
@@ -25,40 +25,40 @@ from .costs import begin, end, fetch, gradient, look, projected, update, width
 from .ring import exchange
 
 NOTHING, EDGE, VECTOR, TURNS = 0, 1, 2, 3
-"""What is locked around an update."""
+"""The locking modes: no lock, the edge's vertices, all of x, and all of x in round-robin order."""
 AHEAD = 3
-"""A thread's edges from that which it works on to that which it fetches."""
+"""How many edges ahead a thread prefetches."""
 SPINS = 256
-"""Looks at a lock before its thread lets others have the core."""
+"""How often a thread polls a lock before it yields the core."""
 
 
 class Rules(NamedTuple):
     locked: int
     atomic: bool
-    """Whether coordinates are added to in one indivisible step, or read and then written."""
+    """Whether coordinates are updated with atomic additions, instead of a read and a write."""
     delay_ns: int
-    """Busy waiting after each gradient."""
+    """How long to busy-wait after each gradient."""
     most: int
-    """Coordinates of the edge that touches most."""
+    """The number of coordinates in the largest edge."""
     chunk: int
-    """Edges that a thread takes at a time."""
+    """The number of edges that a thread claims at a time."""
 
 
 class Shared(NamedTuple):
-    """What the threads share beside x."""
+    """The locks and counters that the threads share."""
 
-    locks: NDArray[np.int32]  # (vertices,) 1 where held; the first is also that of all of x
-    taken: NDArray[np.int64]  # (1,) edges that threads have taken in this epoch
+    locks: NDArray[np.int32]  # (vertices,) 1 if held; index 0 is also the global lock
+    taken: NDArray[np.int64]  # (1,) edges claimed in this epoch
     turn: NDArray[np.int64]  # (1,) updates made so far in this epoch
-    stop: NDArray[np.int64]  # (1,) not 0 once the threads have to end
+    stop: NDArray[np.int64]  # (1,) nonzero once the threads must stop
 
 
 class Watch(NamedTuple):
-    """What is noted of every update, if it is: this makes the updates several times slower.
+    """Collision counters. Recording them (`on`) makes updates several times slower.
 
-    An update is told by a number of its own. Two threads collide in a vertex if one updates it
-    between the other's reading and updating it. `counted` is added to just as x is, and loses what
-    it loses to the same races; `made` are each thread's own and lose none.
+    Each update has a unique number. A thread collides at a vertex if another thread updates that
+    vertex between its read and its write. `counted` is incremented the same way as x is updated, so
+    it loses increments to the same races. `made` is per thread, and therefore exact.
     """
 
     on: bool
@@ -66,7 +66,7 @@ class Watch(NamedTuple):
     collisions: NDArray[np.int64]  # (threads, vertices)
     made: NDArray[np.int64]  # (threads, vertices)
     counted: NDArray[np.int64]  # (vertices,)
-    finished: NDArray[np.int64]  # (threads, 8) updates and collided ones; a cache line each
+    finished: NDArray[np.int64]  # (threads, 8) updates and collided updates; one cache line each
     lag: NDArray[np.int64]  # (threads, 2) sum and maximum over a thread's updates
 
 
@@ -82,9 +82,10 @@ def work(
     ring: Any,
     thread: int,
 ) -> None:
-    """Go through edges of `order`, as thread number `thread` of those that share it and x.
+    """Run training thread number `thread` on its share of the edges in `order`.
 
-    Where there are several clusters x is that of the thread's, and the first threads exchange them.
+    With several clusters, `x` is this thread's cluster's replica, and the first thread of each
+    cluster performs the exchanges.
     """
     seen, change = np.empty(rules.most, x.dtype), np.empty(rules.most, x.dtype)
     stamps = np.empty(rules.most if watch.on else 0, np.int64)
@@ -92,11 +93,11 @@ def work(
     j, until = (thread, len(order)) if in_turn else (0, 0)
     stride = threads if in_turn else 1
     clusters = len(ring.x)
-    # A cluster's first thread exchanges; with the token it counts the edges since then, from 1.
+    # `held` is 0 without the token, and otherwise 1 + the edges processed since the exchange.
     leads, held = clusters > 1 and thread < clusters, 0
     while True:
         if j >= until and not in_turn:
-            # Whoever is slowed down takes fewer.
+            # Claim chunks dynamically, so that a slow thread takes fewer edges.
             j = atomic_add(shared.taken, 0, rules.chunk)
             until = min(j + rules.chunk, len(order))
         if j >= until or atomic_load(shared.stop, 0) != 0:
@@ -111,11 +112,11 @@ def work(
             for k in range(begin(costs, edge), end(costs, edge)):
                 stamps[k - begin(costs, edge)] = watch.last[costs.vertices[k]]
         look(costs, edge, x, seen)
-        # Whoever writes what is there already has the others fetch it again, for nothing.
+        # Skip zero gradients: rewriting unchanged values would invalidate other cores' caches.
         moves = gradient(costs, edge, seen, change)
         if rules.delay_ns > 0:
             wait(rules.delay_ns, shared)
-        # A call with arrays counts references to them: that is done only where it is needed.
+        # Passing arrays to a call updates their reference counts, so call only when needed.
         locks = rules.locked != NOTHING and (moves or in_turn)
         if locks:
             enter(costs, edge, rules, shared, j)
@@ -154,7 +155,7 @@ def write(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
         for j in range(touched):
             update(costs, x, costs.vertices[first + j] * wide, change, j * wide, step)
     else:
-        # Not by `update`: references to what a function is given are counted.
+        # Avoid calling `update`, which would change the reference counts of its arguments.
         for j in range(touched):
             for k in range(wide):
                 x[costs.vertices[first + j] * wide + k] -= step * change[j * wide + k]
@@ -162,7 +163,7 @@ def write(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
 
 @part
 def write_atomically(costs: Any, edge: int, x: Any, change: Any, step: Any) -> None:
-    """The same, each coordinate in one indivisible step; no costs that are projected have this."""
+    """Like `write`, but with atomic additions. Projected costs are not supported."""
     wide, first = width(costs), np.uint64(begin(costs, edge))
     for j in range(np.uint64(end(costs, edge)) - first):
         for k in range(wide):
@@ -182,7 +183,7 @@ def watched_write(
     stamps: Any,
     thread: int,
 ) -> None:
-    """The same, noting what happens."""
+    """Like `write` or `write_atomically`, but also record the update and its collisions."""
     wide, first, threads = width(costs), begin(costs, edge), len(watch.finished)
     number = (watch.finished[thread, 0] + 1) * threads + thread
     collided = 0
@@ -205,9 +206,9 @@ def watched_write(
 
 @part
 def enter(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
-    """Lock what this scheme locks. `number`: of this update, if threads take turns."""
+    """Acquire the scheme's locks. `number` is this update's position in the round-robin order."""
     if rules.locked == EDGE:
-        # In increasing order, so that no two threads wait for each other.
+        # Lock in increasing order, which prevents deadlock.
         for k in range(begin(costs, edge), end(costs, edge)):
             acquire(shared.locks, costs.vertices[k])
     elif rules.locked == VECTOR:
@@ -222,7 +223,7 @@ def enter(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
 
 @part
 def leave(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
-    """Unlock it."""
+    """Release the locks that `enter` acquired."""
     if rules.locked == EDGE:
         for k in range(begin(costs, edge), end(costs, edge)):
             atomic_store(shared.locks, costs.vertices[k], 0)
@@ -251,7 +252,7 @@ def wait(ns: int, shared: Any) -> None:
 
 @part
 def total(finished: Any) -> int:
-    """Updates that all threads have finished."""
+    """Return the number of updates that all threads together have completed."""
     made = 0
     for thread in range(len(finished)):
         made += finished[thread, 0]

@@ -1,17 +1,17 @@
 """HogWild++: per-cluster model replicas synchronized by a token ring.
 
-A core that writes to a cache line takes it from all others, so that workers that share x wait for
-each other's lines even where they never touch the same coordinate. Here workers share x with their
-cluster only. The cluster that holds the token exchanges what it has changed with the next one on
-the ring, works on for a while, and passes the token on. With the holder i, the next cluster j, and
-beta and lambda from `shares`:
+A core that writes to a cache line invalidates it in all other cores, so workers that share x slow
+each other down even if they never touch the same coordinate. Here, workers share x only within
+their cluster. The cluster that holds the token exchanges its changes with the next one on the ring,
+trains for a while, and passes the token on. With the holder i, the next cluster j, and beta and
+lambda from `shares`:
 
     change <- x_i - snapshot_i
     x_i, x_j <- lambda x_j + (1 - lambda) snapshot_i + beta change, x_j + beta change
     snapshot_i <- x_i
 
-Differences: at the end of an epoch, where all wait for each other, every cluster makes an exchange,
-and what counts is the mean of all x. Changes are exchanged however small they are.
+Differences: at the end of an epoch, all workers synchronize and every cluster makes an exchange.
+The evaluated model is the mean of the replicas. Changes are exchanged however small they are.
 Reference: Zhang, Hsieh, Akella, "HogWild++: A New Mechanism for Decentralized Asynchronous
 Stochastic Gradient Descent", ICDM 2016.
 """
@@ -29,25 +29,25 @@ from .compiling import compiled, part
 from .costs import update, width
 
 LEAST_HOLD = 64
-"""Edges; what the authors of the paper recommend for few clusters."""
+"""The minimum default `hold`, in edges. The paper's authors recommend it for few clusters."""
 WORK = 8.0
-"""Coordinates that all clusters together update, for each that an exchange goes through."""
+"""The target ratio of coordinates updated by all clusters to coordinates exchanged."""
 
 
 class Ring(NamedTuple):
     x: NDArray[Any]  # (clusters, d)
-    snapshots: NDArray[Any]  # (clusters, d) what of each has been exchanged
-    token: NDArray[np.int64]  # (1,) the cluster that holds it
+    snapshots: NDArray[Any]  # (clusters, d) each replica after its last exchange
+    token: NDArray[np.int64]  # (1,) the cluster that holds the token
     share: Any
-    """beta: how much of a cluster's change goes into its own x and into the next one's."""
+    """beta: the fraction of a cluster's change that is applied to its own and the next replica."""
     mixing: Any
-    """lambda: how far a cluster's x goes towards the next one's."""
+    """lambda: how far a cluster's replica moves toward the next one."""
     hold: int
-    """tau_0: edges that a cluster goes through after an exchange, before it passes the token on."""
+    """tau_0: the number of edges a cluster processes between an exchange and passing the token."""
 
 
 def shares(clusters: int) -> tuple[float, float]:
-    """beta and lambda: beta + beta^n = 1, lambda = 1 - beta^(n - 1)."""
+    """Return beta and lambda for n clusters: beta + beta^n = 1 and lambda = 1 - beta^(n - 1)."""
     if clusters < 2:
         return 1.0, 0.0
     beta: Any = brentq(lambda beta: beta + beta**clusters - 1, 0.5, 1.0)
@@ -55,7 +55,7 @@ def shares(clusters: int) -> tuple[float, float]:
 
 
 def ring_of(x: NDArray[Any], hold: int) -> Ring:
-    """The ring of clusters whose x (clusters, d) are all the same so far."""
+    """Create a ring from identical replicas `x` (clusters, d)."""
     beta, mixing = map(x.dtype.type, shares(len(x)))
     return Ring(
         x=x,
@@ -68,32 +68,32 @@ def ring_of(x: NDArray[Any], hold: int) -> Ring:
 
 
 def default_hold(coordinates: int, touched: float, clusters: int) -> int:
-    """Edges from an exchange until the token is passed on, such that exchanges cost little.
+    """Return how many edges to hold the token for, so that exchanges take little of the time.
 
     Args:
-        coordinates: of x, through all of which an exchange goes.
-        touched: by an edge, on average.
-        clusters: that work meanwhile.
+        coordinates: the size of x. An exchange visits every coordinate.
+        touched: the mean number of coordinates per edge.
+        clusters: the number of clusters, which all train meanwhile.
     """
     return max(LEAST_HOLD, math.ceil(WORK * coordinates / touched / clusters))
 
 
 @compiled
 def go_round(costs: Any, ring: Any) -> None:
-    """One exchange of each cluster, when all workers have come to the end of an epoch."""
+    """Make one exchange per cluster, once all workers have finished the epoch."""
     for cluster in range(len(ring.x)):
         exchange(costs, ring, cluster)
 
 
 @part
 def exchange(costs: Any, ring: Any, cluster: int) -> None:
-    """Let the next cluster have what this one has changed, and take of what that one has.
+    """Add this cluster's changes to the next cluster's replica, and move toward that replica.
 
         change <- x_i - snapshot_i
         x_i, x_j <- lambda x_j + (1 - lambda) snapshot_i + beta change, x_j + beta change
         snapshot_i <- x_i
 
-    with i and j the cluster and the next one, which goes on meanwhile.
+    Here i is `cluster` and j is the next one, which keeps training during the exchange.
     """
     mine, old = ring.x[cluster], ring.snapshots[cluster]
     following = ring.x[(cluster + 1) % len(ring.x)]
@@ -105,7 +105,7 @@ def exchange(costs: Any, ring: Any, cluster: int) -> None:
             old[k] = mixing * there + (1 - mixing) * old[k] + change
             mine[k] = old[k]
         return
-    # Blocks of coordinates are updated as costs have it: some are projected.
+    # Blocks of coordinates go through `update`, because some costs project them.
     change, still = np.empty(wide, mine.dtype), np.zeros(wide, mine.dtype)
     for first in range(0, len(mine), wide):
         for k in range(wide):
