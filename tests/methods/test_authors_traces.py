@@ -84,7 +84,7 @@ def check_errors(trace, errors):
 
 
 @pytest.mark.parametrize("name", ["demo-1", "demo-2"])
-def test_demo(name):
+def test_demo_matches_the_reference_trace(name):
     trace, given = read(name)
     nodes = follow(
         trace,
@@ -99,7 +99,7 @@ def test_demo(name):
 
 
 @pytest.mark.parametrize("name", ["sparseloco-1", "sparseloco-2"])
-def test_sparseloco(name):
+def test_sparseloco_matches_the_reference_trace(name):
     trace, given = read(name)
     nodes = follow(
         trace,
@@ -129,13 +129,13 @@ def test_diloco_with_error_feedback_is_the_outer_step_of_muloco():
     check_errors(trace, [given["lr"] * node.state(OuterErrors).errors[0] for node in nodes])
 
 
-def test_desloc():
+def test_desloc_matches_the_reference_trace():
     trace, given = read("desloc-1")
     steps = given["param_sync_every"]
     follow(trace, DESLOC, local_steps=steps, state_steps=given["optimizer_sync_every"])
 
 
-def test_sparta():
+def test_sparta_matches_the_reference_trace():
     trace, _ = read("sparta-1")
 
     class Recorded(SPARTA):

@@ -28,7 +28,7 @@ def runtime_options(arguments):
 
 
 @pytest.mark.parametrize("method", [*(kind() for kind in METHODS.values()), *VARIANTS], ids=label)
-def test_planner_runtime_and_table_agree(method):
+def test_planner_runtime_and_docs_agree_on_method_support(method):
     row = next(line for line in TABLE.splitlines() if line.startswith(f"| `{label(method)}` |"))
     _, in_script, _, operation = row.strip("| ").split(" | ")
     deployment = deploy(method, RDMA)
@@ -53,7 +53,7 @@ def test_planner_runtime_and_table_agree(method):
         )
 
 
-def test_every_listed_name_exists():
+def test_every_name_in_the_capability_lists_exists():
     lists = {name: names for name, names in vars(capabilities).items() if type(names) is tuple}
     for name in lists.pop("GOSSIP_MESSAGES"):
         assert isinstance(pkgutil.resolve_name(f"offbeat.methods.{name}"), type)

@@ -1,4 +1,4 @@
-"""Compressed all-reduce SGD and PowerSGD: what error feedback keeps, and PyTorch's own hook."""
+"""Compressed all-reduce SGD and PowerSGD: error feedback, and comparison with PyTorch's hook."""
 
 import dataclasses
 import math
@@ -30,7 +30,7 @@ LOSSY = [TopK(fraction=0.2), RandomK(fraction=0.5), Sign(), QSGD(bits=2, unbiase
 
 
 @pytest.mark.parametrize("workers", [1, 3, 4])
-def test_without_compression_it_is_all_reduce_to_the_bit(workers):
+def test_identity_compression_is_bitwise_identical_to_all_reduce(workers):
     settings = {"workers": workers, "momentum": 0.9}
     whole = simulated(small_experiment(RingAllReduceSGD(), **settings))
     for feedback in (True, False):
@@ -38,28 +38,28 @@ def test_without_compression_it_is_all_reduce_to_the_bit(workers):
         assert torch.equal(simulated(small_experiment(method, **settings)).vector, whole.vector)
 
 
-def test_without_compression_it_is_all_reduce_to_the_bit_on_a_network_too():
+def test_identity_compression_equals_all_reduce_on_a_neural_network():
     methods = (AllReduceSGD(), CompressedAllReduceSGD(compressor=Identity()))
     runs = [simulated(small_experiment(m, problem=Digits(), steps=5)) for m in methods]
     assert torch.equal(runs[0].vector, runs[1].vector)
 
 
 class Watched(Simulation):
-    """Keeps every gradient and every message, by node."""
+    """Records the messages that each node sends."""
 
     def __init__(self, planned):
         super().__init__(planned)
         self.sent = {rank: [] for rank in self.setup.workers}
 
     def send(self, node, to, message):
-        # The same to everyone: what goes to the next is enough.
+        # Every peer gets the same message, so record only the one to the next rank.
         if to == (node.rank + 1) % len(node.workers):
             self.sent[node.rank].append(codec_of(type(message)).copy(message))
         super().send(node, to, message)
 
 
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
-def test_what_was_sent_and_what_is_kept_are_all_the_gradients(compressor):
+def test_sent_values_plus_the_error_memory_sum_to_all_gradients(compressor):
     planned = small_experiment(CompressedAllReduceSGD(compressor=compressor), steps=30)
     simulation = Watched(planned)
     assert simulation.run().error is None
@@ -81,7 +81,7 @@ def test_what_was_sent_and_what_is_kept_are_all_the_gradients(compressor):
         close(torch.stack(sent).sum(dim=0) + kept, total)
 
 
-def test_top_k_with_error_feedback_is_its_formula():
+def test_top_k_with_error_feedback_matches_its_formula():
     planned = small_experiment(
         CompressedAllReduceSGD(compressor=TopK(fraction=0.25)), workers=3, steps=20, momentum=0.5
     )
@@ -100,7 +100,7 @@ def test_top_k_with_error_feedback_is_its_formula():
     close(simulated(planned).vector, x)
 
 
-def test_without_error_feedback_nothing_is_kept():
+def test_without_error_feedback_no_error_is_stored():
     method = CompressedAllReduceSGD(compressor=QSGD(bits=4), error_feedback=False)
     simulation = Simulation(small_experiment(method, steps=10))
     assert simulation.run().error is None
@@ -108,7 +108,7 @@ def test_without_error_feedback_nothing_is_kept():
 
 
 # Karimireddy et al. 2019, section 3: every gradient has the signs of (1, -1) or of (-1, 1).
-def test_error_feedback_converges_where_bare_signs_cannot():
+def test_error_feedback_converges_where_plain_sign_compression_does_not():
     rows = torch.tensor([[1.5, -0.5], [-0.5, 1.5]], dtype=torch.float64).repeat(50, 1)
     data = Split(rows, torch.zeros(100, 1, dtype=torch.float64))
 
@@ -133,7 +133,7 @@ def test_error_feedback_converges_where_bare_signs_cannot():
     assert ends[False].sum().item() == pytest.approx(2.0, abs=1e-12)
 
 
-def test_the_time_of_a_step_is_that_of_the_compressed_bytes():
+def test_messages_have_the_compressed_size():
     # d = 8 doubles: a message is its header and k entries of 12 bytes.
     header = codec_of(Compressed).header.size
     for compressor, body in ((Identity(), 64), (TopK(fraction=0.25), 24), (Sign(), 1 + 4 * 8)):
@@ -143,7 +143,7 @@ def test_the_time_of_a_step_is_that_of_the_compressed_bytes():
         assert len(messages) == 3 * 4 * 3
 
 
-def test_fewer_bytes_are_less_time():
+def test_stronger_compression_takes_less_time():
     cluster = Cluster(workers=4, latency=0.0, bandwidth=1e6)
     seconds = [
         simulated(
@@ -161,7 +161,7 @@ def test_fewer_bytes_are_less_time():
     assert seconds == sorted(seconds, reverse=True)
 
 
-def test_error_feedback_on_what_does_not_contract_grows_and_is_refused():
+def test_error_feedback_with_a_non_contractive_compressor_diverges_and_is_rejected():
     @dataclasses.dataclass(frozen=True, kw_only=True)
     class Unchecked(CompressedAllReduceSGD):
         def validate(self, workers):
@@ -182,7 +182,7 @@ def test_error_feedback_on_what_does_not_contract_grows_and_is_refused():
 # PowerSGD
 
 
-def test_power_sgd_of_uncompressed_tensors_is_all_reduce_to_the_bit():
+def test_power_sgd_without_compression_is_bitwise_identical_to_all_reduce():
     bare = simulated(small_experiment(AllReduceSGD(), problem=Digits(), steps=5))
     method = PowerSGD(min_compression_rate=math.inf)
     assert torch.equal(
@@ -190,7 +190,7 @@ def test_power_sgd_of_uncompressed_tensors_is_all_reduce_to_the_bit():
     )
 
 
-def test_matrices_are_those_that_shrink_enough():
+def test_power_sgd_compresses_only_matrices_that_shrink_enough():
     names = ("bias", "matrix", "filters", "square", "none")
     layout = Layout(names, ((7,), (30, 20), (8, 4, 3, 3), (4, 4), (0, 5)))
     found = PowerSGD(rank=2, min_compression_rate=2.0).matrices(layout)
@@ -202,7 +202,7 @@ def test_matrices_are_those_that_shrink_enough():
     assert not PowerSGD(rank=50).matrices(layout)
 
 
-def test_orthonormal_columns_span_the_same_even_of_what_has_no_full_rank():
+def test_the_orthonormal_basis_spans_even_rank_deficient_matrices():
     P = torch.randn(9, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     for matrix in (P, P @ torch.ones(3, 3).double(), torch.zeros(9, 3).double()):
         basis = orthonormal(matrix)
@@ -212,10 +212,11 @@ def test_orthonormal_columns_span_the_same_even_of_what_has_no_full_rank():
 
 
 def by_formula(planned, steps):
-    """PowerSGD in its paper's matrices, with gradients by autograd.
+    """Run PowerSGD with the paper's matrix formulas and gradients from autograd.
 
-    Returns parameters (d,) after each step, the hook's memories by worker and matrix, what ours
-    have over them, and what the sum of all mean gradients has over the sum of all steps (d,).
+    Returns the parameters (d,) after each step, the errors of PyTorch's hook by worker and matrix,
+    our errors minus those, and the sum of the mean gradients minus the sum of the applied ones
+    (d,).
     """
     setup, method = ExperimentSetup(planned), planned.method
     module = setup.models.make()
@@ -241,7 +242,7 @@ def by_formula(planned, steps):
             P, _ = torch.linalg.qr(sum(m @ Qs[k] for m in Ms) / n)
             Qs[k] = sum(m.T @ P for m in Ms) / n
             for i, m in enumerate(Ms):
-                Es[i][k] = m - P @ Qs[k].T  # As PyTorch's hook has it.
+                Es[i][k] = m - P @ Qs[k].T  # The error as PyTorch's hook computes it.
                 apart[i][k] += P @ (Qs[k] - (m + apart[i][k]).T @ P).T
             mean[M.span] = (P @ Qs[k].T).reshape(-1)
         left -= mean
@@ -253,7 +254,7 @@ def by_formula(planned, steps):
 
 
 @pytest.mark.parametrize("rank", [1, 3])
-def test_power_sgd_is_its_formula(rank):
+def test_power_sgd_matches_its_formula(rank):
     planned = experiment(rank)
     simulation = Simulation(planned)
     assert simulation.run().error is None
@@ -262,24 +263,24 @@ def test_power_sgd_is_its_formula(rank):
         close(node.parameters, after[-1])
     kept = [node.state(LowRank).errors for node in simulation.nodes]
     for k, M in enumerate(planned.method.matrices(simulation.nodes[0].layout)):
-        # Each worker's memory is another than the hook's, and their mean the same.
+        # Each worker's error differs from the hook's, but the means are equal.
         for ours, theirs, difference in zip(kept, Es, apart, strict=True):
             assert difference[k].abs().max() > 1e-3
             close(ours[k] - theirs[k], difference[k])
         close(sum(E[k] for E in kept) / WORKERS, sum(E[k] for E in Es) / WORKERS)
-        # It is what has not been sent.
+        # The mean error is the part of the gradients that has not been applied.
         close(sum(E[k] for E in kept).reshape(-1) / WORKERS, left[M.span])
 
 
 @pytest.fixture(scope="module")
 def hook_s(tmp_path_factory: pytest.TempPathFactory) -> list:
-    """By worker and rank of PowerSGD: parameters (steps, d), and errors (d,) at the end."""
+    """Return the hook's parameters (steps, d) and final errors (d,), by worker and rank r."""
     folder = tmp_path_factory.mktemp("hook")
     assert_fine(run_ranks(main, WORKERS, folder))
     return [torch.load(folder / f"{rank}.pt") for rank in range(WORKERS)]
 
 
-def test_power_sgd_is_pytorch_s_own_hook(hook_s):
+def test_power_sgd_matches_the_pytorch_hook(hook_s):
     for rank in (1, 2, 3):
         after = hook_s[0][rank][0]
         assert len(after) == STEPS
@@ -290,7 +291,7 @@ def test_power_sgd_is_pytorch_s_own_hook(hook_s):
 
 
 @pytest.mark.parametrize("rank", [1, 2, 3])
-def test_power_sgd_s_errors_differ_from_the_hook_s_where_it_says_so(hook_s, rank):
+def test_power_sgd_errors_differ_from_the_pytorch_hook_as_documented(hook_s, rank):
     planned = experiment(rank)
     simulation = Simulation(planned)
     assert simulation.run().error is None
@@ -302,8 +303,8 @@ def test_power_sgd_s_errors_differ_from_the_hook_s_where_it_says_so(hook_s, rank
             close(kept[k] - errors[M.span].view_as(kept[k]), apart[node.rank][k])
 
 
-def test_power_sgd_sends_the_numbers_of_its_factors():
-    # Of 32 x 64 and 10 x 32, of which the second would not shrink by more than 5.
+def test_power_sgd_sends_only_factors_and_uncompressed_tensors():
+    # The matrices are 32 x 64 and 10 x 32. The second would not shrink by more than a factor of 5.
     method = PowerSGD(rank=2, min_compression_rate=5.0)
     planned = small_experiment(
         method, problem=Digits(hidden=32), steps=2, workers=2, cluster=Cluster(workers=2)
@@ -315,7 +316,7 @@ def test_power_sgd_sends_the_numbers_of_its_factors():
     assert (M.rows, M.columns) == (32, 64)
     others = layout.size - 32 * 64
     messages = run.trace.messages
-    # Two collectives a step; a ring of two sends as many numbers as each has.
+    # Two collectives per step. In a ring of two, each worker sends as many numbers as it reduces.
     numbers = sum(messages["bytes"]) / 4
     assert numbers == pytest.approx(2 * 2 * (others + (32 + 64) * 2), rel=0.15)
 

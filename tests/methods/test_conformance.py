@@ -98,12 +98,12 @@ every_variant = pytest.mark.parametrize("method", VARIANTS.values(), ids=VARIANT
 
 
 @every_variant
-def test_the_declarations_are_sound(method):
+def test_method_declarations_are_consistent(method):
     testing.check_declarations(method)
 
 
 @every_variant
-def test_the_model_at_the_start_is_the_start(method):
+def test_the_initial_model_equals_the_initial_parameters(method):
     testing.check_start(method)
 
 
@@ -141,7 +141,7 @@ def test_a_quadratic_is_solved(name):
 
 
 @every_variant
-def test_gradients_are_applied_to_versions_that_there_were(method):
+def test_gradient_versions_and_staleness_are_valid(method):
     testing.check_staleness(method)
 
 
@@ -151,7 +151,7 @@ def test_every_message_is_declared_and_read(method):
 
 
 @every_variant
-def test_workers_agree_when_the_method_says_so(method):
+def test_workers_hold_equal_parameters_in_rounds_declared_as_agreed(method):
     testing.check_agreement(method)
 
 
@@ -207,10 +207,10 @@ def short_run(name):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_staleness_is_zero_where_it_is_bound_to_be_and_only_there(name):
+def test_only_asynchronous_methods_have_nonzero_staleness(name):
     method = METHODS[name]()
     run = short_run(name)
-    # Elsewhere servers make no steps.
+    # In other methods, servers take no stale steps.
     at_servers = method.family == "parameter server" or name in ("AsyncLocalSGD", "FedBuff")
     if name in ("ADPSGD", "ElasticAveragingSGD"):
         assert run.staleness.tolist() == run.trace.steps["mixes"].tolist()
@@ -221,7 +221,7 @@ def test_staleness_is_zero_where_it_is_bound_to_be_and_only_there(name):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_only_averaging_beside_a_gradient_changes_parameters_under_a_gradient(name):
+def test_only_overlapped_averaging_changes_parameters_during_a_gradient(name):
     steps = short_run(name).trace.steps
     averaging = ("ADPSGD", "DPSGD", "ElasticAveragingSGD", "GradientTracking")
     assert (steps["mixes"].max() > 0) == (name in averaging)
@@ -253,7 +253,7 @@ def fingerprints():
     }
 
 
-def test_the_same_seed_gives_the_same_bits_in_a_fresh_process_with_another_hash_seed():
+def test_results_are_bitwise_identical_in_a_process_with_another_hash_seed():
     program = PRINT_FINGERPRINTS.format(folder=str(Path(__file__).parents[2]))
     environment = os.environ | {"PYTHONHASHSEED": "4242"}
     output = subprocess.run(
@@ -267,7 +267,7 @@ def test_the_same_seed_gives_the_same_bits_in_a_fresh_process_with_another_hash_
 
 @dataclass(frozen=True, kw_only=True)
 class GlobalAccumulation(ServerMethod):
-    """The server makes one step along the mean of every `count` gradients; nobody waits longer."""
+    """The server steps with the mean of every `count` gradients, and then replies."""
 
     count: int = 2
 
@@ -298,7 +298,7 @@ def test_divergence_on_the_quadratic_names_the_argument_to_change():
         testing.check_solves_quadratic(METHODS["SGD"](), lr=100)
 
 
-def test_a_class_instead_of_a_method_is_told_what_to_write():
+def test_check_method_explains_that_it_needs_an_instance_not_a_class():
     with pytest.raises(AssertionError, match=r"expects an instance: check_method\(SGD\(\)\)"):
         check_method(METHODS["SGD"])
 
@@ -325,15 +325,15 @@ class Gossip(Method):
 
 
 @pytest.mark.parametrize("method", [GlobalAccumulation(), Gossip()])
-def test_a_users_method_is_conforming(method):
+def test_custom_methods_pass_check_method(method):
     check_method(method)
 
 
-# What each check is there to find
+# Broken methods that each check must detect
 
 
 def fails(text, *bases, **members):
-    """A broken method: (the method, what the check says of it)."""
+    """Return a broken method, and the error text expected from its check."""
     cls = type("Broken", bases or (AllReduceSGD,), members)
     return dataclass(frozen=True, kw_only=True)(cls)(), text
 
@@ -453,13 +453,13 @@ async def stops_talking(self, node):
     ],
     ids=lambda value: value[1] if isinstance(value, tuple) else value,
 )
-def test_each_check_finds_what_it_is_there_for(broken, check):
+def test_each_conformance_check_detects_a_broken_method(broken, check):
     method, text = broken
     with pytest.raises(AssertionError, match=text):
         getattr(testing, f"check_{check}")(method)
 
 
-def test_undeclared_messages_are_found():
+def test_listing_a_non_message_class_in_messages_is_detected():
     class NoMessage:
         pass
 
@@ -468,7 +468,7 @@ def test_undeclared_messages_are_found():
         testing.check_declarations(method)
 
 
-def test_a_method_that_is_no_frozen_dataclass_is_found():
+def test_a_method_that_is_not_a_dataclass_is_detected():
     class Undeclared(AllReduceSGD):
         def __init__(self, rate):
             object.__setattr__(self, "rate", rate)
@@ -477,7 +477,7 @@ def test_a_method_that_is_no_frozen_dataclass_is_found():
         testing.check_declarations(Undeclared(0.1))
 
 
-def test_serial_equivalence_of_the_server_is_broken_by_a_server_that_forgets_momentum():
+def test_the_serial_equivalence_check_detects_a_server_that_resets_momentum():
     @dataclass(frozen=True, kw_only=True)
     class Forgetful(AsyncSGD):
         async def serve(self, node):
@@ -490,11 +490,11 @@ def test_serial_equivalence_of_the_server_is_broken_by_a_server_that_forgets_mom
         testing.check_serial_equivalence(Forgetful())
 
 
-def test_another_seed_is_another_run():
+def test_different_seeds_give_different_runs():
     one, other = (simulated(small_experiment(LocalSGD(), steps=10, seed=s)) for s in (3, 4))
     assert fingerprint(one) != fingerprint(other)
 
 
-def test_a_budget_of_seconds_repeats_too():
+def test_a_run_with_a_time_budget_is_reproducible():
     experiment = small_experiment(ADPSGD(), cluster=Cluster(workers=4), budget=Budget(seconds=0.3))
     assert fingerprint(simulated(experiment)) == fingerprint(simulated(experiment))

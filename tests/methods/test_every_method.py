@@ -40,7 +40,7 @@ OPTIMIZERS = {
     "ElasticAveragingSGD": functools.partial(torch.optim.SGD, momentum=0.9, nesterov=True),
     "Downpour": torch.optim.Adagrad,
 }
-"""Of variants; plain SGD if not named here."""
+"""The optimizers of the variants. All others use plain SGD."""
 TARGET = 0.93
 EVERY = 2000
 """Samples between evaluations, as in the page's runs."""
@@ -59,11 +59,11 @@ def experiment(name: str, rate: float, samples: int) -> Experiment:
 
 
 def assert_about(samples: int, printed: int) -> None:
-    """Other processors round otherwise: PowerSGD takes 12,000 samples on one, 18,000 on another."""
+    """Allow for rounding: PowerSGD needs 12,000 samples on one processor and 18,000 on another."""
     assert 0.6 * printed <= samples <= 1.6 * printed
 
 
-def test_the_page_has_every_method_in_the_registry_s_order():
+def test_the_methods_page_lists_every_method_in_registry_order():
     assert list(ROWS) == list(METHODS)
     assert [name for name in METHODS if f"`{name}`" not in PAGE] == []
     missed = [name for name, (_, samples) in ROWS.items() if samples is None]
@@ -71,13 +71,13 @@ def test_the_page_has_every_method_in_the_registry_s_order():
     assert len(VARIANTS) == 11
 
 
-# One of each family: what is right of every method, the conformance checks say in less time.
+# One method per family. The conformance checks cover every method in less time.
 @pytest.mark.parametrize(
     "name", {METHODS[name].family: name for name in METHODS if name != "SGD"}.values()
 )
-def test_each_gets_to_the_target_at_the_rate_and_about_where_the_page_says(name: str):
+def test_methods_reach_the_target_in_about_the_documented_samples(name: str):
     rate, printed = ROWS[name]
-    # Somewhat beyond the page's budget: other processors round otherwise.
+    # Slightly more than the page's budget, because other processors round differently.
     run = simulated(experiment(name, rate, 80_000))
     assert run.stop == "accuracy"
     reached = run.reached(TARGET)
@@ -86,12 +86,12 @@ def test_each_gets_to_the_target_at_the_rate_and_about_where_the_page_says(name:
     assert_about(reached.samples, printed)
 
 
-# Of compressors, which take longest, test_compressed_all_reduce.py has closer tests.
-# One variant of each other method suffices.
+# Compressors are slowest here, and test_compressed_all_reduce.py tests them more closely. One
+# variant of each other method suffices.
 @pytest.mark.parametrize(
     "name", {name.partition("(")[0]: name for name in VARIANTS if "compressor" not in name}.values()
 )
-def test_variants_get_to_the_target_where_the_page_says(name: str):
+def test_variants_reach_the_target_in_about_the_documented_samples(name: str):
     rate, printed = VARIANTS[name]
     variant = dataclasses.replace(
         experiment("SGD", rate, 80_000 if printed else 60_000),
@@ -104,6 +104,6 @@ def test_variants_get_to_the_target_where_the_page_says(name: str):
         assert_about(reached.samples, printed)
 
 
-def test_sgd_alone_gets_there_with_all_samples_on_one_worker():
+def test_sgd_reaches_the_target_when_one_worker_has_all_the_data():
     alone = dataclasses.replace(experiment("SGD", 0.1, 60_000), cluster=Cluster(workers=1))
     assert simulated(alone).stop == "accuracy"

@@ -39,7 +39,7 @@ COUNTS = 100_000
 
 @dataclass(frozen=True, kw_only=True)
 class Resting(Hogwild):
-    """The others go on while a worker rests between its step and its next gradient."""
+    """Sleeps between a step and the next gradient, while the other workers continue."""
 
     async def step(self, node):
         await super().step(node)
@@ -47,7 +47,7 @@ class Resting(Hogwild):
 
 
 class Recording(Constant):
-    """Notes the positions at which it is asked for its factor."""
+    """Records the sample counts at which its factor is requested."""
 
     def __init__(self) -> None:
         object.__setattr__(self, "asked", [])
@@ -69,7 +69,7 @@ def digits(method, workers: int, *, samples=16_000, lr=LR, faults=()) -> Experim
 
 @contextlib.contextmanager
 def hosted(experiment, setup, rank, shared):
-    """A host that carries one worker of shared parameters."""
+    """Yield a host with one worker that uses shared parameters."""
     with tempfile.TemporaryDirectory(prefix="offbeat-", dir="/tmp") as folder:
         host = Host(
             experiment.method,
@@ -102,18 +102,18 @@ def test_simulated_workers_hold_one_vector():
 
 
 @pytest.mark.parametrize("workers", [1, 2, 5])
-def test_equal_workers_have_a_mean_staleness_of_their_number_less_one(workers: int):
+def test_n_equal_workers_have_a_mean_staleness_of_n_minus_one(workers: int):
     cluster = Cluster(workers=workers, compute=Equal())
     run = simulated(small_experiment(Hogwild(), cluster=cluster, budget=Budget(samples=1200)))
-    # Who comes first at the same instant is left to chance. Yet a worker reads the version after
-    # its last step, so each one's staleness adds up to its last version less its steps before.
+    # Ties in time are broken randomly. But a worker reads the version right after its own step, so
+    # its staleness values sum to its last version minus its number of earlier steps.
     steps = len(run.trace.steps)
     assert steps == 300
     assert run.staleness.sum() == (workers - 1) * steps - workers * (workers - 1) // 2
 
 
 @pytest.mark.parametrize("method", [Hogwild(), Resting()])
-def test_a_run_is_sgd_with_gradients_taken_when_they_were_asked_for(method: Hogwild):
+def test_hogwild_is_sgd_with_gradients_from_the_version_at_request_time(method: Hogwild):
     experiment = small_experiment(
         method, cluster=UNEVEN, lr=LR, momentum=MOMENTUM, budget=Budget(samples=400)
     )
@@ -133,7 +133,7 @@ def test_a_run_is_sgd_with_gradients_taken_when_they_were_asked_for(method: Hogw
         gradient = torch.cat([part.reshape(-1) for part in parts])
         taken[rank] += 1
         if rank in buffers:
-            # A worker's own: those of the others have no part in it.
+            # Each worker's momentum includes only its own gradients.
             buffers[rank].mul_(MOMENTUM).add_(gradient)
         else:
             buffers[rank] = gradient.clone()
@@ -142,16 +142,16 @@ def test_a_run_is_sgd_with_gradients_taken_when_they_were_asked_for(method: Hogw
     assert torch.equal(run.vector, versions[-1])
 
 
-def test_the_schedule_goes_by_the_samples_of_all_workers():
+def test_the_schedule_counts_the_samples_of_all_workers():
     schedule = Recording()
     run = simulated(small_experiment(Hogwild(), cluster=UNEVEN, schedule=schedule))
     batch = Quadratic().batch_size
-    # Once more at the beginning of each worker's optimizer.
+    # Use a set, because creating each worker's optimizer also requests a factor.
     steps = len(run.trace.steps)
     assert sorted(set(schedule.asked)) == [batch * number for number in range(steps)]
 
 
-def test_a_late_worker_goes_on_from_the_vector_and_the_others_from_its_steps():
+def test_workers_that_join_and_leave_share_one_vector_and_version():
     faults = (
         Fault(kind="join", rank=0, at=0.105),
         Fault(kind="crash", rank=1, at=0.155),
@@ -175,10 +175,10 @@ def test_sixteen_simulated_workers_learn_as_much_as_serial_sgd():
     assert hogwild.metrics[-1].accuracy > serial.metrics[-1].accuracy - 0.02 > 0.9
 
 
-# What others are told
+# Error messages
 
 
-def test_a_runtime_that_shares_nothing_refuses(tmp_path: Path):
+def test_hogwild_runs_cannot_be_replayed(tmp_path: Path):
     with pytest.raises(ValueError, match=r"^Hogwild updates shared .* cannot be replayed$"):
         replay_run(digits(Hogwild(), 2), tmp_path)
 
@@ -191,7 +191,7 @@ def test_only_main_memory_can_be_shared():
 # Between processes
 
 
-def test_memory_is_let_go_of_with_the_last_reference():
+def test_shared_memory_is_released_with_the_last_reference():
     def descriptors() -> list[str]:
         gc.collect()
         return sorted(os.listdir("/proc/self/fd"))
@@ -209,7 +209,7 @@ def test_memory_is_let_go_of_with_the_last_reference():
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("workers", [1, 3, 600])
-def test_counts_and_vector_do_not_touch(workers: int, dtype: torch.dtype):
+def test_step_counters_and_the_shared_vector_do_not_overlap(workers: int, dtype: torch.dtype):
     initial = torch.arange(100, dtype=dtype)
     shared = MappedParameters(initial, workers)
     for rank in range(workers):
@@ -220,7 +220,7 @@ def test_counts_and_vector_do_not_touch(workers: int, dtype: torch.dtype):
     assert shared.version == workers
 
 
-def test_a_gradient_is_of_the_parameters_that_it_was_asked_at():
+def test_a_gradient_uses_the_snapshot_from_the_time_of_its_request():
     experiment = digits(Hogwild(), 1)
     setup = ExperimentSetup(experiment)
     shared = CommonParameters(setup.initial.clone())
@@ -240,7 +240,7 @@ def test_a_gradient_is_of_the_parameters_that_it_was_asked_at():
 
 
 def count(shared: MappedParameters, rank: int, ready, go) -> None:
-    """A process that counts and writes as its worker does."""
+    """Count steps and write to the shared vector, as a worker process does."""
     ready.release()
     go.acquire()
     for _ in range(COUNTS):
@@ -248,7 +248,7 @@ def count(shared: MappedParameters, rank: int, ready, go) -> None:
     shared.vector[rank] = shared.vector[rank] + rank
 
 
-def test_no_count_of_processes_is_lost():
+def test_concurrent_processes_lose_no_step_counts():
     context = start_fork_server()
     shared = MappedParameters(torch.ones(3), 3)
     ready, go = context.Semaphore(0), context.Semaphore(0)
@@ -285,7 +285,7 @@ def test_processes_without_locks_learn_as_much_as_serial_sgd():
     assert run.metrics[-1].accuracy > serial.metrics[-1].accuracy - 0.03 > 0.9
 
 
-def test_the_others_go_on_when_a_process_is_killed():
+def test_training_continues_when_a_process_is_killed():
     crash = Fault(kind="crash", rank=0, at=0.05)
     run = run_experiment(digits(Hogwild(), 3, samples=64_000, faults=(crash,)))
     assert run.error is None
@@ -293,7 +293,7 @@ def test_the_others_go_on_when_a_process_is_killed():
     assert run.metrics[-1].accuracy > 0.9
 
 
-def test_one_resumed_process_is_serial_sgd_to_the_bit(tmp_path: Path):
+def test_one_resumed_process_is_bitwise_identical_to_serial_sgd(tmp_path: Path):
     momentum = functools.partial(torch.optim.SGD, lr=LR, momentum=MOMENTUM)
     half, whole = (
         replace(
@@ -307,7 +307,7 @@ def test_one_resumed_process_is_serial_sgd_to_the_bit(tmp_path: Path):
     assert torch.equal(resumed.vector, simulated(replace(whole, method=SGD())).vector)
 
 
-def test_processes_go_on_from_one_vector_and_the_steps_of_all(tmp_path: Path):
+def test_processes_resume_from_one_shared_vector_and_step_count(tmp_path: Path):
     run_processes(digits(Hogwild(), 3, samples=4800), tmp_path, checkpoint_every=0.05)
     checkpoint, _ = latest_checkpoint(tmp_path)
     first, *others = (read_state(checkpoint.node(rank)) for rank in range(3))

@@ -27,11 +27,11 @@ PUSH_LEDGER, PAIR_LEDGER = StochasticGradientPush.ledger, ADPSGD.ledger
 SCHEDULES = 20
 
 
-def test_push_sum_mass_balances_under_random_schedules_with_faults():
+def test_push_sum_mass_is_conserved_under_random_schedules_with_faults():
     check_ledger(PUSH, PUSH_LEDGER, workers=5, schedules=SCHEDULES)
 
 
-def test_the_sum_of_ad_psgd_balances_under_random_schedules_with_faults():
+def test_the_ad_psgd_sum_is_conserved_under_random_schedules_with_faults():
     check_ledger(ADPSGD(topology=Ring()), PAIR_LEDGER, workers=5, schedules=SCHEDULES // 2)
     check_ledger(
         ADPSGD(topology=Complete()), PAIR_LEDGER, workers=4, schedules=SCHEDULES // 2, first=1000
@@ -39,7 +39,7 @@ def test_the_sum_of_ad_psgd_balances_under_random_schedules_with_faults():
 
 
 @pytest.mark.parametrize(("method", "ledger"), [(PUSH, PUSH_LEDGER), (ADPSGD(), PAIR_LEDGER)])
-def test_the_random_schedules_put_something_at_stake(method, ledger):
+def test_random_schedules_cover_all_fault_kinds_and_lose_messages(method, ledger):
     runs = []
     for seed in range(SCHEDULES // 2):
         simulation = audited(method, ledger, random_cluster(seed, 5), seed=seed)
@@ -53,7 +53,7 @@ def test_the_random_schedules_put_something_at_stake(method, ledger):
     assert sum(s.checks for s in runs) > len(runs) * 100
 
 
-def test_push_sum_weights_add_up_to_all_who_ever_took_part():
+def test_push_sum_weights_sum_to_the_number_of_workers_that_ever_took_part():
     for seed in range(10):
         simulation = audited(PUSH, PUSH_LEDGER, random_cluster(seed, 5), seed=seed)
         run = simulation.run()
@@ -65,7 +65,7 @@ def test_push_sum_weights_add_up_to_all_who_ever_took_part():
 
 
 def consensus_of_push_sum(steps, method=PUSH, cluster=None):
-    """z of every worker after `steps` rounds without learning, and their starts."""
+    """Return each worker's z after `steps` rounds without learning, its start and its weight."""
     cluster = cluster or Cluster(workers=5)
     starts = torch.randn(5, 8, generator=torch.Generator().manual_seed(0), dtype=torch.double)
     experiment = small_experiment(method, workers=5, steps=steps, lr=0.0, cluster=cluster)
@@ -111,8 +111,9 @@ def test_push_sum_takes_its_gradients_at_the_unbiased_parameters():
 
 
 @pytest.mark.parametrize(("kind", "at"), [("crash", 0.1), ("join", 3.99)])
-def test_a_worker_to_whom_nobody_sends_is_not_drained_nor_steps_ever_further(kind, at):
-    # Of four on the one-peer exponential graph 0 and 3 are there: 3 sends to 0, and 0 to nobody.
+def test_a_worker_that_receives_no_shares_keeps_a_minimum_weight_and_converges(kind, at):
+    # On the one-peer exponential graph of four, only 0 and 3 are live. 3 sends to 0, but 0 does
+    # not.
     faults = tuple(Fault(kind=kind, rank=rank, at=at) for rank in (1, 2))
     cluster = Cluster(workers=4, faults=faults)
     experiment = small_experiment(
@@ -125,7 +126,7 @@ def test_a_worker_to_whom_nobody_sends_is_not_drained_nor_steps_ever_further(kin
     assert drained.round > 350
     weight = drained.state(PushSum).weight
     assert LEAST / 2 <= weight < LEAST
-    # Where it takes its gradients it has come as far as any worker.
+    # Its de-biased parameters, at which it computes gradients, have also converged.
     assert simulation.setup.evaluate(drained.parameters / weight)["loss"] < run.metrics[0].loss / 9
     assert run.metrics[-1].loss < run.metrics[0].loss / 150
 
@@ -139,7 +140,7 @@ def test_ad_psgd_without_learning_finds_the_mean():
     torch.testing.assert_close(x, starts.mean(dim=0).expand(6, 8), rtol=0, atol=1e-3)
 
 
-def test_what_a_crashed_node_held_and_had_under_way_is_lost():
+def test_a_crash_loses_the_mass_of_the_node_and_of_its_messages_in_flight():
     cluster = Cluster(workers=5, latency=0.05, faults=(Fault(kind="crash", rank=2, at=0.0331),))
     simulation = audited(PUSH, PUSH_LEDGER, cluster)
     assert simulation.run().error is None
@@ -154,7 +155,7 @@ def test_what_a_crashed_node_held_and_had_under_way_is_lost():
 
 @pytest.mark.parametrize("method", [PUSH, ADPSGD(topology=Complete())], ids=repr)
 @pytest.mark.parametrize("latency", [1e-4, 0.03])
-def test_ledgers_balance_when_nodes_come_back(method, latency):
+def test_conservation_invariants_hold_when_nodes_rejoin(method, latency):
     plan = [
         ("crash", 1, 0.02),
         ("join", 1, 0.051),
@@ -172,11 +173,11 @@ def test_ledgers_balance_when_nodes_come_back(method, latency):
         simulation.run()
         assert simulation.checks > 100
         assert simulation.departed == {3}
-        # At 30 ms something is always under way to or from those who go.
+        # With 30 ms latency, a message to or from a departing node is always in flight.
         assert latency < 0.01 or simulation.lost_messages
 
 
-def test_one_who_leaves_loses_nothing_of_what_it_sent():
+def test_messages_from_a_worker_that_leaves_are_still_delivered():
     cluster = Cluster(workers=5, latency=0.02, faults=(Fault(kind="leave", rank=2, at=0.05),))
     simulation = audited(PUSH, PUSH_LEDGER, cluster)
     assert simulation.run().error is None
@@ -201,7 +202,7 @@ class KeepsAll(StochasticGradientPush):
 
 @dataclass(frozen=True, kw_only=True)
 class WeightSentLate(StochasticGradientPush):
-    """Shares are made of x before and w after the self-share was taken."""
+    """Computes the shares from x before, but from w after, scaling by the self-weight."""
 
     async def step(self, node):
         push_sum = node.state(PushSum)
@@ -239,7 +240,7 @@ class RowStochastic(StochasticGradientPush):
 
 
 @pytest.mark.parametrize("broken", [KeepsAll, WeightSentLate, RowStochastic])
-def test_the_ledger_sees_push_sum_that_makes_or_loses_mass(broken):
+def test_the_invariant_check_detects_push_sum_that_creates_or_loses_mass(broken):
     with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(topology=IRREGULAR), PUSH_LEDGER, workers=5, schedules=3)
 
@@ -251,7 +252,7 @@ class Value:
 
 @dataclass(frozen=True, kw_only=True)
 class SwapsValues(ADPSGD):
-    """Exchanges values: what either has applied in between is overwritten."""
+    """Exchanges values instead of differences, which overwrites concurrent updates."""
 
     async def step(self, node):
         peer = node.rng.choice(sorted(node.peers(self.topology).out))
@@ -285,12 +286,12 @@ class NotAtomic(ADPSGD):
 
 
 @pytest.mark.parametrize("broken", [SwapsValues, NotAtomic])
-def test_the_ledger_sees_averaging_that_makes_or_loses_mass(broken):
+def test_the_invariant_check_detects_averaging_that_creates_or_loses_mass(broken):
     with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(topology=Complete()), PAIR_LEDGER, schedules=5)
 
 
-def test_the_ledger_sees_a_runtime_that_drops_messages(monkeypatch):
+def test_the_invariant_check_detects_a_runtime_that_drops_messages(monkeypatch):
     arrive = Post._arrive
 
     def dropping(self, link):
@@ -304,20 +305,20 @@ def test_the_ledger_sees_a_runtime_that_drops_messages(monkeypatch):
         check_ledger(PUSH, PUSH_LEDGER, workers=5, schedules=3)
 
 
-def test_a_ledger_that_forgets_the_messages_does_not_balance():
+def test_an_invariant_that_ignores_messages_in_flight_is_violated():
     nothing = Ledger(held=lambda node: node.parameters, carried=lambda message: None)
     simulation = audited(StochasticGradientPush(topology=IRREGULAR), nothing, Cluster(workers=5))
     with pytest.raises(AssertionError, match=r"after \d+ ns: live"):
         simulation.run()
 
 
-def test_what_a_method_declares_to_conserve_is_checked():
+def test_check_conservation_uses_the_invariant_that_the_method_declares():
     check_conservation(PUSH, workers=5)
     with pytest.raises(AssertionError, match="invariant of KeepsAll is violated by"):
         check_conservation(KeepsAll(topology=IRREGULAR), workers=5)
 
 
-def test_the_example_s_sum_weights_balance(monkeypatch):
+def test_the_gosgd_example_conserves_its_weights(monkeypatch):
     monkeypatch.syspath_prepend(str(Path(__file__).parents[2] / "examples"))
     from gosgd import GoSGD, Share, SumWeight
 

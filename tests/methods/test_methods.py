@@ -47,7 +47,7 @@ from offbeat.topology import (
 )
 
 
-def test_every_topology_among_the_settings_is_checked():
+def test_the_topology_field_of_a_custom_method_is_validated():
     @dataclasses.dataclass(frozen=True, kw_only=True)
     class Own(SGD):
         topology: Topology = Hypercube()
@@ -56,29 +56,29 @@ def test_every_topology_among_the_settings_is_checked():
         small_experiment(Own(), workers=6)
 
 
-def test_delay_compensation_by_its_formula():
+def test_delay_compensation_matches_its_formula():
     g, x, x_bak = torch.tensor([1.0, -2.0]), torch.tensor([3.0, 3.0]), torch.tensor([1.0, 2.0])
     assert delay_compensated(g, x, x_bak, 0.5).tolist() == [1 + 0.5 * 1 * 2, -2 + 0.5 * 4 * 1]
     assert g.tolist() == [1, -2]
 
 
-def test_the_mean_square_by_its_formula():
+def test_the_mean_square_matches_its_formula():
     g, before = torch.tensor([2.0, -4.0]), torch.tensor([8.0, 0.0])
     assert mean_square(g, before, 0.75).tolist() == [6 + 1, 4]
 
 
-def test_slow_momentum_by_its_formula():
+def test_slow_momentum_matches_its_formula():
     start, end, u = torch.tensor([1.0]), torch.tensor([0.5]), torch.tensor([2.0])
     x, u = slow_momentum(start, end, u, lr=0.25, alpha=0.5, beta=0.5)
     assert u.tolist() == [0.5 * 2 + 0.5 / 0.25]
     assert x.tolist() == [1 - 0.5 * 0.25 * 3]
 
 
-def test_slow_momentum_makes_no_step_at_a_rate_of_zero():
+def test_slow_momentum_takes_no_step_at_a_learning_rate_of_zero():
     start, end, u = torch.tensor([[1.0], [0.5], [2.0]])
     x, u = slow_momentum(start, end, u, lr=0.0, alpha=0.5, beta=0.5)
     assert (x.tolist(), u.tolist()) == ([0.5], [2.0])
-    # A warm-up begins there, and a schedule may end there.
+    # A warm-up starts at a learning rate of zero, and a schedule may end there.
     run = simulated(
         small_experiment(SlowMo(period=1), schedule=Cosine(total=160, warmup=32), lr=0.1)
     )
@@ -139,25 +139,25 @@ def test_slow_momentum_makes_no_step_at_a_rate_of_zero():
         (ADPSGD(topology=Graph(edges=((0, 1), (5, 2)))), "an edge .5, 2. but 4 workers"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(method, text):
+def test_invalid_method_settings_are_rejected(method, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(method, workers=4)
 
 
-def test_more_fragments_than_tensors_end_the_run_with_the_numbers():
+def test_more_fragments_than_tensors_is_an_error():
     run = Simulation(small_experiment(StreamingDiLoCo(fragments=9))).run()
     assert "cannot split 4 parameter tensors into 9 parts; use 1 to 4" in run.error
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_methods_are_equal_by_their_settings(name):
+def test_methods_are_frozen_and_compare_by_their_settings(name):
     assert METHODS[name]() == METHODS[name]()
     with pytest.raises(dataclasses.FrozenInstanceError):
         METHODS[name]().anything = 1
 
 
 @pytest.mark.parametrize("overlap", [3, 5])
-def test_fragments_of_streaming_diloco_are_under_way_together(overlap):
+def test_several_streaming_diloco_fragments_are_in_flight_at_once(overlap):
     method = StreamingDiLoCo(fragments=4, local_steps=6, overlap=overlap)
     simulation = Simulation(small_experiment(method, steps=24))
     together = set()
@@ -228,7 +228,7 @@ def test_delay_compensation_backs_up_what_each_worker_was_sent():
 
 
 def test_delay_compensation_forgets_what_a_worker_had_before_it_left():
-    # There is only one at a time, so nothing is late and the strength makes no difference.
+    # Only one worker is present at a time, so nothing is stale and the strength has no effect.
     moves = [("leave", 1, 0.1), ("join", 0, 0.2), ("leave", 0, 0.3), ("join", 1, 0.4)]
     faults = tuple(Fault(kind=kind, rank=rank, at=at) for kind, rank, at in moves)
     cluster = Cluster(workers=2, latency=0.0, faults=faults)
@@ -240,7 +240,7 @@ def test_delay_compensation_forgets_what_a_worker_had_before_it_left():
     assert torch.equal(none.vector, strong.vector)
 
 
-def test_the_model_of_several_servers_is_put_together_in_order():
+def test_the_model_concatenates_the_server_shards_in_order():
     simulation = Simulation(small_experiment(AsyncSGD(servers=3), workers=2, steps=10))
     run = simulation.run()
     assert run.error is None
@@ -251,17 +251,17 @@ def test_the_model_of_several_servers_is_put_together_in_order():
 def test_ad_psgd_averages_while_gradients_are_computed():
     run = simulated(small_experiment(ADPSGD(), workers=4, steps=40))
     mixes = run.trace.steps["mixes"]
-    # Its own averaging once, and on average one of a neighbour's.
+    # One averaging that the worker starts, and on average one that a neighbor starts.
     assert mixes.mean() == pytest.approx(2, abs=0.3)
     assert run.staleness.tolist() == mixes.tolist()
 
 
-def test_a_worker_alone_needs_no_partner():
+def test_averaging_methods_run_with_a_single_worker():
     for method in (ADPSGD(), StochasticGradientPush(), LocalSGD(), SlowMo()):
         assert simulated(small_experiment(method, workers=1, steps=20)).stop == "samples"
 
 
-def test_random_matchings_are_let_in_as_symmetric():
+def test_d_psgd_accepts_a_random_bipartite_matching():
     assert simulated(small_experiment(DPSGD(topology=BipartiteMatching()), steps=20)).error is None
 
 
@@ -279,7 +279,7 @@ def test_a_sparse_vector_is_cut_at_the_shards_and_put_together_again():
 
 
 def few_hot(samples=64, width=100):
-    """A linear model of samples that have four features each, of a hundred."""
+    """Return a linear problem in which each sample has four nonzero features out of `width`."""
     generator = torch.Generator().manual_seed(0)
     inputs = torch.zeros(samples, width)
     hot = torch.rand(samples, width, generator=generator).topk(4).indices
@@ -295,7 +295,7 @@ def few_hot(samples=64, width=100):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_sparse_pushes_give_the_bits_of_whole_ones_and_fewer_bytes(servers):
+def test_sparse_pushes_equal_dense_ones_and_send_fewer_bytes(servers):
     cluster = Cluster(workers=4, latency=0.0, bandwidth=float("inf"))
     settings = {"problem": few_hot(), "cluster": cluster, "momentum": 0.9, "lr": 0.003}
     whole, sparse = (
@@ -314,7 +314,7 @@ def test_sparse_pushes_give_the_bits_of_whole_ones_and_fewer_bytes(servers):
 
 @types.coroutine
 def watched(node, round, seen):
-    """Go through a round, and note the parameters wherever others may look at them."""
+    """Run a round, and record the parameters at every await, where other code may read them."""
     answer = None
     while True:
         try:
@@ -326,8 +326,8 @@ def watched(node, round, seen):
 
 
 @pytest.mark.parametrize("name", ["DPSGD", "GradientTracking", "RelaySGD", "ChocoSGD"])
-def test_the_parameters_are_a_model_wherever_a_worker_waits(name):
-    """A loop's module is made of them, and is what its user has left after an error."""
+def test_parameters_are_never_a_partial_sum_while_a_worker_waits(name):
+    """A training loop's module aliases these parameters, and the user keeps it after an error."""
     kind, seen = METHODS[name], []
 
     class Watched(kind):
@@ -336,7 +336,7 @@ def test_the_parameters_are_a_model_wherever_a_worker_waits(name):
                 node.load(torch.ones_like(node.parameters))
             await watched(node, kind.step(self, node), seen)
 
-    # Of equal workers that learn nothing every average is what they began with.
+    # Identical workers with a learning rate of zero always average to their initial parameters.
     simulated(small_experiment(Watched(), workers=5, steps=4, lr=0.0))
     assert len(seen) > 2 * 4 * 5
     for parameters in seen:

@@ -1,4 +1,4 @@
-"""What the author of a method needs: own metrics, compressed messages and tuning."""
+"""Support for custom methods: recorded metrics, compressed messages and tuning."""
 
 import functools
 import re
@@ -54,7 +54,7 @@ def in_a_loop(out):
         assert optimizer.stats()["compression_error"] == 5
 
 
-def test_a_loop_records_them_and_carries_compressed_fields(tmp_path):
+def test_distribute_records_custom_metrics_and_sends_compressed_fields(tmp_path):
     assert_fine(run_ranks(in_a_loop, 2, tmp_path))
     assert offbeat.load_run(tmp_path / "run").metrics[-1]["compression_error"] == 5
 
@@ -89,13 +89,13 @@ def test_a_compressed_field_is_sent_saved_and_timed_at_its_own_size():
 
 
 @pytest.mark.parametrize(("rate", "notes"), [(0.1, 0), (1000, 1)])
-def test_a_loss_that_rose_gets_a_note(rate, notes):
+def test_a_rising_loss_adds_a_note_to_lower_the_learning_rate(rate, notes):
     sgd = functools.partial(torch.optim.SGD, lr=rate)
     run = offbeat.simulate(AsyncSGD(), optimizer=sgd, budget=Budget(samples=3000))
     assert sum("lower the learning rate" in note for note in run.notes) == notes
 
 
-def test_other_settings_are_tuned_with_equally_many_trials(tmp_path):
+def test_compare_tunes_extra_settings_with_equally_many_trials_per_method(tmp_path):
     sgd = functools.partial(torch.optim.SGD, lr=0.1)
     experiment = Experiment(method=SGD(), problem=Digits(), optimizer=sgd, **SHORT)
     over = {"method.local_steps": [1, 2], "optimizer.maximize": [True, False]}
@@ -120,7 +120,7 @@ def test_other_settings_are_tuned_with_equally_many_trials(tmp_path):
         compare([DPSGD()], experiment, over=over)
 
 
-def test_the_command_tunes_a_setting_that_is_an_object(tmp_path, capsys):
+def test_compare_tunes_an_object_valued_setting_from_the_command_line(tmp_path, capsys):
     options = "DPSGD --workers 4 --budget.samples 128 --tune optuna --trials 2 --jobs 1"
     over = ["--over", "method.topology=Ring,Complete", "--out", str(tmp_path)]
     assert main(["compare", *options.split(), *over]) == 0
@@ -143,13 +143,13 @@ def test_the_command_tunes_a_setting_that_is_an_object(tmp_path, capsys):
         ("SlowMo", {"inner": "SGP"}, r"such as inner=LocalSGD\(\)"),
     ],
 )
-def test_a_part_given_by_name_is_refused_with_an_example(method, settings, message):
+def test_a_string_or_class_setting_is_rejected_with_an_example(method, settings, message):
     with pytest.raises(ValueError, match=message):
         getattr(offbeat.methods, method)(**settings)
 
 
 @pytest.mark.parametrize("name", ["Clique", "FullyConnected"])
-def test_other_names_of_the_complete_graph_lead_to_it(name, capsys):
+def test_synonyms_of_the_complete_graph_get_a_suggestion(name, capsys):
     assert main(["simulate", "--method", f"DPSGD(topology={name})"]) != 0
     assert "did you mean Complete?" in capsys.readouterr().err
 

@@ -1,4 +1,4 @@
-"""Sparse gradients: the coordinates that a model names, in every evaluator and runtime."""
+"""Sparse gradients, in every gradient backend and runtime."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def bag() -> nn.Module:
 
 
 def words(count: int, seed: int) -> Split:
-    """Sentences (count, 4) of the first half of the words or of the second."""
+    """Return sentences (count, 4) drawn from either half of the vocabulary, labeled by the half."""
     generator = torch.Generator().manual_seed(seed)
     targets = torch.arange(count) % 2
     inputs = torch.randint(WORDS // 2, (count, 4), generator=generator)
@@ -61,7 +61,7 @@ def coo(indices: list[list[int]], values: Tensor, shape: tuple[int, ...]) -> Ten
 def test_a_layout_flattens_sparse_tensors():
     layout = Layout(("bias", "embedding", "grid"), ((2,), (5, 2), (2, 3)))
     bias = torch.tensor([7.0, 0.0])
-    # Row 3 twice: they add up.
+    # Row 3 occurs twice, and its values are summed.
     rows = torch.tensor([[1.0, 2.0], [3.0, 4.0], [10.0, 0.0]])
     embedding = coo([[3, 0, 3]], rows, (5, 2))
     grid = coo([[1, 0], [0, 2]], torch.tensor([5.0, 6.0]), (2, 3))
@@ -73,7 +73,7 @@ def test_a_layout_flattens_sparse_tensors():
     assert torch.equal(sparse.dense(), expected.float())
 
 
-def test_a_dense_gradient_names_its_non_zero_entries():
+def test_sparse_returns_the_nonzero_entries_of_a_dense_gradient():
     gradient = Gradient(torch.tensor([0.0, 2.0, 0.0, float("nan")]), (3,), 0.5)
     indices, values = gradient.sparse()
     assert indices.tolist() == [1, 3]
@@ -83,7 +83,7 @@ def test_a_dense_gradient_names_its_non_zero_entries():
     assert gradient.version == 3
 
 
-def test_a_sparse_gradient_s_vector_is_made_once():
+def test_the_dense_vector_of_a_sparse_gradient_is_cached():
     made = SparseVector(size=4, indices=torch.tensor([0, 3]), values=torch.tensor([1.0, 2.0]))
     gradient = Gradient(made, (0,), 0.5)
     assert gradient.vector.tolist() == [1, 0, 0, 2]
@@ -105,7 +105,7 @@ def jobs(count: int) -> list[PendingGradient]:
 
 
 @pytest.mark.parametrize("name", ["serial", "pool"])
-def test_evaluators_keep_what_the_model_names(name: str):
+def test_gradient_backends_keep_sparse_gradients_sparse(name: str):
     evaluators = {
         "serial": lambda: SerialEvaluator(bag(), PROBLEM.loss, TRAIN),
         "pool": lambda: PoolEvaluator(bag, PROBLEM.loss, TRAIN, 2),
@@ -138,7 +138,7 @@ class Seen:
 
 @dataclass(frozen=True, kw_only=True)
 class Sparsely(Method):
-    """SGD that reads only what `sparse` names."""
+    """SGD that reads its gradient only through `Gradient.sparse`."""
 
     synchronous: ClassVar[bool] = True
 
@@ -155,7 +155,7 @@ class Sparsely(Method):
 SETTINGS = {"optimizer": OPTIMIZER, "budget": Budget(samples=800), "seed": 3}
 
 
-def test_a_method_that_reads_coordinates_is_the_one_that_reads_vectors():
+def test_reading_gradients_as_sparse_or_dense_gives_the_same_run():
     cluster = Cluster(workers=2)
     sparsely = offbeat.simulate(Sparsely(), PROBLEM, cluster=cluster, **SETTINGS)
     plain = offbeat.simulate(SGD(), PROBLEM, cluster=cluster, **SETTINGS)
@@ -164,7 +164,7 @@ def test_a_method_that_reads_coordinates_is_the_one_that_reads_vectors():
     assert plain.metrics[-1].accuracy > 0.9 > plain.metrics[0].accuracy
 
 
-def test_processes_compute_them_and_a_replay_too(tmp_path: Path):
+def test_sparse_gradients_match_in_processes_simulation_and_replay(tmp_path: Path):
     settings = SETTINGS | {"cluster": Cluster(workers=2)}
     run = offbeat.run(AllReduceSGD(), PROBLEM, **settings, directory=tmp_path)
     assert run.error is None
@@ -174,7 +174,7 @@ def test_processes_compute_them_and_a_replay_too(tmp_path: Path):
     assert torch.equal(replayed.vector, run.vector)
 
 
-def test_the_choice_leaves_vmap_to_others_and_vmap_refuses():
+def test_vmap_is_never_chosen_for_sparse_gradients_and_rejects_them():
     assert choose_evaluator(bag(), 2) == "serial"
     assert choose_evaluator(bag(), 8) == "pool"
     assert choose_evaluator(nn.Embedding(5, 2, sparse=True), 8) == "pool"
@@ -184,7 +184,7 @@ def test_the_choice_leaves_vmap_to_others_and_vmap_refuses():
 
 
 class Hidden(nn.Module):
-    """A sparse gradient that no layer shows."""
+    """Has a sparse gradient that cannot be detected from its layer types."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -195,7 +195,7 @@ class Hidden(nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
-def test_a_hidden_sparse_gradient_under_vmap_is_one_line():
+def test_an_undeclared_sparse_gradient_under_vmap_gives_a_short_error():
     evaluator = VmapEvaluator(Hidden(), PROBLEM.loss, TRAIN)
     job = PendingGradient(torch.zeros(2 * WORDS), torch.arange(4), 0)
     evaluator.ask(job)
@@ -207,7 +207,7 @@ def test_a_hidden_sparse_gradient_under_vmap_is_one_line():
     assert "\n" not in str(caught.value)
 
 
-def test_the_user_s_loop_takes_sparse_grads(monkeypatch: pytest.MonkeyPatch):
+def test_distribute_accepts_sparse_gradients(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.delenv("WORLD_SIZE", raising=False)
     trained = []
     for distributed in (False, True):

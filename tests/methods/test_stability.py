@@ -26,7 +26,7 @@ PARABOLA = Supervised(
     ("delay", "momentum", "limit"),
     [(3, 0, 2 * math.sin(math.pi / (4 * 3 + 2))), (0, 0.5, 2 * (1 + 0.5)), (1, 0.5, 1 - 0.5)],
 )
-def test_equal_workers_are_stable_up_to_the_closed_form(delay, momentum, limit):
+def test_asynchronous_sgd_is_stable_up_to_the_closed_form_learning_rate(delay, momentum, limit):
     for lr, is_stable in ((0.95 * limit, True), (1.05 * limit, False)):
         run = offbeat.simulate(
             AsyncSGD(),

@@ -1,4 +1,4 @@
-"""Closed forms and identities of the literature, each of which the simulator has to meet."""
+"""Closed forms and identities from the literature that the simulator must reproduce."""
 
 import dataclasses
 import functools
@@ -47,7 +47,7 @@ from tests.support.theory import EQUAL, by_hand, close, free, run_of
 
 @pytest.mark.parametrize("n", [1, 2, 5, 16])
 def test_equal_workers_have_staleness_n_minus_one(n):
-    # On a network that costs something, so that the workers take turns.
+    # Messages take time on this network, so the workers take turns.
     cluster = Cluster(workers=n, compute=EQUAL, latency=1e-4, bandwidth=1e6)
     run = simulated(small_experiment(AsyncSGD(), workers=n, steps=12, cluster=cluster, lr=0.01))
     assert set(run.staleness[:n]) == set(range(n))
@@ -62,7 +62,7 @@ def test_equal_workers_in_random_order_have_staleness_n_minus_one_in_the_mean(n)
     assert run.staleness.max() <= 2 * (n - 1)
 
 
-def test_a_worker_four_times_slower_is_overtaken_by_all_the_others():
+def test_a_worker_four_times_slower_has_about_four_times_the_staleness():
     n, cluster = 5, free(5, slow={4: 4.0})
     steps = simulated(small_experiment(AsyncSGD(), workers=n, cluster=cluster)).trace.steps
     staleness = steps["staleness"][4 * n :]
@@ -114,7 +114,7 @@ def shared_by(servers, method=AsyncSGD, **settings):
 
 @pytest.mark.parametrize("method", [AsyncSGD, DelayCompensatedSGD])
 @pytest.mark.parametrize("servers", [2, 4])
-def test_servers_that_share_the_parameters_give_one_servers_result(method, servers):
+def test_sharded_servers_give_the_same_result_as_one_server(method, servers):
     one, several = shared_by(1, method), shared_by(servers, method)
     close(several.vector, one.vector)
     for server in range(servers):
@@ -123,8 +123,8 @@ def test_servers_that_share_the_parameters_give_one_servers_result(method, serve
         assert staleness.tolist() == one.staleness.tolist()
 
 
-def test_every_server_counts_the_staleness_of_its_own_part():
-    # Each server lives with one worker, whose gradients reach it at once; all else takes long.
+def test_every_server_counts_the_staleness_of_its_own_shard():
+    # Each server is colocated with one worker, whose gradients arrive at once. All others are slow.
     cluster = Cluster(workers=3, latency=0.007, bandwidth=1e5)
     method = AsyncSGD(servers=2, colocated=True)
     run = simulated(small_experiment(method, workers=3, cluster=cluster))
@@ -157,7 +157,7 @@ def test_messages_to_a_colocated_server_cost_nothing():
 
 @pytest.mark.parametrize("compensated", [DelayCompensatedSGD, AdaptiveDelayCompensatedSGD])
 @pytest.mark.parametrize("cluster", [Cluster(workers=4), free(4)], ids=["lognormal", "equal"])
-def test_delay_compensation_of_strength_zero_is_asynchronous_sgd_to_the_bit(cluster, compensated):
+def test_delay_compensation_of_strength_zero_equals_asynchronous_sgd(cluster, compensated):
     plain, none, some = (
         simulated(small_experiment(method, steps=20, cluster=cluster, momentum=0.9, lr=0.01))
         for method in (AsyncSGD(), compensated(strength=0.0), compensated())
@@ -197,7 +197,7 @@ def test_delay_compensation_uses_what_the_worker_pulled_last():
     close(run.vector, x)
 
 
-def test_adaptive_delay_compensation_is_its_formula_with_a_mean_square_for_each_worker():
+def test_adaptive_delay_compensation_matches_its_formula_with_per_worker_mean_squares():
     experiment = small_experiment(AdaptiveDelayCompensatedSGD(), workers=3, lr=0.1)
     run, gradient = simulated(experiment), by_hand(experiment)
     pushes = run.trace.messages[run.trace.messages["to"] == 3]["source"].tolist()
@@ -229,7 +229,7 @@ def test_adaptive_delay_compensation_is_its_formula_with_a_mean_square_for_each_
     ],
     ids=lambda topology: type(topology).__name__,
 )  # fmt: skip
-def test_d_psgd_is_its_matrix_form(topology):
+def test_d_psgd_matches_its_matrix_form(topology):
     method = DPSGD(topology=topology)
     starts = torch.randn(4, 8, generator=torch.Generator().manual_seed(1), dtype=torch.double)
     experiment = small_experiment(method, steps=20, lr=0.05)
@@ -243,7 +243,7 @@ def test_d_psgd_is_its_matrix_form(topology):
 
 
 def test_d_psgd_averages_while_gradients_are_computed():
-    # Two models of 4 ms each leave a worker and two arrive, some after waiting for their receiver.
+    # Each worker sends and receives two models, at 4 ms each. Some wait for a busy receiver.
     problem = Quadratic(dimension=1000, batch_size=4)
     cluster = Cluster(workers=4, compute=Constant(seconds=0.02), latency=0.0, bandwidth=2e6)
     settings = {"cluster": cluster, "problem": problem, "steps": 10, "lr": 0.01}
@@ -269,7 +269,7 @@ def test_gossip_contracts_at_the_second_eigenvalue(topology, n):
         x = torch.stack([node.parameters for node in simulation.nodes])
         return (x - starts.mean(dim=0)).norm().item()
 
-    # Complex eigenvalues turn as they contract: the rate shows over a stretch.
+    # Complex eigenvalues rotate as they contract, so measure the rate over many rounds.
     early, late = 12, 36
     rate = (distance(late) / distance(early)) ** (1 / (late - early))
     assert rate == pytest.approx(second_eigenvalue(mixing_matrix(topology, n)), rel=0.02)
@@ -287,8 +287,8 @@ def test_one_peer_exponential_averages_exactly_within_its_period():
 
 
 @pytest.mark.parametrize("latency", [1e-3, 0.02])
-def test_ad_psgd_s_crossing_offers_average_instead_of_swapping(latency):
-    # Equal workers offer to each other at the same instants, for ever.
+def test_simultaneous_ad_psgd_offers_average_instead_of_swapping(latency):
+    # Equally fast workers always send their offers at the same instants.
     experiment = small_experiment(ADPSGD(), workers=2, steps=40, lr=0.0)
     cluster = Cluster(workers=2, compute=Constant(seconds=0.01), latency=latency)
     experiment = dataclasses.replace(experiment, cluster=cluster)
@@ -381,7 +381,7 @@ def test_slow_momentum_of_one_worker_without_momentum_is_lookahead(alpha):
     close(run.vector, slow)
 
 
-def test_slow_momentum_over_d_psgd_averages_what_the_ring_left_apart():
+def test_slow_momentum_over_d_psgd_matches_its_pseudocode():
     run, gradient = run_of(SlowMo(inner=DPSGD(), period=6, alpha=0.9, beta=0.6))
     W = torch.from_numpy(mixing_matrix(Ring(), 4))
     start = change = torch.zeros(8, dtype=torch.double)
@@ -404,7 +404,7 @@ def test_slow_momentum_over_d_psgd_averages_what_the_ring_left_apart():
     ],
     ids=["between blocks", "inside blocks", "each step"],
 )
-def test_slow_momentum_over_momentum_divides_by_the_rate_of_the_last_inner_step(schedule, buffers):
+def test_slow_momentum_divides_by_the_learning_rate_of_the_last_inner_step(schedule, buffers):
     method = SlowMo(inner=SGD(), period=6, alpha=0.9, beta=0.6, buffers=buffers)
     run, gradient = run_of(method, momentum=0.9, lr=0.02, schedule=schedule)
     start = u = torch.zeros(8, dtype=torch.double)
@@ -456,7 +456,7 @@ def test_diloco_with_plain_outer_sgd_is_federated_averaging():
 @pytest.mark.parametrize(
     ("fragments", "overlap", "mixing"), [(2, 0, 0.0), (2, 3, 0.5), (4, 5, 0.3)]
 )
-def test_streaming_diloco_is_its_pseudocode(fragments, overlap, mixing):
+def test_streaming_diloco_matches_its_pseudocode(fragments, overlap, mixing):
     H, n, steps = 6, 3, 30
     run, gradient = run_of(
         StreamingDiLoCo(
@@ -494,14 +494,14 @@ def test_the_time_of_all_reduce_training_is_the_closed_form(n):
     run = simulated(small_experiment(AllReduceSGD(), workers=n, cluster=cluster, steps=steps))
     chunk = codec_of(Chunk).size(Chunk(torch.zeros(8 // n, dtype=torch.double), 0, 0))
     ring = 2 * (n - 1) * (latency + chunk / bandwidth)
-    # The last step's reduction comes after its gradient, where a run's time ends.
+    # A run's time ends with its last gradient, so the last reduction does not count.
     assert run.seconds == pytest.approx(steps * 0.01 + (steps - 1) * ring, abs=1e-7)
 
 
 @settings(max_examples=10)
 @given(st.integers(1, 8), st.integers(1, 40))
 def test_the_time_of_asynchronous_training_is_set_by_the_server_link_when_it_is_slow(n, steps):
-    # A push takes 1 s on the server's incoming side and a pull 1 s on its outgoing one.
+    # A push takes 1 s on the server's ingress, and a pull takes 1 s on its egress.
     bandwidth = float(codec_of(Push).size(Push(torch.zeros(8, dtype=torch.double), 0)))
     cluster = Cluster(workers=n, compute=Constant(seconds=1e-6), latency=0.0, bandwidth=bandwidth)
     run = simulated(
@@ -517,20 +517,20 @@ def test_the_time_of_asynchronous_training_is_set_by_the_server_link_when_it_is_
     assert arrived == pytest.approx(expected, abs=1e-3)
 
 
-def test_a_straggler_costs_all_reduce_its_whole_delay_and_asynchronous_sgd_its_share():
+def test_a_straggler_sets_the_pace_of_all_reduce_but_not_of_asynchronous_sgd():
     slow = {3: 10.0}
     synchronous = simulated(small_experiment(AllReduceSGD(), cluster=free(4, slow=slow)))
     assert synchronous.seconds == pytest.approx(50 * 0.1)
     asynchronous = simulated(small_experiment(AsyncSGD(), cluster=free(4, slow=slow)))
     rate = 3 / 0.01 + 1 / 0.1
-    # The last gradient that is asked for may be the straggler's.
+    # The last gradient to be requested may be the straggler's.
     assert 200 / rate - 0.01 <= asynchronous.seconds <= 200 / rate + 0.1
 
 
 # Digits: the same in float32 with several tensors
 
 
-def test_identities_hold_on_a_network_too():
+def test_slow_momentum_equals_large_batch_momentum_on_a_neural_network():
     def digits(method, momentum=0.0):
         return simulated(
             small_experiment(
@@ -548,7 +548,7 @@ def test_identities_hold_on_a_network_too():
     assert math.isfinite(slow.abs().max())
 
 
-def test_slow_momentum_over_push_begins_each_outer_step_in_agreement():
+def test_slow_momentum_over_sgp_leaves_workers_in_consensus_after_an_outer_step():
     method = SlowMo(inner=StochasticGradientPush(), period=5, beta=0.5)
     simulation = Simulation(small_experiment(method, steps=20, cluster=Cluster(workers=4)))
     run = simulation.run()

@@ -14,7 +14,7 @@ from .staleness import ConstantWeight, StalenessRule
 
 @dataclass
 class Accrued:
-    """Of a worker: its gradients since its last push."""
+    """A worker's gradients since its last push."""
 
     total: Tensor | None = None
     """Their sum (d,)."""

@@ -28,7 +28,7 @@ class Difference:  # passive -> active
 
 @dataclass
 class Exchange:
-    """A worker's own averaging, and whom it has put off meanwhile."""
+    """Whether a worker awaits the answer to its offer, and the offers it deferred meanwhile."""
 
     under_way: bool = False
     put_off: list[tuple[int, Offer]] = field(default_factory=list[tuple[int, Offer]])
@@ -84,7 +84,7 @@ class ADPSGD(Method):
 
     async def step(self, node: Node) -> None:
         averaging = node.start(self._average(node))
-        gradient = await node.gradient()  # The averaging goes on meanwhile.
+        gradient = await node.gradient()  # The averaging overlaps with this.
         await averaging
         node.apply(gradient)
 
@@ -100,7 +100,7 @@ class ADPSGD(Method):
         try:
             _, answer = await node.recv(Difference, source=peer)
             node.mix(add=answer.delta)
-        except PeerLost:  # Then this round has no averaging.
+        except PeerLost:  # Skip this round's averaging.
             if peer not in node.departed:
                 node.state(Overdue).peers.add(peer)
                 node.start(self._add_late_answer(node, peer))

@@ -17,16 +17,16 @@ from .diloco import check_outer
 
 @message
 class PseudoGradient:  # worker -> server
-    change: Tensor  # (d,) of the server's shard: where the local steps began minus where they ended
-    seconds: float  # of one of these steps
-    taken_at: int  # version of the shard where they began
+    change: Tensor  # (d,) of the server's shard: the parameters before minus after the local steps
+    seconds: float  # mean duration of one local step
+    taken_at: int  # version of the shard before the local steps
 
 
 @message
 class Model:  # server -> worker
     parameters: Tensor  # (d,) of the server's shard
     version: int
-    local_steps: int  # that the worker is to make from there
+    local_steps: int  # how many local steps the worker should take next
 
 
 def delayed_nesterov(
@@ -41,11 +41,14 @@ def delayed_nesterov(
     period: int,
     activation: float,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Delta += g;  if due:  m <- b m + Delta/N;  x <- x - lr ((1 - cN + c) b m + g/N);  Delta <- 0
-    else:  x <- x - lr (c b m + g/N).  Returns (x, m, Delta), each (d,), as all tensors.
+    """Take a delayed Nesterov step, and return the new (x, m, Delta). All tensors are (d,).
 
-    N is `period`, c `activation`. With N = 1 it is Nesterov's momentum, as in `torch.optim.SGD`.
-    Liu et al. 2024, algorithm 3.
+        Delta += g
+        if due:  m <- b m + Delta/N;  x <- x - lr ((1 - cN + c) b m + g/N);  Delta <- 0
+        else:    x <- x - lr (c b m + g/N)
+
+    N is `period`, c is `activation` and b is `beta`. N = 1 gives the Nesterov momentum of
+    `torch.optim.SGD`. See Liu et al. 2024, algorithm 3.
     """
     collected = collected + gradient
     weight = activation
@@ -57,8 +60,8 @@ def delayed_nesterov(
 
 
 def dynamic_steps(seconds: float, fastest: float, local_steps: int) -> int:
-    """floor(v_w / max v * H), at least 1, for a worker whose step takes `seconds` = 1 / v_w."""
-    # The quotient of equal speeds may come out below a whole number by rounding.
+    """Return max(1, floor(v_w / max v * H)) for a worker whose step takes `seconds` = 1 / v_w."""
+    # The 1e-9 keeps rounding errors from pushing an integer result just below that integer.
     return (
         local_steps if seconds <= fastest else max(1, floor(fastest / seconds * local_steps + 1e-9))
     )
@@ -66,29 +69,29 @@ def dynamic_steps(seconds: float, fastest: float, local_steps: int) -> int:
 
 @dataclass
 class Outer:
-    """Of a server: its outer optimizer, and how fast the workers were."""
+    """A server's outer optimizer state, and the workers' measured speeds."""
 
     momentum: Tensor | None = None
-    """m (d,)."""
+    """The momentum m (d,)."""
     collected: Tensor | None = None
-    """Delta (d,)."""
+    """Delta (d,), the sum of the pseudo-gradients since the last momentum update."""
     seconds: dict[int, float] = field(default_factory=dict[int, float])
-    """Of a local step, by worker."""
+    """Each worker's duration of one local step."""
 
 
 @dataclass
 class LocalRun:
-    """Of a worker: its local steps since it was last sent a model."""
+    """A worker's local steps since it last received the model."""
 
     start: Tensor | None = None
-    """(d,): where they began."""
+    """The parameters (d,) before these steps."""
     versions: tuple[int, ...] = ()
-    """Of each shard of it."""
+    """The version of each shard of `start`."""
     steps: int = 0
-    """How many they are to be; 0 before the first."""
+    """The number of steps to take, or 0 before the first run."""
     done: int = 0
     began: float = 0.0
-    """Seconds."""
+    """The start time, in seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)

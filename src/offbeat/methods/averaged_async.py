@@ -15,10 +15,10 @@ from .async_sgd import AsyncSGD
 
 @dataclass
 class Average:
-    """Of a server: the mean of what it has held."""
+    """A server's running mean of its parameters."""
 
     mean: Tensor | None = None
-    """(d,); before the first step there is none."""
+    """The mean (d,), or None before the first step."""
 
 
 @dataclass(frozen=True, kw_only=True)

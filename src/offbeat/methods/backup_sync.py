@@ -13,7 +13,7 @@ from .async_sgd import AsyncSGD, Pull, Push
 
 @dataclass
 class Arrived:
-    """Of the server: this step's gradients, by worker, and who waits for the step."""
+    """The gradients received for the current step, by worker, and the workers awaiting a reply."""
 
     pushes: dict[int, Push] = field(default_factory=dict[int, Push])
     waiting: list[int] = field(default_factory=list[int])
@@ -66,7 +66,7 @@ class BackupSyncSGD(AsyncSGD):
         pushes = arrived.pushes
         try:
             worker, push = await node.recv(Push, departures=True)
-        except PeerLost as lost:  # Fewer may be enough now.
+        except PeerLost as lost:  # The gradients already received may now be enough.
             arrived.waiting = [rank for rank in arrived.waiting if rank != lost.peer]
         else:
             if push.taken_at == node.version:
@@ -87,6 +87,6 @@ class BackupSyncSGD(AsyncSGD):
         arrived.waiting.clear()
 
     def _needed(self, node: Node, pushes: dict[int, Push]) -> int:
-        """N, or as many as can still come."""
+        """Return N, or the number of workers that have pushed or still can, if that is smaller."""
         able = pushes.keys() | {worker for worker in node.workers if node.is_live(worker)}
         return min(len(node.workers) - self.backups, len(able))

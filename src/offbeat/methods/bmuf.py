@@ -16,9 +16,10 @@ from .local_sgd import LocalSGD
 def block_update(
     model: Tensor, start: Tensor, mean: Tensor, change: Tensor, momentum: float, lr: float
 ) -> tuple[Tensor, Tensor]:
-    """D <- eta D + zeta (mean - W_g);  W <- W + D.  Returns (W, D), each (d,), as all tensors.
+    """Return the new (W, D) after D <- eta D + zeta (mean - W_g) and W <- W + D.
 
-    `start` is W_g, where the workers began the block, and `mean` that of where they ended it.
+    `start` is W_g, the parameters at the start of the block. `mean` is the workers' mean at its
+    end. All tensors are (d,).
     """
     change = momentum * change + lr * (mean - start)
     return model + change, change
@@ -27,11 +28,11 @@ def block_update(
 @dataclass
 class Block:
     model: Tensor | None = None
-    """W (d,)."""
+    """The global model W (d,)."""
     start: Tensor | None = None
-    """W_g (d,): where this block began."""
+    """W_g (d,), the parameters at the start of this block."""
     change: Tensor | None = None
-    """D (d,)."""
+    """The filtered model update D (d,)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""What a method can do. The runtimes, the planner and the documentation all ask here.
+"""The capabilities of each method, as used by the runtimes, the planner and the documentation.
 
 The lists below hold class names, so that asking about one method imports no other. They match the
 exact type: a subclass may communicate differently, so it does not inherit a fast path.

@@ -18,7 +18,7 @@ from ..topology.mixing import mixing_matrix, require_doubly_stochastic
 
 @dataclass
 class Copies:
-    """x^ (d,) of this worker and of each neighbour, by rank: all that is known of them there."""
+    """The public copies xhat (d,) of this worker and of each neighbor, by rank."""
 
     of: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
 

@@ -16,7 +16,7 @@ from ..core.node import Node
 @dataclass
 class ErrorMemory:
     error: Tensor | None = None
-    """e (d,): what this worker has not sent of its gradients so far; None is zero."""
+    """e (d,), the compression error that this worker has not sent yet. None means zero."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -61,7 +61,7 @@ class DPSGD(Method):
         for peer, weight in peers.out.items():
             node.send(peer, Weighted(node.scaled(weight)))
         gradient = await node.gradient()
-        # A sum of some of them is no model: whoever looks meanwhile still sees x_i.
+        # Receive all before mixing, so that an evaluation meanwhile never sees a partial sum.
         received = [await node.recv(Weighted, source=peer) for peer in peers.into]
         own_weight = peers.self_weight
         for _, weighted in received:

@@ -14,13 +14,13 @@ from .async_sgd import AsyncSGD, Pull, Push
 
 @dataclass
 class Momenta:
-    """Of a server: each worker's momentum v_i (d,), and their sum."""
+    """A server's momentum buffer v_i (d,) for each worker, and their sum."""
 
     of: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
     total: Tensor | None = None
 
     def renew(self, worker: int, gradient: Tensor, decay: float) -> Tensor:
-        """v_i <- decay v_i + g_i; returns it."""
+        """Update v_i <- decay v_i + g_i, and return it."""
         if self.total is None:
             self.total = torch.zeros_like(gradient)
         before = self.of.get(worker)

@@ -25,17 +25,17 @@ def delay_compensated(
 
 
 def mean_square(gradient: Tensor, before: Tensor, decay: float) -> Tensor:
-    """m * MeanSquare + (1 - m) * g * g, elementwise, all of shape (d,)."""
+    """Return m * MeanSquare + (1 - m) * g * g, elementwise. All tensors have shape (d,)."""
     return decay * before + (1 - decay) * gradient * gradient
 
 
 @dataclass
 class Backups:
-    """What each worker was last sent, and where all began."""
+    """The server's initial parameters, and the parameters that it last sent to each worker."""
 
     start: Tensor | None = None
     sent: dict[int, tuple[int, Tensor]] = field(default_factory=dict[int, tuple[int, Tensor]])
-    """Version and parameters."""
+    """The version and the parameters, by worker."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class DelayCompensatedSGD(AsyncSGD):
         x = node.parameters
         version, backup = backups.sent.get(worker, (0, backups.start))
         if version != push.taken_at:
-            # It has come late, or back: what it began with is not known here. No compensation.
+            # The worker joined late or restarted, so its x_bak is unknown. Skip compensation.
             backup = x
         gradient = push.gradient
         if self.strength != 0:
@@ -83,7 +83,7 @@ class DelayCompensatedSGD(AsyncSGD):
 
 @dataclass
 class MeanSquares:
-    """MeanSquare (d,) of each worker's gradients."""
+    """The moving average (d,) of each worker's squared gradients."""
 
     of: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
 

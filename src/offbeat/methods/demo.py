@@ -28,7 +28,7 @@ class DeMo(Method):
     Args:
         k: The number of coefficients to send per block.
         block: The largest side of a block.
-        momentum: beta, the decay of what has not been sent.
+        momentum: beta, the decay factor of the momentum that has not been sent.
 
     Roles: worker. Messages: Compressed, n-1 per step.
     Reference: Peng et al., "DeMo: Decoupled Momentum Optimization", 2024.

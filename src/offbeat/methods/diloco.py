@@ -18,7 +18,10 @@ from .outer_compression import OuterCompression
 
 
 def nesterov(node: Node, name: str, start: Tensor, lr: float, momentum: float) -> OuterOptimizer:
-    """m <- mu m + Delta;  theta <- theta - lr (Delta + mu m), all (d,); plain SGD if mu is 0."""
+    """Return the node's outer optimizer called `name`, creating it on first use.
+
+    Its step is m <- mu m + Delta;  theta <- theta - lr (Delta + mu m), or plain SGD if mu is 0.
+    """
     # With `foreach`, SGD writes to the gradient, which would then have to be copied.
     return node.outer(
         name, start, torch.optim.SGD, lr=lr, momentum=momentum, nesterov=momentum > 0, foreach=False
@@ -33,7 +36,7 @@ def outer_step(outer: OuterOptimizer, change: Tensor, *, is_warmup: bool) -> Ten
 
 
 def check_outer(lr: float, momentum: float, warmup: int = 0) -> None:
-    """Raise ValueError, in one line, for settings that no outer optimizer of momentum can have."""
+    """Raise ValueError if the outer learning rate, momentum or warm-up is out of range."""
     if not lr > 0:
         raise ValueError(f"outer_lr is {lr:g}; it must be positive")
     if not 0 <= momentum < 1:
@@ -84,7 +87,7 @@ class DiLoCo(OuterCompression, LocalSGD):
         check_outer(self.outer_lr, self.outer_momentum, self.outer_warmup)
 
     async def step(self, node: Node) -> None:
-        self._outer(node)  # Made of the parameters before the first step.
+        self._outer(node)  # Copies the parameters before the first step.
         await super().step(node)
 
     async def synchronize(self, node: Node) -> None:

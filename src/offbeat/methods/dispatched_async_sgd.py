@@ -15,7 +15,7 @@ from ..core.node import Node
 
 @message
 class Result:  # worker -> server
-    gradient: Tensor  # (d,) of the server's shard; (0,) from a worker that begins
+    gradient: Tensor  # (d,) of the server's shard; (0,) when a worker asks for its first minibatch
     taken_at: int  # version of the shard in the worker's snapshot
 
 
@@ -23,19 +23,19 @@ class Result:  # worker -> server
 class Work:  # server -> worker
     parameters: Tensor  # (d,) of the server's shard
     version: int
-    batch: Tensor  # (b,) sample numbers of the next minibatch; (0,) from servers but the first
+    batch: Tensor  # (b,) sample indices of the next minibatch; (0,) except from the first server
 
 
 @dataclass
 class Dispatch:
-    """Of the first server: which minibatches of the common order are where."""
+    """The first server's record of assigned minibatches, numbered in the global sample order."""
 
     following: int = 0
-    """Number of the first minibatch that nobody has been given."""
+    """The first minibatch that has not been assigned yet."""
     out: dict[int, int] = field(default_factory=dict[int, int])
-    """By worker, the minibatch whose gradient it owes."""
+    """The minibatch that each worker is computing."""
     returned: list[int] = field(default_factory=list[int])
-    """What departed workers owed."""
+    """The unfinished minibatches of departed workers, which are reassigned first."""
 
     def take_back(self, worker: int) -> None:
         if worker in self.out:
@@ -52,7 +52,7 @@ class Dispatch:
 
 @dataclass
 class Assignment:
-    """Of a worker: the minibatch that it is to compute next."""
+    """The sample indices of a worker's next minibatch."""
 
     batch: Tensor | None = None
 
@@ -92,7 +92,7 @@ class DispatchedAsyncSGD(ServerMethod):
         dispatch = node.state(Dispatch)
         if not begins:
             del dispatch.out[worker]
-        # Who begins anew has lost what it was given before.
+        # Reclaim the minibatches of departed workers, and of this one if it has restarted.
         for other in sorted(dispatch.out):
             if other == worker or not node.is_live(other):
                 dispatch.take_back(other)
@@ -111,7 +111,7 @@ class DispatchedAsyncSGD(ServerMethod):
         assigned.batch = await self._assignment(node)
 
     async def _assignment(self, node: Node) -> Tensor:
-        """Take every server's parameters; returns the sample numbers (b,) to go with them."""
+        """Load every server's parameters, and return the next minibatch's sample indices (b,)."""
         batches: list[Tensor] = []
         for shard in node.shards:
             _, work = await node.recv(Work, source=shard.server)

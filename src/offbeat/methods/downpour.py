@@ -24,12 +24,12 @@ class AccruedPush:  # worker -> server
 
 @dataclass
 class Accrued:
-    """Of a worker: what it has not pushed yet, and whether it has fetched."""
+    """A worker's gradients since its last push, and whether it has fetched parameters yet."""
 
     gradient: Tensor | None = None
-    """(d,): the sum."""
+    """The sum (d,) of those gradients."""
     taken_at: list[tuple[int, ...]] = field(default_factory=list[tuple[int, ...]])
-    """Of each gradient, the version of every shard."""
+    """For each gradient, the version of every shard."""
     fetched: bool = False
 
 
@@ -94,7 +94,7 @@ class Downpour(ServerMethod):
             node.send(worker, Pull(node.parameters, node.version))
 
     async def _receive(self, node: Node) -> tuple[int, AccruedPush]:
-        """The next push or fetch; during the warm start, of the first worker that is there."""
+        """Receive a push or a fetch. During the warm start, accept only the first live worker."""
         while node.version < self.warm_start:
             there = (w for w in node.workers if w not in node.departed and node.is_live(w))
             if (first := next(there, None)) is None:

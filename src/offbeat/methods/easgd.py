@@ -14,7 +14,7 @@ from .ad_psgd import Difference, Offer
 
 
 def elastic_difference(x: Tensor, center: Tensor, moving_rate: float) -> Tensor:
-    """alpha (x - c), all (d,): what the exchange takes from x and gives to c."""
+    """Return alpha (x - c), shape (d,), which an exchange subtracts from x and adds to c."""
     return moving_rate * (x - center)
 
 
@@ -54,7 +54,7 @@ class ElasticAveragingSGD(ServerMethod):
     family: ClassVar[str] = "local updates"
     messages: ClassVar[tuple[type, ...]] = (Offer, Difference)
     serial: ClassVar[dict[str, Any] | None] = None
-    # Of all coordinates together: a server holds only some of them.
+    # The invariant sums over all coordinates, because each server holds only a shard.
     ledger: ClassVar[Ledger | None] = Ledger(
         held=lambda node: _sum(node.parameters), carried=_carried
     )

@@ -31,7 +31,7 @@ class Cohort:
     """The server's current round."""
 
     awaited: list[int] = field(default_factory=list[int])
-    """In ascending order."""
+    """The sampled workers that have not replied yet, in ascending order."""
     models: dict[int, Any] = field(default_factory=dict[int, Any])
 
     def position(self, worker: int) -> int | None:

@@ -16,7 +16,7 @@ from .staleness import StalenessRule
 
 @dataclass
 class Gathered:
-    """Of a server: what its next step is to be made of."""
+    """The weighted gradients that a server has collected for its next step."""
 
     total: Tensor | None = None
     """sum_i w_i g_i (d,)."""
@@ -24,7 +24,7 @@ class Gathered:
     """sum_i w_i."""
     pushes: int = 0
     taken_at: list[int] = field(default_factory=list[int])
-    """The version of each gradient; a push may be of several."""
+    """The version of each gradient. One push may contain several gradients."""
 
     def add(self, gradient: Tensor, weight: float, taken_at: list[int]) -> None:
         if self.total is None:
@@ -36,9 +36,9 @@ class Gathered:
         self.taken_at += taken_at
 
     def take(self) -> tuple[Tensor, float, list[int]]:
-        """sum_i w_i g_i / sum_i w_i (d,), the mean of w, and each gradient's version; then empty.
+        """Return sum_i w_i g_i / sum_i w_i (d,), the mean weight and the versions, and reset.
 
-        The product of the two is the mean of the weighted gradients.
+        The product of the first two is the mean of the weighted gradients.
         """
         assert self.total is not None
         taken = torch.div(self.total, self.weight), self.weight / self.pushes, self.taken_at
@@ -89,7 +89,7 @@ class GatheringSGD(AsyncSGD):
         if gathered.pushes == self.gathers(workers):
             gradient, weight, taken_at = gathered.take()
             if weight != 1.0 and node.optimizer.heeds_length:
-                # Else momentum would remember a late gradient as if it had come in time.
+                # Scale the gradient, not lr, or the momentum would keep a stale one at full weight.
                 gradient, weight = gradient.mul_(weight), 1.0
             node.apply(self.reduced(gradient, len(taken_at)), taken_at, lr_scale=weight)
         node.send(worker, Pull(node.parameters, node.version))

@@ -22,18 +22,18 @@ class WeightedPair:
 
 @dataclass
 class Tracking:
-    """What a worker knows of the mean gradient."""
+    """A worker's estimate y of the mean gradient."""
 
     tracker: Tensor | None = None
-    """y (d,): over all workers and messages in flight, the y sum to the sum of all g."""
+    """y (d,). Its sum over all workers and messages in flight equals the sum of all g."""
     gradient: Tensor | None = None
-    """g (d,): the worker's own gradient that is in y."""
+    """g (d,), the worker's latest gradient, which y includes."""
     kept: float = 1.0
-    """The part of y that has not been sent away in the present round."""
+    """The fraction of y that has not been sent to neighbors in the current round."""
 
 
 def _held(node: Node) -> Tensor:
-    """y - g, (d,)."""
+    """Return y - g (d,), this worker's term of the conservation invariant."""
     own = node.state(Tracking)
     if own.tracker is None or own.gradient is None:
         return torch.zeros_like(node.parameters)
@@ -77,7 +77,7 @@ class GradientTracking(DPSGD):
         peers = node.peers(self.topology)
         for peer, weight in peers.out.items():
             node.send(peer, WeightedPair(node.scaled(weight), weight * own.tracker))
-        # Till the gradient is there the tracker stays: a round begun anew sends the same again.
+        # Leave y unchanged until the gradient is ready, so that a restarted round resends the same.
         own.kept = peers.self_weight
         gradient = await node.gradient()
         own.tracker, own.kept = own.kept * own.tracker, 1.0
@@ -90,7 +90,7 @@ class GradientTracking(DPSGD):
         for parameters in received:
             node.mix(scale=own_weight, add=parameters)
             own_weight = 1.0
-        # In this order one worker's y is its g to the bit.
+        # In this order of operations, a single worker's y is bitwise identical to its g.
         own.tracker = own.tracker - own.gradient + gradient.vector
         own.gradient = gradient.vector + 0.0  # Subtracting 0.0, unlike -0.0, keeps the mark.
         node.apply(own.tracker, taken_at=gradient.version)

@@ -54,7 +54,7 @@ class HierarchicalLocalSGD(LocalSGD):
             node.load(await node.all_reduce(node.parameters, group=self.group_of(node)))
 
     def group_of(self, node: Node) -> range:
-        """The ranks that this worker averages with every H steps."""
+        """Return the ranks that this worker averages with every H steps."""
         first = node.rank // self.group_size * self.group_size
         return node.workers[first : first + self.group_size]
 

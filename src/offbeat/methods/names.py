@@ -22,7 +22,7 @@ ALIASES = {
     "SGP": "StochasticGradientPush",
     "SSP": "StaleSynchronousSGD",
 }
-"""Class names by the papers' names that differ from them in more than case and punctuation."""
+"""The class name for each paper name that differs from it in more than case and punctuation."""
 
 _NAME = re.compile(r"""(^|\b(?:inner|class_path)['"]?\s*[=:]\s*['"]?)(\w[\w !-]*)(?=[(,)}'"]|$)""")
 

@@ -19,8 +19,8 @@ from .diloco import check_outer
 
 @message
 class Progress:
-    slow: Tensor  # (d,): phi, where the sender's local steps began
-    change: Tensor  # (d,): x - phi, what they have changed
+    slow: Tensor  # (d,): phi, the sender's parameters before its local steps
+    change: Tensor  # (d,): x - phi, the change made by those steps
 
 
 def pulled_momentum(
@@ -31,9 +31,9 @@ def pulled_momentum(
     outer_lr: float,
     outer_momentum: float,
 ) -> tuple[Tensor, Tensor]:
-    """delta <- mu delta + eta mean(Delta) + eta (mean(phi) - phi);  phi <- phi + delta.
+    """Take the outer step, and return the new (phi, delta), each (d,).
 
-    Returns (phi, delta), each (d,).
+    delta <- mu delta + eta mean(Delta) + eta (mean(phi) - phi);  phi <- phi + delta
     """
     momentum = outer_momentum * momentum + outer_lr * (mean_change + mean_slow - slow)
     return slow + momentum, momentum
@@ -42,9 +42,9 @@ def pulled_momentum(
 @dataclass
 class SlowWeights:
     slow: Tensor | None = None
-    """phi (d,): where this worker's local steps began."""
+    """phi (d,), this worker's parameters before its local steps."""
     momentum: Tensor | None = None
-    """delta (d,)."""
+    """The outer momentum delta (d,)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +117,7 @@ class NoLoCo(Method):
             try:
                 _, theirs = await node.recv(Progress, source=partner)
             except PeerLost:
-                continue  # Then it makes this step alone.
+                continue  # Take the outer step without a partner.
             mean_slow = (mean_slow + theirs.slow) / 2
             mean_change = (mean_change + theirs.change) / 2
         own.slow, own.momentum = pulled_momentum(

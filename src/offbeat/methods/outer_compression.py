@@ -25,7 +25,7 @@ def check_decay(name: str, decay: float) -> None:
 @dataclass
 class OuterErrors:
     errors: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
-    """What this worker has not sent of its outer gradients, by fragment."""
+    """The compression error that this worker has not sent yet, by fragment."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -82,7 +82,7 @@ class OuterCompression(ElasticMethod):
         """Return the workers' mean of `change`, which follows `layout` and may be overwritten."""
         if self.compressor == Identity():
             return await node.all_reduce(change, key=fragment)
-        node.require_finite(change)  # A compressor could hide it.
+        node.require_finite(change)  # A compressor could hide non-finite values.
         key, residual = fragment or 0, None
         if self.error_feedback:
             residual = torch.empty_like(change)

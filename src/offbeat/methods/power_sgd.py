@@ -17,28 +17,28 @@ from ..tensors.parameters import Layout
 
 @dataclass(frozen=True, kw_only=True)
 class Matrix:
-    """A parameter tensor that is compressed, as a matrix (n, m), and where it lies."""
+    """A compressed parameter tensor: its slice of the vector, and its shape (n, m) as a matrix."""
 
     span: slice
     rows: int
     columns: int
     rank: int
-    """r, no more than n or m."""
+    """The approximation rank r, at most min(n, m)."""
 
 
 @dataclass
 class LowRank:
-    """What a worker keeps of each matrix, in their order."""
+    """A worker's state for each compressed matrix, in layout order."""
 
     errors: list[Tensor] = field(default_factory=list[Tensor])
-    """E (n, m): what has not been sent of its own gradients so far."""
+    """E (n, m), the compression error that this worker has not sent yet."""
     factors: list[Tensor] = field(default_factory=list[Tensor])
-    """Q (m, r), where the next power iteration begins; the same on every worker."""
+    """Q (m, r), the warm start of the next power iteration. It is the same on every worker."""
 
 
 def orthonormal(P: Tensor) -> Tensor:
-    """(n, r): orthonormal columns that span those of P (n, r)."""
-    # There is no factorization in half precision.
+    """Return an orthonormal basis (n, r) for the columns of P (n, r)."""
+    # QR factorization is not available in half precision.
     return torch.linalg.qr(P.to(torch.promote_types(P.dtype, torch.float32))).Q.to(P.dtype)
 
 
@@ -91,7 +91,7 @@ class PowerSGD(Method):
         return True
 
     def matrices(self, layout: Layout) -> list[Matrix]:
-        """The tensors that are compressed."""
+        """Return the tensors that are compressed."""
         found: list[Matrix] = []
         for span, shape, size in zip(layout.spans, layout.shapes, layout.sizes, strict=True):
             n = shape[0] if len(shape) > 1 else 0
@@ -108,7 +108,7 @@ class PowerSGD(Method):
         return layout.size - saved, sum(M.columns * M.rank for M in matrices)
 
     def first_factors(self, layout: Layout, like: Tensor, seed: int) -> list[Tensor]:
-        """Standard normal Q (m, r) of each matrix, the same on every worker."""
+        """Return the initial standard normal Q (m, r) of each matrix, the same on every worker."""
         generator = torch.Generator().manual_seed(hash_of((seed, "PowerSGD")))
         return [
             torch.randn(M.columns, M.rank, generator=generator, dtype=like.dtype).to(like.device)
@@ -121,7 +121,7 @@ class PowerSGD(Method):
             kept.factors = self.first_factors(node.layout, node.parameters, node.seed)
             kept.errors = [node.parameters.new_zeros(M.rows, M.columns) for M in matrices]
         gradient = await node.gradient()
-        mean = gradient.vector.clone()  # This worker's own, until it is averaged.
+        mean = gradient.vector.clone()  # The local gradient, which is averaged in place below.
         others = [mean[span] for span in _without(node.layout, matrices)]
         Ms = [
             mean[matrix.span].view_as(error) + error
@@ -154,13 +154,13 @@ class PowerSGD(Method):
 
 
 def _without(layout: Layout, matrices: list[Matrix]) -> list[slice]:
-    """Where the tensors lie that are averaged as they are."""
+    """Return the slices of the tensors that are averaged uncompressed."""
     compressed = [matrix.span for matrix in matrices]
     return [span for span in layout.spans if span not in compressed]
 
 
 async def _all_reduce(node: Node, tensors: list[Tensor], timed_size: int) -> list[Tensor]:
-    """The mean over all workers of each tensor, in one collective."""
+    """Return each tensor's mean over all workers, using one collective."""
     flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
     if model := timed_model(node):
         model.declare(flat, timed_size * model.itemsize)

@@ -17,12 +17,12 @@ from ..util.fields import OMIT_DEFAULT
 @message
 class Relay:
     models: Tensor  # (d,): sum of the models from the sender's side of the edge
-    count: int  # how many they are
+    count: int  # the number of models in that sum
 
 
 @dataclass
 class Relays:
-    """What each neighbour sent last."""
+    """The latest message from each neighbor."""
 
     of: dict[int, Relay] = field(default_factory=dict[int, Relay])
 
@@ -101,5 +101,5 @@ class RelaySGD(Method):
 
     def restart(self, node: Node, x: Tensor) -> None:
         node.load(x)
-        # Relayed on, they would bring back the models from before.
+        # Relaying the old messages would bring back the models from before the restart.
         node.state(Relays).of.clear()

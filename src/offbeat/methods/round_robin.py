@@ -13,7 +13,7 @@ from .async_sgd import AsyncSGD, Pull, Push
 
 @dataclass
 class Turn:
-    """Of a server: whose gradient it takes next."""
+    """The worker whose gradient the server applies next."""
 
     worker: int = 0
 
@@ -47,6 +47,6 @@ class RoundRobinSGD(AsyncSGD):
             node.send(worker, Pull(node.parameters, node.version))
 
     def _next_of(self, node: Node, first: int) -> int | None:
-        """The first live worker from that one on; None if nobody is left."""
+        """Return the first live worker from `first` on, wrapping around, or None if none is."""
         workers = [*node.workers[first:], *node.workers[:first]]
         return next((worker for worker in workers if node.is_live(worker)), None)

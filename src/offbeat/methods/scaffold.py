@@ -22,7 +22,7 @@ class ControlledModel:
 
 @dataclass
 class Controls:
-    """The server's control variates (d,). Those that are missing are zero."""
+    """The server's control variates c_i (d,) by client, and their sum. A missing one is zero."""
 
     clients: dict[int, Tensor] = field(default_factory=dict[int, Tensor])
     total: Tensor | float = 0.0
@@ -30,7 +30,7 @@ class Controls:
 
 @dataclass
 class Correction:
-    """A worker's current round."""
+    """A worker's correction c - c_i, and the sum and number of this round's gradients."""
 
     drift: Tensor | float = 0.0
     gradients: Tensor | float = 0.0

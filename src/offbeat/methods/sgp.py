@@ -17,7 +17,7 @@ from ..core.suspensions import PeerLost
 from ..topology import OnePeerExponential, Topology
 
 LEAST = 2.0**-10
-"""The push-sum weight below which a worker, where not all are there, keeps what it has."""
+"""The push-sum weight below which a worker sends zero shares, if any worker has been absent."""
 
 
 @message
@@ -28,18 +28,18 @@ class Share:
 
 @dataclass
 class PushSum:
-    """What a worker has of push-sum, and what is due to it."""
+    """A worker's push-sum weight, and the shares that it still expects."""
 
     weight: float = 1.0
-    """w: over all workers and messages in flight, the w sum to n."""
+    """w. Its sum over all workers and messages in flight is n."""
     kept: float = 1.0
-    """The part of its w and its x that is still its own; the rest is in the shares it sent."""
+    """The fraction of w and x that this worker still owns. The rest is in the shares it sent."""
     owed: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])
-    """Round and sender of the shares that have not been added, oldest first."""
+    """The round and sender of each share that has not been added yet, oldest first."""
 
 
 def _held(node: Node) -> Tensor:
-    """x and w, (d + 1,)."""
+    """Return this worker's part of x and w (d + 1,), its term of the conservation invariant."""
     push_sum = node.state(PushSum)
     weight = node.parameters.new_tensor([push_sum.weight])
     return push_sum.kept * torch.cat([node.parameters, weight])
@@ -115,26 +115,26 @@ class StochasticGradientPush(Method):
         self._mix(node)
 
     def _mix(self, node: Node, x: Tensor | None = None, w: float = 0.0) -> None:
-        """Keep what is left of x and w after the shares sent, and add what has come."""
+        """Scale x and w by the fraction that was not sent, and add a received share, if any."""
         push_sum = node.state(PushSum)
         node.mix(scale=push_sum.kept, add=x)
         push_sum.weight = push_sum.kept * push_sum.weight + w
         push_sum.kept = 1.0
 
     async def _add_shares(self, node: Node, due: int) -> None:
-        """Add the shares that are here, after waiting for those of rounds up to `due`."""
+        """Wait for the shares of rounds up to `due`, and add them and any others that arrived."""
         push_sum = node.state(PushSum)
         late: list[tuple[int, int]] = []
         for round, peer in push_sum.owed:
             if peer not in node.departed and not node.is_live(peer, round):
-                continue  # It was lost with an earlier life of its sender.
+                continue  # The share was lost when its sender failed and restarted.
             if round <= due:
                 try:
                     found = await node.recv(Share, source=peer)
                 except PeerLost:
-                    continue  # It is lost with its sender.
+                    continue  # The share was lost with its sender.
             else:
-                # Shares of one sender stay in order: this is the oldest that is owed.
+                # One sender's shares arrive in order, so this gets the oldest outstanding one.
                 found = node.poll(Share, source=peer)
             if found is None:
                 late.append((round, peer))
@@ -156,7 +156,7 @@ class StochasticGradientPush(Method):
         push_sum.kept = 1.0
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
-        """sum x / sum w."""
+        """Return sum_i x_i / sum_i w_i."""
         if not nodes:
             raise ModelLost("no worker is left")
         states = [node.state(PushSum) for node in nodes]
@@ -165,7 +165,7 @@ class StochasticGradientPush(Method):
         return total / sum(state.kept * state.weight for state in states)
 
     def worker_model(self, worker: Holder) -> Tensor:
-        """z = x / w."""
+        """Return the de-biased parameters z = x / w."""
         return worker.parameters / worker.state(PushSum).weight
 
     def restart(self, node: Node, x: Tensor) -> None:

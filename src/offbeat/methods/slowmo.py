@@ -19,9 +19,9 @@ from .local_sgd import LocalSGD
 def slow_momentum(
     start: Tensor, end: Tensor, momentum: Tensor, lr: float, alpha: float, beta: float
 ) -> tuple[Tensor, Tensor]:
-    """u <- beta u + (x_0 - x_tau) / lr;  x <- x_0 - alpha lr u.  Returns (x, u), each (d,).
+    """Return the new (x, u) after u <- beta u + (x_0 - x_tau) / lr and x <- x_0 - alpha lr u.
 
-    At a rate of zero, where u would have no bounds, x is x_tau and u stays.
+    If lr is zero, u would be unbounded, so x is x_tau and u is unchanged. All tensors are (d,).
     """
     if lr == 0:
         return end, momentum
@@ -32,9 +32,9 @@ def slow_momentum(
 @dataclass
 class Slow:
     start: Tensor | None = None
-    """x_{t,0} (d,): where this outer iteration began."""
+    """x_{t,0} (d,), the parameters at the start of this outer iteration."""
     momentum: Tensor | None = None
-    """u (d,)."""
+    """The slow momentum u (d,)."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -25,9 +25,9 @@ class SparsePush:  # worker -> server
 
 
 def part_of(indices: Tensor, values: Tensor, span: slice) -> tuple[Tensor, Tensor]:
-    """The coordinates within `span` of a sparse vector, counted from its start, and their values.
+    """Return the entries of a sparse vector within `span`, with indices relative to its start.
 
-    `indices` (k,) int64 increase; what is returned has the smallest type that can count the span.
+    `indices` (k,) must be increasing int64. The returned ones are int32 if the span allows it.
     """
     ends = torch.tensor([span.start, span.stop], device=indices.device)
     start, stop = torch.searchsorted(indices, ends).tolist()
@@ -36,7 +36,7 @@ def part_of(indices: Tensor, values: Tensor, span: slice) -> tuple[Tensor, Tenso
 
 
 def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
-    """The vector, of the shape (d,) of `like`, that is `values` at `indices` and else zero."""
+    """Return a vector shaped like `like`, with `values` at `indices` and zeros elsewhere."""
     # -0.0 marks a missing gradient.
     return torch.full_like(like, -0.0).index_copy_(0, indices.long(), values)
 

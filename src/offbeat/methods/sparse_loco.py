@@ -30,7 +30,7 @@ class SparseLoCo(LocalSGD):
     Args:
         local_steps: H, the number of local steps per outer step.
         outer_lr: a. As in the authors' code it is applied twice, so the effective value is a^2.
-        error_decay: beta, the decay of what has not been sent.
+        error_decay: beta, the decay factor of the error that has not been sent.
         k: The number of entries to send of a full block. Smaller blocks send proportionally fewer.
         block: The largest side of a block.
         bits: Bits per sent value, or None to send values exactly.

@@ -22,12 +22,12 @@ class Update:  # worker -> server
 
 @dataclass
 class Clocks:
-    """Of a server: how far each worker has come."""
+    """A server's record of each worker's progress."""
 
     of: dict[int, int] = field(default_factory=dict[int, int])
-    """By worker, the clock of its last update."""
+    """The clock of each worker's latest update."""
     waiting: list[int] = field(default_factory=list[int])
-    """Workers that have not been answered."""
+    """The workers that are waiting for a reply."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +71,7 @@ class StaleSynchronousSGD(AsyncSGD):
         clocks = node.state(Clocks)
         try:
             worker, update = await node.recv(Update, departures=True)
-        except PeerLost as lost:  # The others may have waited for it.
+        except PeerLost as lost:  # Other workers may have been waiting for the lost one.
             clocks.waiting = [rank for rank in clocks.waiting if rank != lost.peer]
         else:
             node.apply(update.gradient, taken_at=update.taken_at)
@@ -87,7 +87,7 @@ class StaleSynchronousSGD(AsyncSGD):
         return self.bound is None or clock - slowest <= self.bound
 
     def _slowest(self, node: Node, clocks: Clocks) -> int:
-        """The least clock of a live worker. One that joins late begins at its first round."""
+        """Return the lowest clock of a live worker. A late joiner starts at its first round."""
         live = [rank for rank in node.workers if rank not in node.departed]
         reached = (max(clocks.of.get(r, 0), node.first_round.get(r, 0)) for r in live)
         return min(reached, default=0)

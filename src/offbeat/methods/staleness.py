@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
 
-# A dataclass without fields: then the command line resolves the fields' types of every subclass.
+# A dataclass even without fields, so that the command line resolves every subclass's field types.
 @dataclass(frozen=True)
 class StalenessRule(ABC):
     """Base class for learning rate multipliers that depend on the staleness tau.

@@ -23,12 +23,12 @@ Spans = tuple[slice, ...]
 
 
 def fragment_spans(layout: Layout, fragments: int, pattern: str) -> tuple[Spans, ...]:
-    """Where each fragment lies in a vector (d,): consecutive tensors, or every P-th layer.
+    """Return each fragment's slices of the vector: consecutive tensors, or every P-th layer.
 
-    A layer is the tensors of one module.
+    A layer consists of the direct parameters of one module.
 
     Raises:
-        ValueError: fewer tensors, or layers, than fragments.
+        ValueError: if there are fewer tensors or layers than fragments.
     """
     if pattern == "consecutive":
         return tuple((span,) for span in layout.split_spans(fragments))
@@ -48,12 +48,12 @@ def fragment_spans(layout: Layout, fragments: int, pattern: str) -> tuple[Spans,
 
 
 def part_of(x: Tensor, spans: Spans) -> Tensor:
-    """These parts of a vector (d,), one after the other; a view if there is but one."""
+    """Concatenate these slices of a vector (d,). A single slice is returned as a view."""
     return x[spans[0]] if len(spans) == 1 else torch.cat([x[span] for span in spans])
 
 
 def layout_of(layout: Layout, spans: Spans) -> Layout:
-    """Of the tensors that lie in these parts."""
+    """Return the layout of the tensors within these slices."""
     inside = [
         (name, shape)
         for name, shape, own in zip(layout.names, layout.shapes, layout.spans, strict=True)
@@ -68,7 +68,7 @@ def _sizes(spans: Spans) -> list[int]:
 
 @dataclass
 class Reductions:
-    """Outer gradients on their way, by fragment."""
+    """The outer gradient reductions that are in flight, by fragment."""
 
     pending: dict[int, Started[Tensor]] = field(default_factory=dict[int, Started[Tensor]])
 
@@ -173,7 +173,7 @@ class StreamingDiLoCo(OuterCompression):
             offset = p * self.local_steps // self.fragments
             if (t - offset) % self.local_steps == 0:
                 change = outers[p].pseudo_gradient(part_of(node.parameters, spans))
-                node.require_finite(change)  # In this round, not when the mean is due.
+                node.require_finite(change)  # Fail in this round, not later when the mean is due.
                 layout = layout_of(node.layout, spans)
                 pending[p] = node.start(self.outer_mean(node, change, layout, p, node.round))
             if p in pending and (t - offset - self.overlap) % self.local_steps == 0:

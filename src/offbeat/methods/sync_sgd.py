@@ -52,7 +52,7 @@ class SyncSGD(ServerMethod):
     supports_replicas: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        # The class's own declaration is that of the default.
+        # The class attribute is correct only for the default value of `returns`.
         object.__setattr__(self, "survives_loss", self.returns == "parameters")
 
     async def serve(self, node: Node) -> None:
@@ -69,12 +69,13 @@ class SyncSGD(ServerMethod):
                 node.send(worker, Mean(mean))
 
     async def _gather(self, node: Node) -> dict[int, Push]:
-        """This round's gradient of every live worker, and of those that crash after sending it.
+        """Return this round's pushes from all live workers, and from any that failed after sending.
 
-        None if all that were left have crashed: who joins then begins a round of its own.
+        The result is empty if all remaining workers fail first. A worker that joins then starts a
+        new round.
         """
         pushes: dict[int, Push] = {}
-        # Anew after each: workers may come and go while the server waits for others.
+        # Recheck after each push, because workers may join or leave while the server waits.
         while (awaited := self._next_of(node, pushes)) is not None or not pushes:
             try:
                 worker, push = await node.recv(Push, source=awaited)
@@ -90,7 +91,7 @@ class SyncSGD(ServerMethod):
         return pushes
 
     def _next_of(self, node: Node, pushes: dict[int, Push]) -> int | None:
-        """Whom to wait for; None if all have come, or nobody is left."""
+        """Return the next worker to wait for, or None if no required worker has yet to push."""
         needed = (w for w in node.workers if node.is_live(w) or not self.survives_loss)
         return next((worker for worker in needed if worker not in pushes), None)
 

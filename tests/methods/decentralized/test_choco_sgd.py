@@ -1,4 +1,4 @@
-"""CHOCO-SGD: its matrix form, what it conserves, and that it goes where bare compression cannot."""
+"""CHOCO-SGD: its matrix form, its invariants, and convergence where naive compression fails."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar
@@ -50,7 +50,7 @@ def close(one, other):
 
 
 def spread(workers=4):
-    """Starts (n, d) that differ."""
+    """Return different initial parameters (n, d) for the workers."""
     generator = torch.Generator().manual_seed(1)
     return torch.randn(workers, 8, generator=generator, dtype=torch.float64)
 
@@ -61,7 +61,7 @@ def begun(method, starts, **settings):
 
 
 def ended(simulation):
-    """Parameters (n, d) of all workers at the end."""
+    """Run the simulation, and return all workers' final parameters (n, d)."""
     assert simulation.run().error is None
     return torch.stack([node.parameters for node in simulation.nodes])
 
@@ -78,7 +78,7 @@ def gradients_by_hand(planned):
     return gradients
 
 
-# Compressors, of the rows of x (n, d), as their own docstrings have them.
+# Reference compressors for the rows of x (n, d), written from the compressors' docstrings.
 
 
 def top(x, k):
@@ -90,13 +90,13 @@ def top(x, k):
 
 
 def signs(x):
-    """With the scales of four tensors of two numbers."""
+    """Sign compression with one scale for each of four two-element tensors."""
     parts = x.view(len(x), 4, 2)
     return (parts.abs().mean(dim=2, keepdim=True) * parts.sign()).view_as(x)
 
 
 def four_bits(x):
-    """The nearest of 0 and +-2^-k times the largest modulus, k up to 6."""
+    """Round to the nearest of 0 and +-2^-k times the largest magnitude, for k up to 6."""
     powers = torch.tensor([0.0, *(2.0**-k for k in range(7)), *(-(2.0**-k) for k in range(7))])
     levels = x.abs().amax(dim=1, keepdim=True) * powers.double()
     return levels.gather(1, (x[:, :, None] - levels[:, None]).abs().argmin(dim=2))
@@ -113,7 +113,7 @@ def four_bits(x):
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, Compressor) else "",
 )
-def test_it_is_its_matrix_form(topology, compressor, Q):
+def test_choco_sgd_matches_its_matrix_form(topology, compressor, Q):
     method = ChocoSGD(topology=topology, compressor=compressor, gamma=0.3)
     starts = spread()
     planned, simulation = begun(method, starts, steps=10, momentum=0.5)
@@ -134,7 +134,7 @@ def test_it_is_its_matrix_form(topology, compressor, Q):
 
 
 @pytest.mark.parametrize("topology", [Ring(), SYMMETRIC, Complete()], ids=str)
-def test_without_compression_at_gamma_one_it_is_the_gossip_after_the_step(topology):
+def test_choco_sgd_without_compression_at_gamma_one_gossips_after_the_step(topology):
     starts = spread()
     method = ChocoSGD(topology=topology, compressor=Identity(), gamma=1.0)
     planned, simulation = begun(method, starts, steps=8)
@@ -145,11 +145,11 @@ def test_without_compression_at_gamma_one_it_is_the_gossip_after_the_step(topolo
         x = W @ (x - 0.05 * gradients(x, step))
     found = ended(simulation)
     close(found, x)
-    # Which is SGP on that topology, and not D-PSGD, whose gossip comes before the step.
+    # This equals SGP on the same topology, but not D-PSGD, which gossips before the step.
     close(found, ended(begun(StochasticGradientPush(topology=topology), starts, steps=8)[1]))
     before = ended(begun(DPSGD(topology=topology), starts, steps=8)[1])
     assert (found - before).abs().max() > 1e-4
-    # Of gossip alone the order does not matter.
+    # With a learning rate of zero, the order does not matter.
     still, gossip = (
         ended(begun(m, starts, steps=8, lr=0.0)[1]) for m in (method, DPSGD(topology=topology))
     )
@@ -157,7 +157,7 @@ def test_without_compression_at_gamma_one_it_is_the_gossip_after_the_step(topolo
 
 
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
-def test_gossip_keeps_the_mean_and_all_hold_the_same_copies(compressor):
+def test_gossip_preserves_the_mean_and_public_copies_agree(compressor):
     starts = spread()
     method = ChocoSGD(compressor=compressor, gamma=0.2)
     _, simulation = begun(method, starts, steps=12, lr=0.0)
@@ -193,7 +193,7 @@ class BareGossip(Method):
 
 
 @pytest.mark.parametrize("compressor", LOSSY, ids=str)
-def test_consensus_is_reached_where_bare_compressed_gossip_stands_off(compressor):
+def test_choco_sgd_reaches_consensus_where_naive_compressed_gossip_does_not(compressor):
     starts = spread()
 
     def apart(method):
@@ -204,8 +204,8 @@ def test_consensus_is_reached_where_bare_compressed_gossip_stands_off(compressor
     assert apart(BareGossip(compressor=compressor)) > 0.1
 
 
-def test_workers_that_differ_settle_where_uncompressed_ones_do_and_bare_gossip_does_not():
-    # Every worker's 16 samples have another optimum; its minibatch is all of them.
+def test_choco_sgd_matches_uncompressed_gossip_on_heterogeneous_data():
+    # Each worker's 16 samples have a different optimum, and form one minibatch.
     problem = Quadratic(noise=1.0, batch_size=16)
 
     def found(method, lr):
@@ -223,7 +223,7 @@ def test_workers_that_differ_settle_where_uncompressed_ones_do_and_bare_gossip_d
     assert off(found(BareGossip(compressor=compressor), 0.1)) > 1.0
 
 
-def test_the_less_is_let_through_the_smaller_gamma_has_to_be():
+def test_strong_compression_needs_a_small_gamma():
     starts = spread()
 
     def apart(gamma):
@@ -235,8 +235,8 @@ def test_the_less_is_let_through_the_smaller_gamma_has_to_be():
     assert not apart(1.0) < 1.0
 
 
-def test_bytes_are_those_of_the_differences():
-    # One double of eight and its index, to both neighbours.
+def test_messages_have_the_size_of_the_compressed_differences():
+    # One of the eight doubles and its index, sent to both neighbors.
     messages = simulated(small_experiment(ChocoSGD(), steps=3)).trace.messages
     assert set(messages["bytes"]) == {codec_of(Compressed).header.size + 8 + 4}
     assert len(messages) == 3 * 4 * 2
@@ -260,5 +260,5 @@ def test_bad_settings_are_refused(method, text):
         method.validate(4)
 
 
-def test_metropolis_hastings_makes_an_irregular_topology_do():
+def test_metropolis_hastings_weights_make_a_star_topology_valid():
     ChocoSGD(topology=MetropolisHastings(topology=Star())).validate(4)

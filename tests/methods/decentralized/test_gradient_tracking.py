@@ -1,4 +1,4 @@
-"""Gradient tracking: y sums to what the gradients sum to, and so different losses do no harm."""
+"""Gradient tracking: the trackers sum to the gradients, so heterogeneous losses cause no bias."""
 
 from dataclasses import dataclass
 
@@ -26,7 +26,7 @@ TOPOLOGIES = [
 
 
 class Rounds(Simulation):
-    """Notes y and g, (n, 2, d), at the end of each round."""
+    """Records y and g, (n, 2, d), at the end of each round."""
 
     def __init__(self, experiment, **settings):
         super().__init__(experiment, **settings)
@@ -44,7 +44,7 @@ class Rounds(Simulation):
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES, ids=lambda t: type(t).__name__)
-def test_gradient_tracking_is_its_matrix_form(topology):
+def test_gradient_tracking_matches_its_matrix_form(topology):
     steps, lr = 20, 0.05
     experiment = small_experiment(GradientTracking(topology=topology), steps=steps, lr=lr)
     simulation = Rounds(experiment, initial=lambda rank: STARTS[rank])
@@ -73,7 +73,7 @@ def test_trackers_sum_to_the_sum_of_the_gradients_at_every_round(topology):
     assert torch.equal(first[:, 0], first[:, 1]), "y begins as g"
 
 
-def test_the_difference_is_nothing_at_every_event_of_random_schedules():
+def test_the_tracking_invariant_holds_at_every_event_of_random_schedules():
     check_ledger(GradientTracking(), GradientTracking.ledger, workers=5, schedules=5)
 
 
@@ -88,7 +88,7 @@ class ForgetsTheOldGradient(GradientTracking):
 
 @dataclass(frozen=True, kw_only=True)
 class KeepsAll(GradientTracking):
-    """Sends its y and keeps the whole of it."""
+    """Sends part of its y, but also keeps that part."""
 
     async def step(self, node):
         tracking = node.state(Tracking)
@@ -99,19 +99,19 @@ class KeepsAll(GradientTracking):
 
 
 @pytest.mark.parametrize("broken", [ForgetsTheOldGradient, KeepsAll])
-def test_the_ledger_sees_trackers_that_count_a_gradient_twice(broken):
+def test_the_invariant_check_detects_trackers_that_count_a_gradient_twice(broken):
     with pytest.raises(AssertionError, match=f"invariant of {broken.__name__} is violated by"):
         check_ledger(broken(), GradientTracking.ledger, workers=4, schedules=2)
 
 
-# Workers that disagree
+# Heterogeneous data
 
 DIFFERENT = Quadratic(noise=1.0, batch_size=16)
-"""Each of four workers takes the gradient of all of its 16 samples, whose optimum is its own."""
+"""Each of four workers uses the full gradient of its 16 samples, which have their own optimum."""
 
 
 @pytest.mark.parametrize("topology", [Ring(), OnePeerExponential()], ids=lambda t: type(t).__name__)
-def test_tracking_reaches_the_optimum_of_different_losses_at_a_rate_where_d_psgd_stays_away(
+def test_tracking_reaches_the_optimum_of_heterogeneous_losses_where_d_psgd_stays_biased(
     topology,
 ):
     def distances(method):
@@ -125,45 +125,45 @@ def test_tracking_reaches_the_optimum_of_different_losses_at_a_rate_where_d_psgd
     assert min(distances(DPSGD(topology=topology))) > 1e-2
 
 
-# Beside the paper
+# Behavior that the paper does not cover
 
 
-def test_momentum_is_of_the_tracker():
+def test_tracking_with_momentum_still_reaches_the_optimum():
     settings = {"problem": DIFFERENT, "steps": 250, "lr": 0.05, "momentum": 0.6}
     run = simulated(small_experiment(GradientTracking(), **settings))
     assert (run.vector - DIFFERENT.optimum()).norm() < 1e-3
 
 
-def test_both_averagings_go_on_beside_the_gradient():
+def test_averaging_x_and_y_overlaps_with_the_gradient():
     cluster = Cluster(workers=4, compute=Constant(seconds=0.02), latency=0.0, bandwidth=4e6)
     problem = Quadratic(dimension=1000, batch_size=4)
     run = simulated(
         small_experiment(GradientTracking(), cluster=cluster, problem=problem, steps=10, lr=0.01)
     )
     assert run.seconds == pytest.approx(0.2, abs=1e-3)
-    # To each neighbour x and y; the eleventh round is refused its gradient.
+    # x and y go to each neighbor. The eleventh round sends them but gets no gradient budget.
     bytes_a_step = run.metrics[-1].bytes / (11 * 4 * 2)
     assert bytes_a_step == pytest.approx(2 * 8000, rel=0.02)
     assert run.trace.kinds == [WeightedPair.__name__]
 
 
-def test_rows_that_do_not_sum_to_one_are_refused_in_the_name_of_the_method():
+def test_a_mixing_matrix_that_is_not_doubly_stochastic_is_rejected():
     with pytest.raises(ValueError, match=r"^GradientTracking needs a doubly stochastic mixing"):
         small_experiment(GradientTracking(topology=Star()))
 
 
 @pytest.mark.parametrize("at", [0.0951, 0.1, 0.1033, 0.107])
 @pytest.mark.parametrize("kind", ["crash", "leave"])
-def test_a_lost_worker_ends_the_run_whenever_it_goes(at, kind):
-    """What it held of the y is gone, and the others would go for another optimum."""
+def test_losing_a_worker_at_any_time_ends_the_run(at, kind):
+    """Its part of y is lost, so the others would converge to a different optimum."""
     faults = (Fault(kind=kind, rank=1, at=at),)
-    # Of equal workers all learn of it in the same round, after its last message.
+    # With equal speeds, all workers learn of the loss in the same round, after its last message.
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=1e-4, faults=faults)
     run = Simulation(small_experiment(GradientTracking(), cluster=cluster)).run()
     assert "worker 1 is gone, and GradientTracking does not tolerate node failure" in run.error
 
 
-def test_the_timing_changes_nothing():
+def test_the_result_does_not_depend_on_timing():
     vectors = []
     for seed in range(3):
         cluster = Cluster(workers=4, slow={seed: 3.0}, latency=0.004 * seed)

@@ -1,4 +1,4 @@
-"""Overlap SGP: nobody waits for a share before it is tau rounds late, and no mass is lost."""
+"""Overlap SGP: a worker waits for a share only once it is tau rounds late, and no mass is lost."""
 
 import contextlib
 import functools
@@ -64,7 +64,7 @@ def weights(nodes):
 
 @dataclass(frozen=True, kw_only=True)
 class InLockstep(StochasticGradientPush):
-    """Push-sum without overlap, as its pseudocode has it."""
+    """Push-sum without overlap, written from its pseudocode."""
 
     async def step(self, node):
         push_sum = node.state(PushSum)
@@ -89,7 +89,7 @@ class InLockstep(StochasticGradientPush):
 
 @pytest.mark.parametrize("topology", [OnePeerExponential(), IRREGULAR])
 @pytest.mark.parametrize("seed", range(3))
-def test_no_overlap_is_sgp_to_the_bit(topology, seed):
+def test_zero_overlap_is_bitwise_identical_to_sgp(topology, seed):
     cluster = random_cluster(seed, 5)
     settings = {"workers": 5, "cluster": cluster, "momentum": 0.9, "lr": 0.02, "steps": 25}
     lockstep, none, some = (
@@ -104,8 +104,8 @@ def test_no_overlap_is_sgp_to_the_bit(topology, seed):
     ("overlap", "latency", "delay"),
     [(0, 0.1, 0), (1, 0.1, 1), (2, 0.1, 2), (3, 0.1, 3), (1, 1e-3, 1), (3, 1e-3, 1)],
 )
-def test_overlap_sgp_is_its_matrix_form_with_delayed_shares(overlap, latency, delay):
-    """On a slow line every share is waited for, tau rounds late; on a fast one it is one late."""
+def test_overlap_sgp_matches_its_matrix_form_with_delayed_shares(overlap, latency, delay):
+    """On a slow link every share is added tau rounds late, and on a fast link one round late."""
     steps = 15
     simulation = carried_out(push(overlap), equal_workers(latency), steps=steps)
     setup = ExperimentSetup(simulation.experiment)
@@ -148,7 +148,7 @@ def timed(method, latency):
 
 
 class Watching(Simulation):
-    """Notes by how many rounds the oldest share that is owed to a worker is late."""
+    """Records the most rounds by which any outstanding share has been late."""
 
     latest = 0
 
@@ -161,26 +161,26 @@ class Watching(Simulation):
 
 
 @pytest.mark.parametrize("overlap", [1, 2, 4])
-def test_no_share_is_more_than_tau_rounds_late_though_a_worker_is_slow(overlap):
+def test_no_share_is_more_than_tau_rounds_late_despite_a_slow_worker(overlap):
     cluster = Cluster(workers=5, slow={2: 5.0}, compute=Lognormal(sigma=0.4), latency=0.01)
     watched = carried_out(push(overlap), cluster, steps=40, simulation=Watching)
     assert watched.latest == overlap
     assert all(len(node.state(PushSum).owed) <= 3 * overlap for node in watched.nodes)
 
 
-# Mass
+# Conservation of mass
 
 
 @pytest.mark.parametrize("overlap", [1, 3])
-def test_mass_balances_under_random_schedules_with_faults(overlap):
+def test_mass_is_conserved_under_random_schedules_with_faults(overlap):
     check_ledger(push(overlap), LEDGER, workers=5, schedules=5, first=100 * overlap)
 
 
 @pytest.mark.parametrize("latency", [1e-4, 0.03])
-def test_mass_balances_when_workers_come_back(latency):
+def test_mass_is_conserved_when_workers_rejoin(latency):
     plan = [
         ("crash", 1, 0.02),
-        ("join", 1, 0.021),  # Before anybody has awaited what it had owed.
+        ("join", 1, 0.021),  # Before any worker waits for its outstanding shares.
         ("leave", 1, 0.09),
         ("join", 1, 0.13),
         ("crash", 2, 0.08),
@@ -207,7 +207,7 @@ class WeightLate(StochasticGradientPush):
         node.state(PushSum).weight -= gained if node.round % 2 else 0.0
 
 
-def test_the_ledger_sees_a_weight_that_comes_apart_from_its_parameters():
+def test_the_invariant_check_detects_a_weight_updated_apart_from_its_parameters():
     with pytest.raises(AssertionError, match="invariant of WeightLate is violated by"):
         check_ledger(WeightLate(topology=IRREGULAR, overlap=2), LEDGER, workers=5, schedules=3)
 
@@ -221,7 +221,7 @@ def test_overlapping_push_sum_finds_the_mean_whatever_the_timing(seed):
     torch.testing.assert_close(z, STARTS.mean(dim=0).expand(5, 8), rtol=0, atol=1e-4)
 
 
-def test_survivors_go_on():
+def test_surviving_workers_keep_training_after_two_crashes():
     faults = tuple(Fault(kind="crash", rank=rank, at=0.1) for rank in (1, 2))
     cluster = Cluster(workers=4, latency=0.015, faults=faults)
     experiment = small_experiment(
@@ -232,7 +232,7 @@ def test_survivors_go_on():
 
 
 @pytest.mark.parametrize("overlap", [2, 6])
-def test_shares_under_way_at_the_end_are_no_messages_that_pile_up(overlap):
+def test_shares_in_flight_at_the_end_pass_the_unread_message_check(overlap):
     check_messages(push(overlap), workers=5)
     check_messages(push(overlap, OnePeerExponential()), workers=8)
 
@@ -246,9 +246,9 @@ def test_a_negative_overlap_is_refused():
 
 
 @pytest.mark.parametrize("overlap", [0, 2, 6])
-def test_slow_momentum_averages_all_mass_that_is_under_way_too(overlap):
+def test_slow_momentum_includes_shares_in_flight_in_its_average(overlap):
     method = SlowMo(inner=push(overlap), period=4, alpha=1.0, beta=0.0)
-    # SlowMo divides by the learning rate, so it is next to nothing.
+    # SlowMo divides by the learning rate, so use a tiny one instead of zero.
     simulation = carried_out(method, equal_workers(0.025), steps=8, lr=1e-14)
     for node in simulation.nodes:
         torch.testing.assert_close(node.parameters, STARTS.mean(dim=0), rtol=0, atol=1e-12)
@@ -261,8 +261,8 @@ def test_slow_momentum_averages_all_mass_that_is_under_way_too(overlap):
     ("overlap", "latency", "delay"),
     [(0, 0.1, 0), (1, 0.1, 1), (2, 0.1, 2), (6, 0.1, 6), (3, 1e-3, 1)],
 )
-def test_slow_momentum_over_overlapping_push_is_its_pseudocode(overlap, latency, delay, buffers):
-    """What is under way at the end of a block is in the mean, and the next begins with w = 1."""
+def test_slow_momentum_over_overlap_sgp_matches_its_pseudocode(overlap, latency, delay, buffers):
+    """The mean includes the shares in flight after a block, and the next block starts at w = 1."""
     method = SlowMo(inner=push(overlap), period=5, alpha=0.9, beta=0.6, buffers=buffers)
     schedule = Cosine(total=20 * 5 * 4)
     experiment = small_experiment(
@@ -294,8 +294,8 @@ def test_slow_momentum_over_overlapping_push_is_its_pseudocode(overlap, latency,
     torch.testing.assert_close(simulated(experiment).vector, start, rtol=0, atol=1e-10)
 
 
-def test_slow_momentum_each_step_over_overlapping_push_is_that_over_sgd():
-    """Push-sum only moves mass about before SlowMo averages it."""
+def test_slow_momentum_of_period_one_is_the_same_over_overlap_sgp_and_sgd():
+    """Push-sum only redistributes mass before SlowMo averages it."""
     settings = {"workers": 5, "steps": 30, "cluster": equal_workers(0.004)}
     each_step = SlowMo(inner=push(3), period=1, alpha=1.0, beta=0.6)
     plain = SlowMo(inner=SGD(), period=1, alpha=1.0, beta=0.6)
@@ -303,7 +303,7 @@ def test_slow_momentum_each_step_over_overlapping_push_is_that_over_sgd():
     torch.testing.assert_close(one, other, rtol=0, atol=1e-10)
 
 
-# Kept between two rounds, and real
+# Checkpoints and real processes
 
 
 class Held(Simulation):
@@ -315,7 +315,7 @@ class Held(Simulation):
         return task.node.round < self.at_round and super().next_round(task)
 
 
-def test_what_is_owed_is_captured_and_comes_after_all():
+def test_outstanding_shares_survive_capture_and_restore():
     experiment = small_experiment(push(2), workers=5, lr=0.0, cluster=equal_workers(0.025))
     held = Held(experiment, initial=lambda rank: STARTS[rank])
     held.run()
@@ -336,7 +336,7 @@ def test_what_is_owed_is_captured_and_comes_after_all():
     assert weights(again.nodes).sum().item() + unread == pytest.approx(5, abs=1e-12)
 
 
-def test_overlap_sgp_runs_as_processes_and_replays_to_the_bit(tmp_path):
+def test_overlap_sgp_runs_as_processes_and_replays_bitwise_identically(tmp_path):
     experiment = Experiment(
         method=push(2, OnePeerExponential()),
         problem=Digits(),

@@ -1,4 +1,4 @@
-"""RelaySGD: on a tree every model comes to every worker, late, and weighs the same."""
+"""RelaySGD: on a tree, every model reaches every worker after a delay, with equal weight."""
 
 from dataclasses import dataclass
 
@@ -33,13 +33,16 @@ TREE_NAMES = ["line", "tree", "star", "bent"]
 
 
 def distances(topology, n=6):
-    """(n, n): edges between two workers."""
+    """Return the number of edges between each pair of workers, shape (n, n)."""
     lengths = dict(nx.all_pairs_shortest_path_length(topology.graph(n)))
     return torch.tensor([[lengths[i][j] for j in range(n)] for i in range(n)])
 
 
 def delayed_means(history, distance):
-    """Of x after its step, one (n, d) a round: the means (n, d) over models d - 1 rounds old."""
+    """Return each worker's mean (n, d), in which a model k hops away is k - 1 rounds old.
+
+    `history` has the workers' parameters (n, d) after the local step of each round.
+    """
     n, now = len(distance), len(history) - 1
     means = []
     for i in range(n):
@@ -50,7 +53,7 @@ def delayed_means(history, distance):
 
 
 @pytest.mark.parametrize("topology", TREES, ids=TREE_NAMES)
-def test_relay_sgd_is_its_matrix_form(topology):
+def test_relay_sgd_matches_its_matrix_form(topology):
     steps, lr = 20, 0.05
     experiment = small_experiment(RelaySGD(topology=topology), workers=6, steps=steps, lr=lr)
     simulation = Simulation(experiment, initial=lambda rank: STARTS[rank])
@@ -82,7 +85,7 @@ def test_the_mean_is_exact_after_as_many_rounds_as_the_diameter(topology):
     assert max(furthest[diameter - 1 :]) < 1e-14
 
 
-def test_counts_grow_by_what_is_one_edge_further():
+def test_relayed_counts_grow_by_one_hop_per_round():
     simulation = Simulation(small_experiment(RelaySGD(topology=Line()), workers=6, steps=3))
     assert simulation.run().error is None
     counts = [
@@ -92,7 +95,7 @@ def test_counts_grow_by_what_is_one_edge_further():
     assert counts == [{1: 3}, {0: 1, 2: 3}, {1: 2, 3: 3}, {2: 3, 4: 2}, {3: 3, 5: 1}, {4: 3}]
 
 
-def test_relay_sgd_reaches_the_optimum_of_different_losses_where_d_psgd_stays_away():
+def test_relay_sgd_reaches_the_optimum_of_heterogeneous_losses_unlike_d_psgd():
     problem = Quadratic(noise=1.0, batch_size=16)
 
     def furthest(method):
@@ -105,7 +108,7 @@ def test_relay_sgd_reaches_the_optimum_of_different_losses_where_d_psgd_stays_aw
     assert min(furthest(DPSGD(topology=MetropolisHastings(topology=Line())))) > 1e-2
 
 
-def test_slow_momentum_over_relays_brings_no_model_back_from_before_its_outer_step():
+def test_slow_momentum_discards_relayed_models_from_before_its_outer_step():
     steps, period, lr = 15, 5, 0.05
     method = SlowMo(inner=RelaySGD(topology=Line()), period=period, alpha=1.0, beta=0.0)
     experiment = small_experiment(method, workers=6, steps=steps, lr=lr)
@@ -128,7 +131,7 @@ def test_slow_momentum_over_relays_brings_no_model_back_from_before_its_outer_st
      Graph(edges=((0, 1), (1, 2), (2, 3), (3, 1)))],
     ids=lambda topology: type(topology).__name__,
 )  # fmt: skip
-def test_what_is_no_tree_is_refused(topology):
+def test_a_topology_that_is_not_a_tree_is_rejected(topology):
     name = type(topology).__name__
     with pytest.raises(
         ValueError, match=f"^RelaySGD needs a tree, but {name} with 4 workers is not"
@@ -136,12 +139,12 @@ def test_what_is_no_tree_is_refused(topology):
         small_experiment(RelaySGD(topology=topology))
 
 
-def test_two_trees_are_none():
+def test_a_disconnected_forest_is_rejected():
     with pytest.raises(ValueError, match="does not connect 4 workers"):
         small_experiment(RelaySGD(topology=Graph(edges=((0, 1), (2, 3)))))
 
 
-def test_two_workers_and_one_need_no_other_tree():
+def test_relay_sgd_trains_with_one_or_two_workers():
     for workers in (1, 2):
         run = simulated(small_experiment(RelaySGD(), workers=workers, steps=200))
         assert run.metrics[-1].loss < run.metrics[0].loss / 1000
@@ -150,10 +153,10 @@ def test_two_workers_and_one_need_no_other_tree():
 
 @pytest.mark.parametrize("at", [0.0951, 0.1, 0.107])
 @pytest.mark.parametrize("kind", ["crash", "leave"])
-def test_a_lost_worker_ends_the_run_whenever_it_goes(at, kind):
-    """Without it the tree falls into parts that would never hear of each other again."""
+def test_losing_a_worker_at_any_time_ends_the_run(at, kind):
+    """Without that worker, the tree splits into parts that can no longer communicate."""
     faults = (Fault(kind=kind, rank=1, at=at),)
-    # Of equal workers all learn of it in the same round, after its last message.
+    # With equal speeds, all workers learn of the loss in the same round, after its last message.
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=1e-4, faults=faults)
     run = Simulation(small_experiment(RelaySGD(), cluster=cluster)).run()
     assert "worker 1 is gone, and RelaySGD does not tolerate node failure" in run.error

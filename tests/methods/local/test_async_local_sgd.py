@@ -1,4 +1,4 @@
-"""Asynchronous Local SGD: delayed Nesterov momentum, dynamic local updates, and the whole."""
+"""Asynchronous Local SGD: delayed Nesterov momentum, dynamic local updates and complete runs."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ from tests.support.theory import by_hand, close
 
 
 def pushes(gradients, *, beta, period, activation=0.0, lr=1.0):
-    """Where the server is after these pseudo-gradients, each (d,), from 0."""
+    """Return the server's parameters after these pseudo-gradients (d,), starting from 0."""
     x = m = collected = torch.zeros_like(gradients[0])
     for t, g in enumerate(gradients):
         x, m, collected = delayed_nesterov(
@@ -23,7 +23,7 @@ def pushes(gradients, *, beta, period, activation=0.0, lr=1.0):
     return x
 
 
-def test_the_outer_step_by_its_formula():
+def test_delayed_nesterov_matches_its_formula():
     x, g, m, total = (torch.tensor([v]) for v in (1.0, 2.0, 4.0, 6.0))
     settings = {"lr": 0.5, "beta": 0.5, "period": 4, "activation": 0.25}
     between = delayed_nesterov(x, g, m, total, due=False, **settings)
@@ -35,18 +35,18 @@ def test_the_outer_step_by_its_formula():
 
 
 @pytest.mark.parametrize("beta", [0.0, 0.5, 0.9])
-def test_nesterov_s_momentum_grows_with_simultaneous_pushes_and_delayed_nesterov_s_does_not(beta):
+def test_simultaneous_pushes_inflate_nesterov_momentum_unless_it_is_delayed(beta):
     g = torch.tensor([1.0, -2.0], dtype=torch.double)
     blown_up = 4 + 4 * beta + 3 * beta**2 + 2 * beta**3 + beta**4
     close(pushes([g] * 4, beta=beta, period=1), -blown_up * g)
-    # Four changes of one place are one change: a step of Nesterov's momentum along their mean.
+    # Four changes from the same start count as one: a Nesterov step with their mean.
     close(pushes([g] * 4, beta=beta, period=4), -(1 + beta) * g)
     close(pushes([g], beta=beta, period=1), -(1 + beta) * g)
 
 
 @pytest.mark.parametrize("activation", [0.0, 0.1, 0.25])
-def test_the_momentum_s_share_is_one_in_every_period(activation):
-    # Whatever is spent between is missing from the step where momentum changes.
+def test_the_momentum_weights_of_one_period_sum_to_one(activation):
+    # The momentum applied between updates is deducted from the step that updates it.
     zero, m = torch.zeros(1, dtype=torch.double), torch.ones(1, dtype=torch.double)
     x, total = zero, zero
     for t in range(4):
@@ -57,7 +57,7 @@ def test_the_momentum_s_share_is_one_in_every_period(activation):
     close(x, torch.tensor([-0.9], dtype=torch.double))
 
 
-def test_a_period_of_one_is_torch_s_nesterov_and_without_momentum_sgd():
+def test_a_momentum_period_of_one_matches_pytorch_nesterov_sgd():
     gradients = list(torch.randn(6, 3, dtype=torch.double))
     for beta in (0.0, 0.8):
         x = torch.nn.Parameter(torch.zeros(3, dtype=torch.double))
@@ -68,7 +68,7 @@ def test_a_period_of_one_is_torch_s_nesterov_and_without_momentum_sgd():
         close(pushes(gradients, beta=beta, period=1, lr=0.3), x.detach())
 
 
-def test_dynamic_steps_by_their_formula():
+def test_dynamic_steps_match_their_formula():
     seconds = [0.01, 0.01 * 1.5, 0.02, 0.03, 0.04, 1.0]
     assert [dynamic_steps(s, 0.01, 8) for s in seconds] == [8, 5, 4, 2, 2, 1]
     assert [dynamic_steps(k * 0.1, 0.1, 60) for k in (1, 2, 3, 4, 5, 6)] == [60, 30, 20, 15, 12, 10]
@@ -87,7 +87,7 @@ def quick(slow, **settings):
     ("period", "activation", "dynamic"),
     [(None, 0.0, True), (None, 0.0, False), (1, 0.0, False), (2, 0.3, True)],
 )
-def test_it_is_its_pseudocode(period, activation, dynamic, servers):
+def test_async_local_sgd_matches_its_pseudocode(period, activation, dynamic, servers):
     H, n, lr, beta, slow = 5, 3, 0.02, 0.6, [1.0, 1.37, 2.21]
     method = AsyncLocalSGD(
         local_steps=H, outer_lr=0.7, outer_momentum=beta, momentum_period=period,
@@ -128,7 +128,7 @@ def test_it_is_its_pseudocode(period, activation, dynamic, servers):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_a_change_is_as_stale_as_others_came_since_its_worker_was_sent_the_model(servers):
+def test_staleness_counts_the_pushes_since_the_worker_received_the_model(servers):
     late = Fault(kind="join", rank=3, at=0.2)
     cluster = quick([1.0, 1.01, 1.02, 1.03], faults=(late,))
     method = AsyncLocalSGD(local_steps=4, dynamic=False, servers=servers)
@@ -144,7 +144,7 @@ def test_a_change_is_as_stale_as_others_came_since_its_worker_was_sent_the_model
         assert changes["staleness"].max() <= 4
 
 
-def test_a_worker_s_speed_is_that_of_its_steps_without_its_messages():
+def test_measured_worker_speed_excludes_communication_time():
     # Messages take longer than steps, and differ from worker to worker.
     cluster = Cluster(workers=2, compute=Constant(seconds=0.01), latency=0.05, slow={1: 2.0})
     simulation = Simulation(small_experiment(AsyncLocalSGD(), workers=2, cluster=cluster))
@@ -154,7 +154,7 @@ def test_a_worker_s_speed_is_that_of_its_steps_without_its_messages():
     assert [simulation.nodes[rank].state(LocalRun).steps for rank in (0, 1)] == [8, 4]
 
 
-def test_the_slow_make_full_runs_again_when_the_fast_one_is_gone():
+def test_slow_workers_return_to_full_local_steps_when_the_fastest_crashes():
     cluster = quick([1.0, 4.0, 4.0], faults=(Fault(kind="crash", rank=0, at=1.0),))
     simulation = Simulation(small_experiment(AsyncLocalSGD(), workers=3, steps=60, cluster=cluster))
     seen = {}
@@ -173,7 +173,7 @@ def test_the_slow_make_full_runs_again_when_the_fast_one_is_gone():
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_one_worker_of_one_step_with_plain_outer_sgd_is_serial_sgd(servers):
+def test_one_worker_with_one_local_step_and_plain_outer_sgd_is_serial_sgd(servers):
     method = AsyncLocalSGD(local_steps=1, outer_lr=1.0, outer_momentum=0.0, servers=servers)
     run, serial = (
         simulated(small_experiment(m, workers=1, momentum=0.9, lr=0.02)) for m in (method, SGD())
@@ -191,6 +191,6 @@ def test_one_worker_of_one_step_with_plain_outer_sgd_is_serial_sgd(servers):
         ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(AsyncLocalSGD(**settings), workers=4)

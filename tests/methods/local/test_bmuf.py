@@ -9,7 +9,7 @@ from tests.support.experiments import small_experiment
 from tests.support.theory import close, run_of
 
 
-def test_the_block_update_by_its_formula():
+def test_the_block_update_matches_its_formula():
     model, change = block_update(
         model=torch.tensor([1.0]), start=torch.tensor([1.5]), mean=torch.tensor([3.5]),
         change=torch.tensor([8.0]), momentum=0.5, lr=0.25,
@@ -19,7 +19,7 @@ def test_the_block_update_by_its_formula():
 
 
 @pytest.mark.parametrize("variant", ["classical", "nesterov"])
-def test_it_is_its_pseudocode(variant):
+def test_bmuf_matches_its_pseudocode(variant):
     eta, zeta = 0.6, 0.8
     method = BMUF(local_steps=6, block_momentum=eta, block_lr=zeta, variant=variant)
     run, gradient = run_of(method, workers=3)
@@ -39,13 +39,13 @@ def test_it_is_its_pseudocode(variant):
 
 
 @pytest.mark.parametrize("variant", ["classical", "nesterov"])
-def test_without_momentum_it_is_local_sgd(variant):
+def test_bmuf_without_momentum_is_local_sgd(variant):
     block, _ = run_of(BMUF(local_steps=6, block_momentum=0.0, variant=variant), momentum=0.9)
     local, _ = run_of(LocalSGD(local_steps=6), momentum=0.9)
     close(block.vector, local.vector)
 
 
-def test_classical_block_momentum_is_slow_momentum_of_rate_one():
+def test_classical_block_momentum_is_slow_momentum_with_alpha_one():
     block, _ = run_of(BMUF(local_steps=6, block_momentum=0.6), momentum=0.9)
     slow, _ = run_of(
         SlowMo(inner=SGD(), period=6, alpha=1.0, beta=0.6, buffers="keep"), momentum=0.9
@@ -61,7 +61,7 @@ def test_nesterov_block_momentum_is_the_outer_step_of_diloco():
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_its_momentum_is_by_default_one_minus_one_over_the_workers(workers):
+def test_block_momentum_defaults_to_one_minus_one_over_the_worker_count(workers):
     default, _ = run_of(BMUF(local_steps=6), workers=workers)
     given, _ = run_of(BMUF(local_steps=6, block_momentum=1 - 1 / workers), workers=workers)
     assert torch.equal(default.vector, given.vector)
@@ -75,6 +75,6 @@ def test_its_momentum_is_by_default_one_minus_one_over_the_workers(workers):
         ({"local_steps": 0}, "local_steps is 0; it must be at least 1"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(BMUF(**settings), workers=4)

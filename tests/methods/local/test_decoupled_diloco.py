@@ -28,7 +28,7 @@ def merges(monkeypatch):
     return seen
 
 
-def test_merging_rules():
+def test_mean_and_radial_merging_match_their_formulas():
     changes = torch.tensor([[7.0, 0.0], [0.0, 14.0]])
     assert merge(changes, [3, 4], radial=False).tolist() == pytest.approx([3, 8])
     assert merge(changes, [3, 4], radial=True).tolist() == pytest.approx([11 * 0.6, 11 * 0.8])
@@ -86,6 +86,6 @@ def test_losing_the_server_is_an_error():
     ("name", "value"),
     [("servers", 2), ("fragments", 9), ("quorum", 4), ("grace", 1), ("merging", "median")],
 )
-def test_invalid_settings(name, value):
+def test_invalid_settings_are_rejected(name, value):
     with pytest.raises(ValueError, match=f"{name} is {value}; it must be"):
         DecoupledDiLoCo(**{name: value}).validate(3)

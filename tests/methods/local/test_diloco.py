@@ -15,7 +15,7 @@ from tests.support.power_sgd_ranks import experiment
 from tests.support.theory import close, run_of
 
 
-def test_it_is_the_streaming_kind_of_one_fragment_without_overlap_and_mixing():
+def test_diloco_is_streaming_diloco_with_one_fragment_and_no_overlap_or_mixing():
     diloco, _ = run_of(DiLoCo(local_steps=6), momentum=0.9)
     streaming = StreamingDiLoCo(local_steps=6, fragments=1, overlap=0, mixing=0.0)
     streamed, _ = run_of(streaming, momentum=0.9)
@@ -23,7 +23,7 @@ def test_it_is_the_streaming_kind_of_one_fragment_without_overlap_and_mixing():
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_it_is_nesterov_s_momentum_on_the_mean_change(workers):
+def test_diloco_applies_nesterov_momentum_to_the_mean_change(workers):
     run, gradient = run_of(DiLoCo(local_steps=6), workers=workers)
     theta = torch.zeros(8, dtype=torch.double)
     outer = torch.nn.Parameter(theta.clone())
@@ -45,10 +45,10 @@ def test_it_is_nesterov_s_momentum_on_the_mean_change(workers):
     close(run.vector, theta)
 
 
-def test_it_is_the_update_that_torchft_documents():
-    # torchft.local_sgd.DiLoCo: every `sync_every` inner steps the gradient of each parameter is its
-    # pseudogradient, what was saved less what it is; they are averaged, parameters restored, the
-    # outer optimizer steps on them, and they are saved anew.
+def test_diloco_matches_the_update_that_torchft_documents():
+    # torchft.local_sgd.DiLoCo: every `sync_every` inner steps, each parameter's gradient is set to
+    # its pseudo-gradient, the saved value minus the current one. These are averaged, the parameters
+    # are restored, the outer optimizer steps, and the parameters are saved again.
     H, blocks = 3, 4
     planned = dataclasses.replace(
         experiment(1, steps=H * blocks),
@@ -86,8 +86,8 @@ def test_it_is_the_update_that_torchft_documents():
     close(run.vector, theirs)
 
 
-def test_the_inner_optimizer_s_buffers_stay_with_their_worker_and_are_not_reset():
-    # Two workers of opposite momentum would be alike if it were averaged, or reset.
+def test_inner_optimizer_state_is_neither_averaged_nor_reset():
+    # The two workers' momentum buffers would be equal if they were averaged or reset.
     simulation = Simulation(
         small_experiment(DiLoCo(local_steps=4), workers=2, steps=8, momentum=0.9)
     )

@@ -24,7 +24,7 @@ def rounded(x):
 
 
 @pytest.mark.parametrize("n", [1, 2, 5])
-def test_all_workers_come_to_the_mean_of_the_rounded_vectors(script, n):
+def test_all_workers_get_the_mean_of_the_quantized_vectors(script, n):
     x = torch.randn(n, 7, generator=torch.Generator().manual_seed(n))
     layout = Layout(("x",), ((7,),))
     means = {}
@@ -42,7 +42,7 @@ def test_all_workers_come_to_the_mean_of_the_rounded_vectors(script, n):
     assert len(means) == n
 
 
-def test_streaming_diloco_of_four_bits_is_its_pseudocode():
+def test_four_bit_streaming_diloco_matches_its_pseudocode():
     H, n, steps, overlap, mixing = 6, 3, 30, 2, 0.5
     method = StreamingDiLoCo(
         local_steps=H, fragments=2, overlap=overlap, mixing=mixing, compressor=E3M0()
@@ -65,7 +65,7 @@ def test_streaming_diloco_of_four_bits_is_its_pseudocode():
     close(run.vector, x.mean(dim=0))
 
 
-def test_the_bytes_on_the_wire_are_those_of_four_bits():
+def test_messages_carry_four_bits_per_parameter():
     def run(compressor):
         method = StreamingDiLoCo(local_steps=4, fragments=1, overlap=1, compressor=compressor)
         cluster = Cluster(workers=2, latency=1e-3, bandwidth=1e6)
@@ -80,12 +80,12 @@ def test_the_bytes_on_the_wire_are_those_of_four_bits():
     assert size < d / 2 + 100
     assert set(four.trace.messages["bytes"].tolist()) == {size}
     assert len(four.trace.messages) == 4 * 2
-    # With two workers a ring's all-reduce passes d numbers of four bytes: eight times as much.
+    # With two workers, a ring all-reduce sends d 4-byte numbers, which is eight times as much.
     ratio = full.metrics[-1].bytes / four.metrics[-1].bytes
     assert ratio == pytest.approx(8, rel=0.1)
 
 
-def test_it_trains_as_well_on_digits():
+def test_four_bit_compression_reaches_a_similar_loss_on_digits():
     losses = {}
     for compressor in (Identity(), E3M0()):
         method = StreamingDiLoCo(local_steps=8, compressor=compressor)
@@ -98,7 +98,7 @@ def test_it_trains_as_well_on_digits():
 
 
 @pytest.mark.parametrize("pattern", ["consecutive", "strided"])
-def test_a_compressor_sees_the_tensors_of_each_fragment(pattern):
+def test_each_fragment_is_compressed_with_its_own_tensor_layout(pattern):
     layout = Layout(("a.weight", "a.bias", "b.weight", "c.weight"), ((2, 3), (3,), (4,), (5,)))
     x = torch.arange(1.0, 19.0)
     for spans in fragment_spans(layout, 2, pattern):

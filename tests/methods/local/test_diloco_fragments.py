@@ -1,4 +1,4 @@
-"""What a fragment of streaming DiLoCo is: consecutive tensors, or every P-th layer."""
+"""The fragments of Streaming DiLoCo: consecutive tensors, or every P-th layer."""
 
 from dataclasses import dataclass
 
@@ -19,7 +19,7 @@ LAYOUT = Layout(
 )
 
 
-def test_strided_fragments_are_dealt_out_layer_by_layer():
+def test_strided_fragments_take_layers_in_turn():
     first, second = fragment_spans(LAYOUT, 2, "strided")
     assert first == (slice(0, 6), slice(6, 8), slice(11, 15))
     assert second == (slice(8, 10), slice(10, 11), slice(15, 20))
@@ -29,7 +29,7 @@ def test_strided_fragments_are_dealt_out_layer_by_layer():
 
 @pytest.mark.parametrize("pattern", ["consecutive", "strided"])
 @pytest.mark.parametrize("fragments", [1, 2, 3, 4])
-def test_fragments_share_all_parameters_out(fragments, pattern):
+def test_every_parameter_is_in_exactly_one_fragment(fragments, pattern):
     dealt = fragment_spans(LAYOUT, fragments, pattern)
     assert len(dealt) == fragments
     numbers = [i for spans in dealt for span in spans for i in range(20)[span]]
@@ -61,13 +61,13 @@ class Layered(nn.Module):
 
 @dataclass(frozen=True, kw_only=True)
 class InLayers(Quadratic):
-    """Four layers of two numbers."""
+    """Four layers with two parameters each."""
 
     def model(self):
         return Layered(4, self.dimension // 4)
 
 
-def test_strided_streaming_diloco_is_its_pseudocode():
+def test_strided_streaming_diloco_matches_its_pseudocode():
     H, n, steps, overlap, mixing, P = 6, 3, 30, 2, 0.5, 2
     method = StreamingDiLoCo(
         local_steps=H, fragments=P, overlap=overlap, mixing=mixing, pattern="strided"
@@ -92,7 +92,7 @@ def test_strided_streaming_diloco_is_its_pseudocode():
     close(run.vector, x.mean(dim=0))
 
 
-def test_one_strided_fragment_is_one_of_consecutive_tensors():
+def test_a_single_fragment_gives_the_same_run_with_either_pattern():
     whole, strided = (
         simulated(
             small_experiment(
@@ -104,7 +104,7 @@ def test_one_strided_fragment_is_one_of_consecutive_tensors():
     assert fingerprint(whole) == fingerprint(strided)
 
 
-def test_more_strided_fragments_than_layers_end_the_run_with_the_numbers():
+def test_more_strided_fragments_than_layers_is_an_error():
     method = StreamingDiLoCo(fragments=5, pattern="strided")
     run = Simulation(small_experiment(method, problem=InLayers())).run()
     assert "cannot partition 4 layers into 5 fragments; use 1 to 4" in run.error

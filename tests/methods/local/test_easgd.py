@@ -14,15 +14,15 @@ from tests.support.experiments import small_experiment
 from tests.support.theory import by_hand, close
 
 
-def test_the_elastic_difference_by_its_formula():
+def test_the_elastic_difference_matches_its_formula():
     x, center = torch.tensor([3.0, 1.0]), torch.tensor([1.0, 5.0])
     assert elastic_difference(x, center, 0.25).tolist() == [0.5, -1.0]
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9], ids=["EASGD", "EAMSGD"])
 @pytest.mark.parametrize(("local_steps", "servers"), [(1, 1), (3, 1), (3, 2)])
-def test_it_is_its_pseudocode(local_steps, servers, momentum):
-    # Speeds without ties, and messages that are quick: exchanges come in the order of gradients.
+def test_easgd_matches_its_pseudocode(local_steps, servers, momentum):
+    # With distinct speeds and fast messages, exchanges happen in the order that gradients finish.
     n, alpha, lr = 3, 0.3, 0.02
     cluster = Cluster(
         workers=n, compute=Constant(seconds=0.01), latency=1e-7, bandwidth=float("inf"),
@@ -54,12 +54,12 @@ def test_it_is_its_pseudocode(local_steps, servers, momentum):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_what_reaches_the_center_leaves_a_worker(servers):
+def test_exchanges_conserve_the_sum_of_workers_and_center(servers):
     method = ElasticAveragingSGD(local_steps=2, servers=servers)
     check_ledger(method, ElasticAveragingSGD.ledger, workers=4, schedules=8)
 
 
-def test_without_learning_workers_and_center_meet_at_their_mean():
+def test_without_learning_workers_and_center_converge_to_their_mean():
     starts = torch.randn(4, 8, generator=torch.Generator().manual_seed(1), dtype=torch.double)
     experiment = small_experiment(ElasticAveragingSGD(local_steps=1), steps=100, lr=0.0)
     simulation = Simulation(
@@ -87,7 +87,7 @@ def test_local_steps_save_messages():
         for local_steps in (1, 4)
     }
     assert sent[1] == 2 * 4 * 48
-    # Whoever makes one step more may have begun another period.
+    # A worker that takes one extra step may have started another period.
     assert sent[1] / 4 <= sent[4] <= sent[1] / 4 + 2 * 4
 
 
@@ -100,6 +100,6 @@ def test_local_steps_save_messages():
         ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(ElasticAveragingSGD(**settings), workers=4)

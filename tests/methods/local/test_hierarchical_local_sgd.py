@@ -1,4 +1,4 @@
-"""Local SGD, post-local and hierarchical, against PyTorch's own classes over its DDP."""
+"""Local, post-local and hierarchical SGD, compared with PyTorch's model averagers under DDP."""
 
 from dataclasses import replace
 from itertools import product
@@ -29,13 +29,13 @@ PLANS = {
 
 
 FROM_ZERO = (LocalSGD(local_steps=5), HierarchicalLocalSGD(local_steps=2, block_steps=3))
-# Method, momentum, and what torch's averager counts the first step as.
+# The method, the momentum, and the initial value of the step counter in PyTorch's averager.
 RUNS = [*product(PLANS, (0.0, 0.9), (1,)), *product(FROM_ZERO, (0.0,), (0,))]
 
 
 @pytest.fixture(scope="module")
 def torch_s(tmp_path_factory: pytest.TempPathFactory) -> dict[tuple[LocalSGD, float, int], Tensor]:
-    """Parameters (workers, steps, d) of each of RUNS."""
+    """Return PyTorch's parameters (workers, steps, d) for each entry of RUNS."""
     folder = tmp_path_factory.mktemp("averaged")
     setup = ExperimentSetup(small_experiment(LocalSGD()))
     train = setup.data.train
@@ -57,26 +57,26 @@ def nodes_after(method, steps, momentum=0.0):
 
 
 def parameters_of(nodes) -> Tensor:
-    """(workers, d)."""
+    """Stack the nodes' parameters into shape (workers, d)."""
     return torch.stack([node.parameters for node in nodes])
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("steps", [1, 5, 10, STEPS])
-def test_workers_are_where_torch_s_model_averagers_over_ddp_bring_them(torch_s, steps, momentum):
+def test_workers_match_pytorch_model_averagers_under_ddp(torch_s, steps, momentum):
     for method in PLANS:
-        if not (momentum and isinstance(method, PostLocalSGD)):  # The next test's.
+        if not (momentum and isinstance(method, PostLocalSGD)):  # See the next test.
             ours = parameters_of(nodes_after(method, steps, momentum))
             close(ours, torch_s[method, momentum, 1][:, steps - 1])
 
 
-def test_post_local_sgd_with_momentum_differs_from_torch_s_where_it_says_so(torch_s):
+def test_post_local_sgd_with_momentum_differs_from_pytorch_as_documented(torch_s):
     method = PostLocalSGD(switch=SWITCH, local_steps=4)
     theirs = torch_s[method, 0.9, 1]
     # Up to the switch the mean of the workers' momenta is the momentum of the mean.
     nodes = nodes_after(method, SWITCH, momentum=0.9)
     close(parameters_of(nodes), theirs[:, SWITCH - 1])
-    # From then on each goes on with its own, where torch's all have the mean.
+    # After it, each worker continues with its own momentum, whereas PyTorch's all have the mean.
     states = [node.optimizer.inner.state.values() for node in nodes]
     own = torch.stack([torch.cat([s["momentum_buffer"] for s in state]) for state in states])
     after = parameters_of(nodes_after(method, SWITCH + 1, momentum=0.9))
@@ -86,7 +86,7 @@ def test_post_local_sgd_with_momentum_differs_from_torch_s_where_it_says_so(torc
 
 
 @pytest.mark.parametrize("method", FROM_ZERO, ids=["local", "hierarchical"])
-def test_torch_s_averagers_as_they_come_average_after_the_first_step(torch_s, method):
+def test_pytorch_averagers_by_default_average_after_the_first_step(torch_s, method):
     gradient = by_hand(small_experiment(method))
     sizes = PLANS[method].periods
     x = torch.zeros(4, 8, dtype=torch.double)
@@ -98,7 +98,7 @@ def test_torch_s_averagers_as_they_come_average_after_the_first_step(torch_s, me
 
 
 @pytest.mark.parametrize("workers", [1, 3, 5])
-def test_it_is_its_pseudocode_with_a_smaller_last_group(workers):
+def test_hierarchical_sgd_matches_its_pseudocode_with_a_smaller_last_group(workers):
     method = HierarchicalLocalSGD(local_steps=2, block_steps=3, group_size=2)
     run, gradient = run_of(method, workers=workers, steps=22)
     x = torch.zeros(workers, 8, dtype=torch.double)
@@ -111,16 +111,16 @@ def test_it_is_its_pseudocode_with_a_smaller_last_group(workers):
     close(run.vector, x.mean(dim=0))
 
 
-def test_one_block_step_is_local_sgd_to_the_bit():
+def test_one_block_step_is_bitwise_identical_to_local_sgd():
     local, _ = run_of(LocalSGD(local_steps=4))
     once, _ = run_of(HierarchicalLocalSGD(local_steps=4, block_steps=1))
     assert fingerprint(once) == fingerprint(local)
-    # One group of all averages as often, under another name.
+    # With a single group, every group average is also a global average.
     whole, _ = run_of(HierarchicalLocalSGD(local_steps=4, block_steps=3, group_size=4))
     assert torch.equal(whole.vector, local.vector)
 
 
-def test_all_workers_meet_as_often_as_their_period_says():
+def test_hierarchical_traffic_lies_between_local_sgd_with_either_period():
     def bytes_of(method):
         run = simulated(small_experiment(method, steps=48, cluster=Cluster(workers=4)))
         return run.metrics[-1].bytes
@@ -138,6 +138,6 @@ def test_all_workers_meet_as_often_as_their_period_says():
         ({"group_size": 0}, "group_size is 0; it must be at least 1"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(HierarchicalLocalSGD(**settings), workers=4)

@@ -50,7 +50,7 @@ def bytes_sent(method, workers=8):
 @pytest.mark.parametrize(
     "method", [DiLoCo(local_steps=2), StreamingDiLoCo(local_steps=2, overlap=0)], ids=type
 )
-def test_quantized_outer_gradients_send_their_share_at_eight_workers(method, compressor, bound):
+def test_quantized_outer_gradients_cut_traffic_at_eight_workers(method, compressor, bound):
     scatters = {} if type(method) is DiLoCo else {"reduce_scatter": True}
     compressed = bytes_sent(replace(method, compressor=compressor, **scatters))
     assert bound - 0.05 < compressed / bytes_sent(method) <= bound
@@ -90,7 +90,7 @@ def test_one_streamed_fragment_with_error_feedback_is_diloco():
     close(*(simulated(small_experiment(method, steps=12)).vector for method in methods))
 
 
-def test_scattered_error_feedback_conforms():
+def test_scattered_error_feedback_passes_the_conformance_checks():
     settings = {"compressor": E3M0(), "error_feedback": True, "local_steps": 4}
     testing.check_resume(StreamingDiLoCo(reduce_scatter=True, **settings))
     for check in (testing.check_agreement, testing.check_solves_quadratic):
@@ -104,7 +104,7 @@ def test_only_elementwise_compression_runs_on_shards():
     assert all(method.needs_whole_vector for method in others)
 
 
-def test_sparta_s_masks_depend_on_the_seed_and_the_step_and_have_the_given_density():
+def test_sparta_masks_depend_on_the_seed_and_the_step_and_have_the_given_density():
     def mask(seed, round):
         node = SimpleNamespace(seed=seed, round=round, layout=Layout(("x",), ((100_000,),)))
         return set(SPARTA(fraction=0.1).selected(node).tolist())

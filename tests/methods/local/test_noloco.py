@@ -25,7 +25,7 @@ from tests.support.experiments import small_experiment
 STARTS = torch.randn(6, 8, generator=torch.Generator().manual_seed(1), dtype=torch.double)
 
 
-def test_the_outer_step_by_its_formula():
+def test_the_outer_step_matches_its_formula():
     phi, delta = torch.tensor([1.0, 2.0]), torch.tensor([0.5, -1.0])
     mean_phi, mean_change = torch.tensor([3.0, 1.0]), torch.tensor([-1.0, 4.0])
     settings = {"outer_lr": 0.25, "outer_momentum": 0.5}
@@ -37,7 +37,7 @@ def test_the_outer_step_by_its_formula():
 
 @pytest.mark.parametrize("workers", [4, 5])
 @pytest.mark.parametrize("topology", [RandomMatching(seed=3), BipartiteMatching()], ids=repr)
-def test_noloco_is_its_pseudocode(workers, topology):
+def test_noloco_matches_its_pseudocode(workers, topology):
     H, steps, lr, eta, mu = 3, 18, 0.05, 0.6, 0.4
     method = NoLoCo(topology=topology, local_steps=H, outer_lr=eta, outer_momentum=mu)
     experiment = small_experiment(method, workers=workers, steps=steps, lr=lr)
@@ -71,8 +71,8 @@ def test_noloco_is_its_pseudocode(workers, topology):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_where_all_workers_are_partners_it_is_slow_momentum(workers):
-    """One mean for all: then nobody is drawn anywhere, and the rest is momentum."""
+def test_noloco_with_at_most_two_workers_is_slow_momentum(workers):
+    """All workers share one mean, so the pull toward it vanishes and only momentum remains."""
     settings = {"workers": workers, "steps": 24, "momentum": 0.5, "lr": 0.02}
     paired = NoLoCo(local_steps=6, outer_lr=0.7, outer_momentum=0.5)
     slow = SlowMo(inner=SGD(), period=6, alpha=0.7, beta=0.5, buffers="keep")
@@ -88,7 +88,7 @@ def without_learning(method, workers, outer_steps):
     return torch.stack([node.parameters for node in simulation.nodes])
 
 
-def test_without_learning_pairs_keep_the_mean_and_come_to_it():
+def test_without_learning_workers_preserve_their_mean_and_converge_to_it():
     method, mean = NoLoCo(local_steps=1), STARTS.mean(dim=0)
     for outer_steps, distance in ((3, 10), (200, 1e-9)):
         x = without_learning(method, 6, outer_steps)
@@ -98,19 +98,19 @@ def test_without_learning_pairs_keep_the_mean_and_come_to_it():
 
 @dataclass(frozen=True, kw_only=True)
 class FixedPairs(RandomMatching):
-    """The same partners for ever."""
+    """A matching whose partners never change."""
 
     def partners(self, size, round):
         return super().partners(size, 0)
 
 
-def test_partners_have_to_change():
+def test_fixed_partners_do_not_reach_consensus():
     x = without_learning(NoLoCo(local_steps=1, topology=FixedPairs()), 6, 200)
     assert (x - STARTS.mean(dim=0)).norm() > 0.5
 
 
-def test_partners_are_counted_in_outer_steps():
-    """In rounds a matching of period two would give everyone one partner for ever."""
+def test_the_matching_advances_once_per_outer_step():
+    """If it advanced every round, a matching of period two would always give the same partner."""
     asked = []
 
     @dataclass(frozen=True, kw_only=True)
@@ -123,7 +123,7 @@ def test_partners_are_counted_in_outer_steps():
     assert set(asked) == set(range(5))
 
 
-def test_who_loses_its_partner_makes_the_step_alone():
+def test_a_worker_whose_partner_crashed_takes_outer_steps_alone():
     cluster = Cluster(workers=2, faults=(Fault(kind="crash", rank=1, at=0.1),))
     method = NoLoCo(local_steps=3)
     run = simulated(small_experiment(method, cluster=cluster, workers=2, budget=Budget(seconds=3)))
@@ -146,6 +146,6 @@ def test_who_loses_its_partner_makes_the_step_alone():
         ),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(NoLoCo(**settings))

@@ -1,4 +1,4 @@
-"""Asynchronous averaged SGD: its mean, and what one pass of it is worth."""
+"""Asynchronous averaged SGD: its running mean, and its accuracy after one pass over the data."""
 
 import pytest
 import torch
@@ -15,7 +15,7 @@ from tests.support.theory import by_hand, close
 
 
 @pytest.mark.parametrize("start", [0, 1, 60])
-def test_it_is_the_mean_of_the_server_s_iterates(start):
+def test_the_model_is_the_mean_of_the_server_iterates(start):
     experiment = small_experiment(AveragedAsyncSGD(start=start), workers=3, lr=0.05)
     run, gradient = simulated(experiment), by_hand(experiment)
     pushes = run.trace.messages[run.trace.messages["to"] == 3]["source"].tolist()
@@ -32,7 +32,7 @@ def test_it_is_the_mean_of_the_server_s_iterates(start):
 
 @pytest.mark.parametrize("start", [0, 60])
 def test_each_of_two_servers_has_the_mean_of_its_own_iterates(start):
-    # Each is nearer to other workers, so that gradients come to them in other orders.
+    # Each server is near different workers, so the two receive gradients in different orders.
     cluster = Cluster(
         workers=3,
         sites=(Site(name="east", nodes=(0, 3)), Site(name="west", nodes=(1, 2, 4))),
@@ -60,7 +60,7 @@ def test_each_of_two_servers_has_the_mean_of_its_own_iterates(start):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_workers_do_what_they_do_in_asynchronous_sgd(servers):
+def test_averaging_does_not_change_the_iterates_of_asynchronous_sgd(servers):
     settings = {"cluster": Cluster(workers=4), "steps": 20, "momentum": 0.9, "lr": 0.01}
     averaged, plain = (
         Simulation(small_experiment(method, **settings))
@@ -75,7 +75,7 @@ def test_workers_do_what_they_do_in_asynchronous_sgd(servers):
     assert fingerprint(late) == fingerprint(runs[1])
 
 
-def test_one_pass_is_worth_several_of_asynchronous_sgd():
+def test_one_averaged_pass_is_about_as_good_as_three_of_asynchronous_sgd():
     problem = LeastSquares(
         dimension=20, samples=4000, condition=10.0, noise=1.0, batch_size=4, double=True
     )

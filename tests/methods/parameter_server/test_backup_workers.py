@@ -1,4 +1,4 @@
-"""Synchronous SGD with backup workers: who makes a step, who is dropped, and who is waited for."""
+"""Synchronous SGD with backup workers: which gradients are applied, dropped and waited for."""
 
 from collections import Counter
 
@@ -24,12 +24,12 @@ def free(workers, **settings):
 
 
 def contributions(run):
-    """How many gradients each step is the mean of."""
+    """Return the number of gradients averaged in each step."""
     return Counter(run.trace.steps["version"].tolist())
 
 
 @pytest.mark.parametrize("cluster", [Cluster(workers=4), free(4, slow={1: 5.0})], ids=["", "slow"])
-def test_without_backups_it_is_synchronous_sgd_to_the_bit(cluster):
+def test_zero_backups_is_bitwise_identical_to_synchronous_sgd(cluster):
     settings = {"momentum": 0.9, "schedule": Cosine(total=800), "cluster": cluster}
     none, synchronous = (
         simulated(small_experiment(method, **settings))
@@ -40,8 +40,8 @@ def test_without_backups_it_is_synchronous_sgd_to_the_bit(cluster):
 
 
 @pytest.mark.parametrize("backups", [1, 2, 4])
-def test_a_step_is_the_mean_of_the_first_and_nobody_waits_for_the_rest(backups):
-    # Of five, workers 3 and 4 are ten times as slow as the others.
+def test_a_step_uses_the_first_gradients_and_does_not_wait_for_the_rest(backups):
+    # Workers 3 and 4 are ten times as slow as the other three.
     method = BackupSyncSGD(backups=backups)
     cluster = free(5, slow={3: 10.0, 4: 10.0})
     run = simulated(small_experiment(method, workers=5, cluster=cluster, budget=Budget(seconds=1)))
@@ -52,7 +52,7 @@ def test_a_step_is_the_mean_of_the_first_and_nobody_waits_for_the_rest(backups):
 
 
 @pytest.mark.parametrize("backups", [0, 1, 2, 4])
-def test_the_run_is_its_formula(backups):
+def test_backup_sync_sgd_matches_its_formula(backups):
     cluster = Cluster(workers=5, compute=Pareto(shape=1.2), latency=2e-3, slow={4: 3.0})
     experiment = small_experiment(BackupSyncSGD(backups=backups), workers=5, cluster=cluster)
     run, gradient = simulated(experiment), by_hand(experiment)
@@ -63,7 +63,7 @@ def test_the_run_is_its_formula(backups):
     for worker in pushes[pushes["end_ns"].argsort(kind="stable")]["source"].tolist():
         if taken_at[worker] == version:
             first[worker] = gradient(x, worker, computed[worker])
-        else:  # Dropped: it goes on from the present parameters.
+        else:  # Dropped; the worker continues from the current parameters.
             taken_at[worker] = version
         computed[worker] += 1
         if len(first) == 5 - backups:
@@ -77,7 +77,7 @@ def test_the_run_is_its_formula(backups):
 
 
 def test_late_gradients_are_dropped_answered_and_counted():
-    # Worker 3 is late for every step, and works on.
+    # Worker 3 is late for every step, but keeps computing.
     schedule = Cosine(total=330 * 4)
     cluster = free(4, slow={3: 10.1})
     simulation = Simulation(
@@ -96,7 +96,7 @@ def test_late_gradients_are_dropped_answered_and_counted():
     assert simulation.nodes[4].samples == pytest.approx(4 * pushes, abs=3 * 4)
 
 
-def test_of_one_worker_it_is_rennala():
+def test_backup_sync_sgd_with_one_worker_equals_rennala():
     runs = [
         simulated(small_experiment(method, workers=1, momentum=0.9))
         for method in (BackupSyncSGD(backups=0), RennalaSGD(gradients=1))
@@ -123,7 +123,7 @@ def run_with(*faults, workers=4, backups=1, seconds=0.5, **settings):
     )
 
 
-def test_backups_stand_in_for_those_who_crash_and_then_fewer_are_enough():
+def test_backups_replace_crashed_workers_until_steps_use_fewer_gradients():
     crashes = [Fault(kind="crash", rank=rank, at=0.1 * (rank + 1)) for rank in range(3)]
     run = run_with(*crashes)
     steps = run.trace.steps
@@ -135,17 +135,17 @@ def test_backups_stand_in_for_those_who_crash_and_then_fewer_are_enough():
     assert steps["at_ns"].max() / 1e9 > 0.48
 
 
-def test_a_crash_of_whom_the_server_waits_for_makes_the_step():
-    # Worker 0 computes for 0.15 s; without backups the others have long sent theirs.
+def test_the_server_steps_when_the_worker_that_it_awaits_crashes():
+    # Worker 0 computes for 0.15 s. There are no backups, so the others wait for it.
     run = run_with(Fault(kind="crash", rank=0, at=0.1), backups=0, slow={0: 15.0}, workers=3)
     first = run.trace.steps["at_ns"].min() / 1e9
     assert first == pytest.approx(0.1, abs=0.01)
     assert set(contributions(run).values()) == {2}
 
 
-def test_a_worker_that_crashed_while_it_waited_is_not_answered_in_its_next_life():
-    # The step of worker 0, at 150 ms, comes before the first push of worker 1's next life. That one
-    # is late, and answered at once; the next waits for worker 0's second gradient.
+def test_a_restarted_worker_gets_no_reply_to_a_push_from_before_its_crash():
+    # Worker 0 completes the step at 150 ms, before worker 1's first push after its restart. That
+    # push is stale and is answered at once. The next one waits for worker 0's second gradient.
     run = run_with(
         Fault(kind="crash", rank=1, at=0.13),
         Fault(kind="join", rank=1, at=0.145),
@@ -161,7 +161,7 @@ def test_a_worker_that_crashed_while_it_waited_is_not_answered_in_its_next_life(
     assert (late & (messages["to"] == 1)).sum() == 1
 
 
-def test_a_late_worker_is_let_in():
+def test_a_late_joiner_contributes_to_later_steps():
     run = run_with(Fault(kind="join", rank=3, at=0.2), backups=0)
     assert set(contributions(run).values()) == {3, 4}
 
@@ -174,11 +174,11 @@ def test_a_late_worker_is_let_in():
         (BackupSyncSGD(servers=2), "servers is 2; BackupSyncSGD requires 1"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(method, text):
+def test_invalid_settings_are_rejected(method, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(method, workers=4)
 
 
-def test_a_user_s_own_loop_cannot_have_backups():
+def test_distribute_rejects_backup_workers():
     with pytest.raises(ValueError, match="lets slow workers run fewer rounds than fast ones"):
         require_possible(BackupSyncSGD(), 4)

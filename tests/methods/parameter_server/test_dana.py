@@ -1,4 +1,4 @@
-"""DANA: one worker's identity with Nesterov, many workers' formula, and who is looked ahead for."""
+"""DANA: equivalence to Nesterov momentum for one worker, its formula, and departed workers."""
 
 import functools
 
@@ -19,13 +19,13 @@ def close(one, other):
     torch.testing.assert_close(one, other, rtol=0, atol=1e-10)
 
 
-def test_without_momentum_it_is_asynchronous_sgd_to_the_bit():
+def test_dana_without_momentum_is_bitwise_identical_to_asynchronous_sgd():
     runs = [simulated(small_experiment(method)) for method in (DANA(momentum=0.0), AsyncSGD())]
     assert fingerprint(runs[0]) == fingerprint(runs[1])
 
 
-def test_one_worker_takes_the_points_of_nesterov_momentum():
-    # torch's Nesterov SGD holds the point at which the gradient is taken, as the worker does here.
+def test_one_worker_follows_the_iterates_of_nesterov_momentum():
+    # PyTorch's Nesterov SGD stores the look-ahead point, as DANA's worker does.
     nesterov = functools.partial(torch.optim.SGD, lr=0.02, momentum=0.9, nesterov=True)
     expected = simulated(small_experiment(SGD(), workers=1, optimizer=nesterov))
     simulation = Simulation(small_experiment(DANA(momentum=0.9), workers=1, lr=0.02))
@@ -36,7 +36,7 @@ def test_one_worker_takes_the_points_of_nesterov_momentum():
 
 
 @pytest.mark.parametrize("beta", [0.5, 0.9])
-def test_many_workers_by_the_formula(beta):
+def test_dana_with_several_workers_matches_its_formula(beta):
     n, lr = 4, 0.01
     schedule = Cosine(total=4 * 40 * n)
     cluster = Cluster(workers=n, compute=Pareto(shape=1.5))
@@ -59,7 +59,7 @@ def test_many_workers_by_the_formula(beta):
     close(run.vector, x)
 
 
-def test_momenta_by_hand():
+def test_momenta_track_each_worker_and_their_sum():
     momenta = Momenta()
     first = torch.tensor([1.0, 2.0])
     assert momenta.renew(0, first, 0.5).tolist() == [1, 2]
@@ -72,7 +72,7 @@ def test_momenta_by_hand():
     assert first.tolist() == [1, 2]
 
 
-def test_who_has_departed_is_not_looked_ahead_for():
+def test_the_look_ahead_excludes_departed_workers():
     faults = (Fault(kind="crash", rank=1, at=0.1),)
     cluster = Cluster(workers=2, compute=Constant(seconds=0.01), faults=faults)
     simulation = Simulation(

@@ -1,4 +1,4 @@
-"""Minibatches handed out by the server: each once, whoever is fast and whoever departs."""
+"""Minibatches assigned by the server are each computed once, despite slow or departed workers."""
 
 from dataclasses import dataclass
 
@@ -20,7 +20,7 @@ PER_EPOCH = 16  # 64 samples in minibatches of 4
 
 
 def computed(cluster, method=None, **settings):
-    """The minibatches of all gradients that were computed, in order of their ends, and the run."""
+    """Return each finished gradient's worker and minibatch, in order, and the simulation."""
     experiment = small_experiment(
         method or DispatchedAsyncSGD(), workers=cluster.workers, cluster=cluster, **settings
     )
@@ -40,13 +40,13 @@ def computed(cluster, method=None, **settings):
 
 
 def common_order(count, seed=0):
-    """The first minibatches that one worker alone sees."""
+    """Return the first `count` minibatches that a single worker would see."""
     batches = Batches(shard(IID(), torch.zeros(64), 1, seed)[0], 4, seed, 0)
     return [tuple(batches.indices(k).tolist()) for k in range(count)]
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_each_minibatch_of_the_common_order_is_computed_once_whoever_is_fast(servers):
+def test_each_minibatch_is_computed_once_regardless_of_worker_speeds(servers):
     cluster = Cluster(workers=4, slow={0: 7.0})
     done, _ = computed(cluster, DispatchedAsyncSGD(servers=servers), steps=3 * PER_EPOCH, seed=5)
     ranks = [rank for rank, _ in done]
@@ -54,25 +54,25 @@ def test_each_minibatch_of_the_common_order_is_computed_once_whoever_is_fast(ser
     assert len(done) == 4 * 3 * PER_EPOCH
     assert sorted(batches) == sorted(common_order(len(done), seed=5))
     assert ranks.count(0) < ranks.count(1) / 4
-    # What has ended within an epoch's time uses no sample twice.
+    # One epoch of the global order uses every sample exactly once.
     samples = [i for batch in common_order(PER_EPOCH, seed=5) for i in batch]
     assert sorted(samples) == list(range(64))
 
 
 @pytest.mark.parametrize("kind", ["crash", "leave"])
-def test_what_a_departed_worker_owed_is_handed_out_again(kind):
+def test_the_unfinished_minibatch_of_a_departed_worker_is_reassigned(kind):
     faults = (Fault(kind=kind, rank=1, at=0.055), Fault(kind="crash", rank=2, at=0.0551))
     cluster = Cluster(workers=4, slow={1: 3.0, 2: 3.0}, faults=faults)
     done, simulation = computed(cluster, budget=Budget(seconds=0.5))
     dispatch = simulation.nodes[-1].state(Dispatch)
     assert sorted(dispatch.out) == [0, 3]
-    # All but what these two were at when time was up; nothing twice.
+    # Every minibatch was computed once, except the two in progress when time ran out.
     order = common_order(dispatch.following)
     computed_by_now = set(range(len(order))) - set(dispatch.out.values())
     assert sorted(batch for _, batch in done) == sorted(order[k] for k in computed_by_now)
 
 
-def test_a_worker_that_begins_anew_does_not_owe_what_it_was_given_before():
+def test_a_reclaimed_minibatch_is_reassigned_once_and_first():
     dispatch = Dispatch()
     assert [dispatch.hand_out(worker) for worker in (0, 1, 2)] == [0, 1, 2]
     dispatch.take_back(1)
@@ -82,7 +82,7 @@ def test_a_worker_that_begins_anew_does_not_owe_what_it_was_given_before():
     assert dispatch.out == {0: 0, 1: 1, 2: 2, 3: 3}
 
 
-def test_every_node_knows_the_same_minibatches():
+def test_every_node_computes_the_same_global_minibatch_order():
     simulation = Simulation(small_experiment(DispatchedAsyncSGD(), workers=3, seed=2))
     simulation.begin()
     for number, expected in enumerate(common_order(2 * PER_EPOCH + 1, seed=2)):
@@ -100,7 +100,7 @@ def in_a_loop(method, monkeypatch):
     return distribute(model, torch.optim.SGD(model.parameters(), lr=0.1), method=method)
 
 
-def test_in_the_user_s_loop_the_method_is_refused(monkeypatch):
+def test_distribute_rejects_dispatched_async_sgd(monkeypatch):
     text = "^DispatchedAsyncSGD chooses the samples for each gradient, but with distribute"
     with pytest.raises(ValueError, match=text):
         in_a_loop(DispatchedAsyncSGD(), monkeypatch)
@@ -114,10 +114,10 @@ class Undeclared(AllReduceSGD):
         await node.gradient(batch=torch.arange(2))
 
 
-def test_in_the_user_s_loop_a_choice_of_samples_is_an_error(monkeypatch):
+def test_choosing_samples_under_distribute_is_an_error(monkeypatch):
     with pytest.raises(RunError, match="a method cannot choose samples under distribute"):
         in_a_loop(Undeclared(), monkeypatch)
 
 
-def test_the_problem_has_as_many_minibatches_as_these_tests_say():
+def test_per_epoch_matches_the_quadratic_problem():
     assert Quadratic().samples == PER_EPOCH * Quadratic().batch_size

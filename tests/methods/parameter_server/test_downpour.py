@@ -14,7 +14,7 @@ from tests.support.theory import by_hand, close
 
 
 def quick(n, **settings):
-    """Speeds without ties, and messages that are quick: all comes in the order of gradients."""
+    """Return a cluster with distinct speeds and fast messages, so pushes follow gradient order."""
     return Cluster(
         workers=n, compute=Constant(seconds=0.01), latency=1e-7, bandwidth=float("inf"),
         slow={rank: 1.0 + 0.37 * rank for rank in range(n)}, **settings,
@@ -22,7 +22,7 @@ def quick(n, **settings):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_fetching_and_pushing_each_step_is_asynchronous_sgd_to_the_bit(servers):
+def test_fetching_and_pushing_every_step_equals_asynchronous_sgd(servers):
     cluster = Cluster(workers=4, latency=1e-3, bandwidth=float("inf"))
     downpour, plain = (
         simulated(small_experiment(method, momentum=0.9, lr=0.02, cluster=cluster))
@@ -38,7 +38,7 @@ def test_fetching_and_pushing_each_step_is_asynchronous_sgd_to_the_bit(servers):
 
 
 def pseudocode(experiment, ended, server_step):
-    """The parameters at the server, (d,), its steps made by `server_step(x, sum)`."""
+    """Return the reference server parameters (d,), using `server_step(x, sum)` for each step."""
     method, n = experiment.method, experiment.cluster.workers
     gradient = by_hand(experiment)
     server = torch.zeros(8, dtype=torch.double)
@@ -49,7 +49,7 @@ def pseudocode(experiment, ended, server_step):
         g = gradient(x[i], i, t[i])
         accrued[i] = accrued[i] + g
         if method.fetch == "overlap" and t[i] % method.fetch_every == 0:
-            x[i] = fetched[i]  # It was asked for when the gradient was begun, at another x.
+            x[i] = fetched[i]  # Fetched when the gradient began, so the gradient used another x.
         x[i] = x[i] - method.local_lr * g
         t[i] += 1
         if t[i] % method.push_every == 0:
@@ -67,7 +67,7 @@ def pseudocode(experiment, ended, server_step):
     ("fetch_every", "push_every", "servers"),
     [(1, 1, 1), (1, 4, 2), (4, 1, 2), (3, 3, 1), (3, 5, 2)],
 )
-def test_it_is_its_pseudocode(fetch_every, push_every, fetch, servers):
+def test_downpour_matches_its_pseudocode(fetch_every, push_every, fetch, servers):
     method = Downpour(
         fetch_every=fetch_every, push_every=push_every, local_lr=0.03, fetch=fetch, servers=servers
     )
@@ -79,7 +79,7 @@ def test_it_is_its_pseudocode(fetch_every, push_every, fetch, servers):
 
 @pytest.mark.parametrize("fetch_every", [1, 3])
 def test_a_fetch_slower_than_the_gradient_is_waited_for(fetch_every):
-    # Of one worker, what the server holds does not depend on when it is asked.
+    # With one worker, the fetched parameters do not depend on the timing.
     cluster = Cluster(workers=1, compute=Constant(seconds=0.01), latency=0.02)
     method = Downpour(fetch_every=fetch_every, push_every=2, local_lr=0.03)
     experiment = small_experiment(method, workers=1, steps=30, lr=0.02, cluster=cluster)
@@ -88,7 +88,7 @@ def test_a_fetch_slower_than_the_gradient_is_waited_for(fetch_every):
     close(run.vector, expected)
 
 
-def test_adagrad_is_the_server_s_alone():
+def test_only_the_server_uses_adagrad():
     gamma, squares = 0.5, torch.zeros(8, dtype=torch.double)
 
     def adagrad(x, total):
@@ -113,7 +113,7 @@ def test_every_gradient_of_a_push_is_counted_with_its_own_staleness():
     assert run.staleness.tolist() == [0, 0, 1, 1] * 4
 
 
-def test_a_fetch_beside_the_gradient_costs_no_time():
+def test_an_overlapped_fetch_costs_no_time():
     cluster = Cluster(workers=2, compute=Constant(seconds=0.01), latency=4e-3)
     seconds = {
         fetch: simulated(
@@ -121,14 +121,14 @@ def test_a_fetch_beside_the_gradient_costs_no_time():
         ).seconds
         for fetch in ("overlap", "wait")
     }
-    # The first is always waited for.
+    # The first fetch always blocks.
     assert seconds["overlap"] == pytest.approx(20 * 0.01 + 0.008, abs=2e-3)
     assert seconds["wait"] == pytest.approx(20 * 0.018, abs=2e-3)
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_warm_start_is_one_worker_s_alone(crash):
-    # The pioneer crashes after some twenty of its steps: the next goes on alone.
+def test_only_one_worker_trains_during_the_warm_start(crash):
+    # The first worker crashes after about twenty steps, and the next one continues alone.
     faults = (Fault(kind="crash", rank=0, at=0.2),) if crash else ()
     cluster = quick(3, faults=faults)
     run = Simulation(
@@ -141,7 +141,7 @@ def test_a_warm_start_is_one_worker_s_alone(crash):
     assert set(alone) == ({0, 1} if crash else {0})
     assert alone == sorted(alone)
     assert set(order[31:]) == ({1, 2} if crash else {0, 1, 2})
-    # Nobody comes with a gradient of the cold start.
+    # No worker pushes a gradient computed at the initial parameters after the warm start.
     assert run.staleness.max() < 10
 
 
@@ -155,6 +155,6 @@ def test_a_warm_start_is_one_worker_s_alone(crash):
         ({"servers": 0}, "servers must be at least 1, got 0"),
     ],
 )
-def test_settings_that_cannot_work_are_refused(settings, text):
+def test_invalid_settings_are_rejected(settings, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(Downpour(**settings), workers=4)

@@ -132,7 +132,7 @@ def test_a_client_with_one_sample_can_use_batch_norm():
     assert 0 in run.trace.gradients["node"]
 
 
-def test_a_client_without_samples_gets_one():
+def test_a_client_with_an_empty_shard_is_given_a_sample():
     [note] = run_of(FedAvg(), (0, 9, 9)).notes
     assert note.startswith("partition: worker 0 held no samples and was topped up")
 
@@ -213,12 +213,12 @@ def test_idle_clients_cost_no_calls(method):
     assert many < 1.1 * few
 
 
-def test_a_round_is_linear_in_its_clients():
+def test_the_cost_of_a_round_is_linear_in_its_clients():
     few, many = (calls(crowd(FedAvg(local_steps=1), n, n)) for n in (32, 128))
     assert many < 4.4 * few
 
 
-def test_other_methods_still_refuse_too_little_data():
+def test_non_federated_methods_reject_shards_smaller_than_a_batch():
     with pytest.raises(ValueError, match="fewer than batch_size"):
         ExperimentSetup(
             small_experiment(offbeat.methods.LocalSGD(), problem=Quadratic(samples=8), workers=4)

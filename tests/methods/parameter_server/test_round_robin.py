@@ -1,4 +1,4 @@
-"""The server that takes its workers in turn."""
+"""`RoundRobinSGD`, whose server applies the workers' gradients in a fixed order."""
 
 import pytest
 import torch
@@ -18,7 +18,7 @@ def test_the_staleness_is_n_minus_one_at_any_speeds(n):
     assert set(run.staleness[n:].tolist()) == {n - 1}
 
 
-def test_it_is_sgd_on_gradients_delayed_by_a_turn():
+def test_round_robin_is_sgd_with_gradients_delayed_by_one_cycle():
     n, lr = 3, 0.05
     cluster = Cluster(workers=n, compute=Pareto(shape=1.3), slow={0: 4.0})
     experiment = small_experiment(RoundRobinSGD(), workers=n, cluster=cluster, lr=lr)
@@ -27,7 +27,7 @@ def test_it_is_sgd_on_gradients_delayed_by_a_turn():
     x = [torch.zeros(8, dtype=torch.double)]
     for k in range(len(run.staleness)):
         worker, turn = k % n, k // n
-        # What the worker was answered with in its last turn.
+        # The parameters that the worker received in its previous turn.
         at = x[k - n + 1] if turn else x[0]
         rows = setup.batches[worker].indices(turn)
         x.append(x[-1] - lr * A[rows].T @ (A[rows] @ at - b[rows]) / len(rows))
@@ -35,7 +35,7 @@ def test_it_is_sgd_on_gradients_delayed_by_a_turn():
     torch.testing.assert_close(run.vector, x[-1], rtol=0, atol=1e-10)
 
 
-def test_who_departs_is_left_out_and_who_comes_is_taken_in():
+def test_departed_workers_are_skipped_and_joining_workers_get_a_turn():
     faults = (
         Fault(kind="crash", rank=1, at=0.1),
         Fault(kind="leave", rank=0, at=0.2),

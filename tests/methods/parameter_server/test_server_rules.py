@@ -65,12 +65,12 @@ def close(one, other):
     ],
     ids=repr,
 )
-def test_the_weight_of_each_staleness(rule, weights):
+def test_staleness_rules_give_the_expected_weights(rule, weights):
     assert [rule.weight(staleness, 4) for staleness in range(7)] == weights
 
 
 @given(st.integers(1, 64), st.integers(1, 10_000), st.floats(0.1, 10))
-def test_delay_adaptive_is_the_rate_of_its_theorem(workers, staleness, smoothness):
+def test_delay_adaptive_gives_the_learning_rate_of_its_theorem(workers, staleness, smoothness):
     lr = 1 / (2 * workers * smoothness)
     rate = min(1 / (2 * smoothness * staleness), lr)
     assert lr * DelayAdaptive().weight(staleness, workers) == pytest.approx(rate, rel=1e-12)
@@ -96,15 +96,15 @@ def test_delay_adaptive_is_the_rate_of_its_theorem(workers, staleness, smoothnes
     ],
     ids=repr,
 )
-def test_settings_that_cannot_work_are_refused(method, text):
+def test_invalid_settings_are_rejected(method, text):
     with pytest.raises(ValueError, match=text):
         small_experiment(method, workers=4)
 
 
-# What a step is made of
+# Aggregating gradients into a step
 
 
-def test_gathered_gradients_by_hand():
+def test_gathered_returns_the_weighted_mean_and_resets():
     gathered = Gathered()
     first = torch.tensor([1.0, 4.0])
     gathered.add(first, 1.0, [7])
@@ -118,7 +118,7 @@ def test_gathered_gradients_by_hand():
 
 
 def by_hand(experiment, sources, *, count, weight, local=1, total=False):
-    """Server and workers replayed in plain numbers: (x, staleness of each applied gradient).
+    """Replay the run in plain arithmetic. Return x and each applied gradient's staleness.
 
     `sources` are the workers in the order in which the server received their pushes.
     """
@@ -186,7 +186,7 @@ def by_hand(experiment, sources, *, count, weight, local=1, total=False):
     ],
     ids=lambda value: repr(value) if dataclasses.is_dataclass(value) else "",
 )
-def test_the_run_is_its_formula(method, expected):
+def test_each_gathering_method_matches_its_formula(method, expected):
     cluster = Cluster(workers=5, compute=HEAVY, slow={4: 3.0})
     experiment = small_experiment(
         method, workers=5, steps=24, lr=0.002, momentum=0.9, cluster=cluster
@@ -223,19 +223,19 @@ def test_the_run_is_its_formula(method, expected):
     ids=repr,
 )
 @pytest.mark.parametrize("cluster", [Cluster(workers=4), free(4)], ids=["lognormal", "equal"])
-def test_methods_that_are_one_another_to_the_bit(one, other, cluster):
+def test_equivalent_method_settings_give_bitwise_identical_runs(one, other, cluster):
     settings = {"cluster": cluster, "momentum": 0.9, "lr": 0.01, "steps": 20}
     runs = [simulated(small_experiment(method, **settings)) for method in (one, other)]
     assert fingerprint(runs[0]) == fingerprint(runs[1])
 
 
-def test_weights_are_seen_by_an_optimizer_that_does_not_see_a_gradient_s_size():
+def test_staleness_weights_also_shrink_the_steps_of_adam():
     def run(rule):
         method = AccumulatedAsyncSGD(global_accumulation=1, rule=rule)
         adam = functools.partial(torch.optim.Adam, lr=1e-3)
         return simulated(small_experiment(method, cluster=free(4), steps=5, optimizer=adam)).vector
 
-    # Each of Adam's first steps is about lr long; of 20, all but the first few weigh 1/3.
+    # Adam's first steps are about lr long. All but the first few of the 20 have weight 1/3.
     whole, scaled = run(ConstantWeight()).abs().max(), run(InverseStaleness()).abs().max()
     assert 0.3 < scaled / whole < 0.6
 
@@ -245,7 +245,7 @@ def test_weights_are_seen_by_an_optimizer_that_does_not_see_a_gradient_s_size():
 
 @pytest.mark.parametrize("splitting", [1, 2, 4, 12])
 def test_the_staleness_of_softsync_is_about_n(splitting):
-    # Zhang et al.: n in the mean, and hardly ever beyond 2 n.
+    # Zhang et al.: the mean is n, and staleness rarely exceeds 2 n.
     run = simulated(
         small_experiment(
             SoftsyncSGD(splitting=splitting), workers=12, lr=0.01, cluster=Cluster(workers=12)
@@ -261,7 +261,7 @@ def test_the_staleness_of_softsync_is_about_n(splitting):
 @pytest.mark.parametrize(
     ("gathered", "local", "mean"), [(1, 1, 3), (4, 1, 0.75), (1, 4, 3), (2, 2, 1.5)]
 )
-def test_the_staleness_of_accumulation_counts_the_server_s_steps(gathered, local, mean):
+def test_the_staleness_of_accumulated_gradients_is_counted_in_server_steps(gathered, local, mean):
     # Aji and Heafield's own count, for four equal workers.
     method = AccumulatedAsyncSGD(global_accumulation=gathered, local_accumulation=local)
     cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=1e-4, bandwidth=1e6)
@@ -270,7 +270,7 @@ def test_the_staleness_of_accumulation_counts_the_server_s_steps(gathered, local
 
 
 @pytest.mark.parametrize("method", [RennalaSGD(gradients=5), RingmasterSGD(delay_threshold=2)])
-def test_a_dropped_gradient_spends_its_samples_and_makes_no_step(method):
+def test_a_dropped_gradient_counts_toward_the_budget_but_takes_no_step(method):
     schedule = Cosine(total=200 * 4)
     simulation = Simulation(
         small_experiment(method, cluster=Cluster(workers=4, compute=HEAVY), schedule=schedule)
@@ -285,12 +285,12 @@ def test_a_dropped_gradient_spends_its_samples_and_makes_no_step(method):
     assert applied < 180
     assert run.metrics[-1].steps == applied
     assert server.version == applied // method.gathers(4)
-    # The rate has come down with the budget, not with the steps.
+    # The learning rate decays with the samples used, not with the steps taken.
     assert server.samples == 4 * (200 - waiting)
     assert server.optimizer.lr < 0.02 * 0.05 * (1 if waiting == 0 else 10)
 
 
-def test_a_dropped_gradient_is_answered_with_the_present_parameters():
+def test_a_dropped_gradient_still_gets_a_reply():
     run = simulated(
         small_experiment(RennalaSGD(gradients=2), workers=3, cluster=free(3, slow={2: 2.5}))
     )
@@ -330,9 +330,9 @@ def test_rennala_of_n_gradients_at_equal_speeds_is_synchronous_sgd():
         for method in (RennalaSGD(gradients=n), AllReduceSGD())
     )
     close(first.vector, synchronous.vector)
-    # Whose gradient is not the last of a step begins another at the same point, and drops it if
-    # that is over: minibatches are other ones then, and a step may take the time of two gradients
-    # and have two of one worker.
+    # A worker whose gradient does not complete a step starts another at the same x, which is
+    # dropped if the step ends first. The minibatches then differ from those of synchronous SGD, and
+    # a step may take two gradient times and include two gradients of one worker.
     several = small_experiment(RennalaSGD(gradients=n), workers=n, cluster=free(n), lr=0.3)
     run = simulated(several)
     pushes = run.trace.messages[run.trace.messages["to"] == n]["source"].tolist()
@@ -340,7 +340,8 @@ def test_rennala_of_n_gradients_at_equal_speeds_is_synchronous_sgd():
     close(run.vector, x)
     synchronous = simulated(small_experiment(AllReduceSGD(), steps=len(fresh) // n, lr=0.3))
     assert (x - synchronous.vector).abs().max() > 1e-4
-    # Only who came last goes on from the next point at once, and may give two gradients there.
+    # Only the worker that completes a step starts at the next x at once, so it may contribute
+    # twice.
     version, taken_at, gave = 0, [0] * n, []
     for worker in pushes:
         gave += [worker] * (taken_at[worker] == version)
@@ -385,21 +386,22 @@ SLOWNESS = (1, 10, 100)
 
 
 def gradient_noise():
-    """sigma^2: E |g(x*) - grad f(x*)|^2 of minibatches of one sample, at the optimum."""
+    """Return sigma^2 = E |g(x*) - grad f(x*)|^2 at the optimum, for one-sample minibatches."""
     split = PROBLEM.data().train
     residual = split.inputs @ PROBLEM.optimum() - split.targets
     return (split.inputs * residual[:, None]).square().sum(dim=1).mean().item()
 
 
 def goal():
-    """eps, such that S = R = ceil(sigma^2 / eps) is `GRADIENTS`."""
+    """Return the eps for which S = R = ceil(sigma^2 / eps) equals `GRADIENTS`."""
     return gradient_noise() / GRADIENTS
 
 
 def seconds_until_solved(method, lr, slowness, seconds=None):
-    """Virtual seconds from which on |grad f|^2 = 2 (f - min f), for L = 1, stays at most eps.
+    """Return the virtual time after which |grad f|^2 = 2 (f - min f), for L = 1, stays <= eps.
 
-    One worker takes `slowness` seconds for a gradient and the others one; it has time for two.
+    One worker takes `slowness` seconds per gradient, and the others take one. By default, the run
+    is long enough for two slow gradients.
     """
     experiment = small_experiment(
         method,
@@ -435,13 +437,13 @@ def test_the_time_of_rennala_and_ringmaster_is_optimal_however_slow_one_worker_i
     assert max(ratios) < 1
 
 
-def test_the_time_of_minibatch_sgd_is_the_slowest_worker_s():
+def test_the_time_of_minibatch_sgd_is_proportional_to_the_slowest_worker():
     taken = [seconds_until_solved(AllReduceSGD(), 0.25, s, seconds=60 * s) for s in SLOWNESS]
     assert [t / taken[0] for t in taken] == pytest.approx(SLOWNESS)
 
 
-def test_asynchronous_sgd_at_the_optimal_rate_is_thrown_back_by_its_slowest_worker():
-    # Its first gradient is of the start, and lr times as large still far from the goal.
+def test_asynchronous_sgd_at_the_ringmaster_learning_rate_is_set_back_by_a_straggler():
+    # The straggler's first gradient is from the start, and its step alone exceeds the target error.
     lr = 1 / (4 * GRADIENTS)
     assert lr**2 * PROBLEM.optimum().square().sum() > goal()
     equal = seconds_until_solved(AsyncSGD(), lr, 1)
@@ -449,7 +451,7 @@ def test_asynchronous_sgd_at_the_optimal_rate_is_thrown_back_by_its_slowest_work
     assert 100 <= seconds_until_solved(AsyncSGD(), lr, 100) <= 100 + equal
 
 
-def test_asynchronous_sgd_at_its_own_rate_takes_the_root_of_the_greatest_delay():
+def test_asynchronous_sgd_at_its_safe_learning_rate_scales_with_the_root_of_the_delay():
     # Koloskova et al.: lr = 1 / (4 L sqrt(tau_max tau_C)), and so a time of O(sqrt(tau_max)).
     def lr(slowness):
         return 1 / (4 * math.sqrt((WORKERS - 1) * slowness * WORKERS))
@@ -460,7 +462,7 @@ def test_asynchronous_sgd_at_its_own_rate_takes_the_root_of_the_greatest_delay()
 
 
 def settled(method, slowness, lr=0.5):
-    """Virtual seconds from which on a quadratic without noise stays solved to 1e-3 of its loss."""
+    """Return the virtual time after which a noise-free quadratic stays below 1e-3 of its loss."""
     experiment = small_experiment(
         method,
         workers=2,
@@ -477,9 +479,9 @@ def settled(method, slowness, lr=0.5):
     return max(row.seconds for row in rows if row.loss > goal)
 
 
-def test_asynchronous_sgd_waits_for_its_slowest_gradient_to_be_forgotten():
-    # The Hessian is the identity. Every s seconds the slow worker brings the gradient of the error
-    # it has left behind s seconds ago, and only that is left: lr times as large.
+def test_asynchronous_sgd_needs_several_straggler_periods_to_converge():
+    # The Hessian is the identity. Every s seconds, the slow worker applies the gradient of the
+    # error that it caused s seconds ago. That leaves a new error, lr times as large.
     periods = math.ceil(math.log(1e-3) / (2 * math.log(0.5)))
     assert periods == 5
     for slowness in (15, 30):
@@ -501,7 +503,7 @@ def test_asynchronous_sgd_waits_for_its_slowest_gradient_to_be_forgotten():
         ["--method.rule", "offbeat.methods.staleness.DelayAdaptive", "--method.rule.threshold=3"],
     ],
 )
-def test_a_rule_is_given_by_name_and_written_as_it_is_read(options):
+def test_a_staleness_rule_is_parsed_by_name_and_saved_in_the_config(options):
     parser = experiment_parser("offbeat")
     method = build(parser, parse(parser, ["--method", "SoftsyncSGD", *options])).method
     assert method == SoftsyncSGD(rule=DelayAdaptive(threshold=3))

@@ -1,4 +1,4 @@
-"""Stale synchronous parallel: who may be how far ahead, and of whom."""
+"""Stale synchronous parallel SGD: how far a worker may run ahead of the slowest."""
 
 import pytest
 import torch
@@ -21,7 +21,7 @@ def free(workers, **settings):
 
 
 def leads(run, workers):
-    """At the beginning of every gradient: how far its worker is ahead of the slowest other.
+    """Return how far each gradient's worker was ahead of the slowest when the gradient began.
 
     A worker's clock is the number of its gradients that have ended.
     """
@@ -59,15 +59,15 @@ def test_the_bound_is_never_exceeded(bound, workers, compute, slowness, latency,
 
 
 @pytest.mark.parametrize("bound", [0, 1, 3])
-def test_the_fastest_comes_to_its_bound_and_waits(bound):
+def test_the_fastest_worker_reaches_the_bound_and_waits(bound):
     cluster = free(3, slow={0: 10.0})
     run = simulated(small_experiment(StaleSynchronousSGD(bound=bound), workers=3, cluster=cluster))
     assert max(leads(run, range(3))) == bound
-    # From then on the slow worker sets everybody's pace.
+    # From then on, the slow worker sets the pace for all.
     assert run.seconds == pytest.approx(50 * 0.1, rel=0.05)
 
 
-def test_without_a_bound_nobody_waits():
+def test_ssp_without_a_bound_equals_asynchronous_sgd():
     cluster = free(3, slow={0: 10.0})
     run, plain = (
         simulated(small_experiment(method, workers=3, cluster=cluster, momentum=0.9, lr=0.01))
@@ -87,7 +87,7 @@ def test_a_bound_of_zero_is_synchronous_sgd_on_the_sum_of_the_gradients(cluster)
     assert run.staleness.tolist() == [0, 1, 2, 3] * 50
 
 
-def test_a_worker_sees_every_update_of_the_clocks_before_its_bound_and_its_own():
+def test_a_pull_includes_own_updates_and_all_older_than_the_staleness_bound():
     # Ho et al. 2013: at clock c, all updates of the clocks up to c - s - 1.
     n, bound = 4, 2
     cluster = Cluster(workers=n, compute=Pareto(shape=1.3), latency=2e-3)
@@ -121,7 +121,7 @@ def test_a_worker_sees_every_update_of_the_clocks_before_its_bound_and_its_own()
             assert owed | own <= seen
 
 
-# Those who come and go
+# Workers that join and leave
 
 
 def run_with(*faults, workers=3, bound=1, servers=1, seconds=0.5, **settings):
@@ -138,7 +138,7 @@ def ends(run, worker):
 
 @pytest.mark.parametrize("kind", ["crash", "leave"])
 @pytest.mark.parametrize("servers", [1, 2])
-def test_when_the_slowest_departs_the_others_are_let_go(kind, servers):
+def test_waiting_workers_resume_when_the_slowest_departs(kind, servers):
     # Each of its gradients takes 150 ms; the others wait for the first from 20 ms on.
     slow = {0: 15.0}
     run = run_with(Fault(kind=kind, rank=0, at=0.1), slow=slow, servers=servers)
@@ -148,12 +148,12 @@ def test_when_the_slowest_departs_the_others_are_let_go(kind, servers):
     assert len(ends(run, 0)) <= 1
 
 
-def test_the_last_one_left_goes_on():
+def test_the_last_surviving_worker_keeps_training():
     run = run_with(Fault(kind="crash", rank=0, at=0.1), Fault(kind="crash", rank=2, at=0.2))
     assert ends(run, 1).max() > 0.48
 
 
-def test_a_late_worker_begins_where_nobody_has_begun_and_is_waited_for_then():
+def test_a_late_joiner_limits_the_others_only_after_it_joins():
     run = run_with(Fault(kind="join", rank=2, at=0.205), slow={2: 10.0}, seconds=1.0)
     before = [(ends(run, worker) < 0.2).sum() for worker in (0, 1)]
     assert min(before) >= 18, "nobody waits for who is not there"
@@ -164,7 +164,7 @@ def test_a_late_worker_begins_where_nobody_has_begun_and_is_waited_for_then():
         assert after <= late + 3
 
 
-def test_a_worker_that_comes_back_does_not_hold_the_others_to_its_first_life():
+def test_the_old_clock_of_a_rejoining_worker_does_not_block_the_others():
     run = run_with(
         Fault(kind="crash", rank=2, at=0.1), Fault(kind="join", rank=2, at=0.3), seconds=0.6
     )
@@ -173,9 +173,9 @@ def test_a_worker_that_comes_back_does_not_hold_the_others_to_its_first_life():
     assert (ends(run, 2) > 0.32).sum() > 20
 
 
-def test_a_worker_that_crashed_while_it_waited_is_not_answered_in_its_next_life():
-    # Worker 1 waits for worker 0, whose gradients take 150 ms; it is back at 120 ms, pushes, and is
-    # answered once worker 0 has a clock of 2, at 300 ms; so is its next push at 450 ms.
+def test_a_restarted_worker_gets_no_reply_to_a_push_from_before_its_crash():
+    # Worker 1 waits for worker 0, whose gradients take 150 ms. It restarts at 120 ms and pushes.
+    # The reply comes at 300 ms, when worker 0 reaches clock 2. The next would come at 450 ms.
     run = run_with(
         Fault(kind="crash", rank=1, at=0.1),
         Fault(kind="join", rank=1, at=0.12),

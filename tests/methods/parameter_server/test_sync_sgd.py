@@ -1,4 +1,4 @@
-"""The synchronous parameter server: all-reduce's bits, and who is waited for."""
+"""The synchronous parameter server: equivalence to all-reduce, and which workers it waits for."""
 
 from collections import Counter
 
@@ -25,7 +25,7 @@ def ended(method, workers, **settings):
 
 @pytest.mark.parametrize("returns", ["parameters", "gradient"])
 @pytest.mark.parametrize("workers", [1, 2, 3, 5])
-def test_one_server_gives_the_bits_of_all_reduce(workers, returns):
+def test_one_server_is_bitwise_identical_to_all_reduce(workers, returns):
     samples = 20 * workers * Quadratic().batch_size
     settings = {
         "steps": 20,
@@ -42,7 +42,7 @@ def test_one_server_gives_the_bits_of_all_reduce(workers, returns):
 
 
 @pytest.mark.parametrize("returns", ["parameters", "gradient"])
-def test_servers_that_share_the_parameters_differ_in_rounding_only(returns):
+def test_sharding_over_servers_changes_only_the_rounding(returns):
     one, several = (
         simulated(small_experiment(SyncSGD(returns=returns, servers=n), workers=3, momentum=0.9))
         for n in (1, 4)
@@ -50,7 +50,7 @@ def test_servers_that_share_the_parameters_differ_in_rounding_only(returns):
     torch.testing.assert_close(one.vector, several.vector, rtol=0, atol=1e-12)
 
 
-def test_a_server_that_returns_gradients_keeps_the_start():
+def test_a_server_that_returns_gradients_keeps_its_initial_parameters():
     simulation, run = ended(SyncSGD(returns="gradient"), 3)
     assert simulation.nodes[3].parameters.abs().max() == 0
     assert simulation.nodes[3].version == 0
@@ -58,7 +58,7 @@ def test_a_server_that_returns_gradients_keeps_the_start():
 
 
 def contributions(run, server):
-    """How many gradients each step of the server is the mean of."""
+    """Return the number of gradients averaged in each of the server's steps."""
     steps = run.trace.steps
     return Counter(steps["version"][steps["node"] == server].tolist())
 
@@ -73,7 +73,7 @@ def run_with(faults, workers=3, **settings):
     )
 
 
-def test_the_server_goes_on_with_those_who_are_left():
+def test_the_server_continues_with_the_remaining_workers():
     run = run_with((Fault(kind="crash", rank=1, at=0.1), Fault(kind="leave", rank=0, at=0.2)))
     counts = contributions(run, 3)
     assert sorted(set(counts.values())) == [1, 2, 3]
@@ -82,7 +82,7 @@ def test_the_server_goes_on_with_those_who_are_left():
     assert run.seconds == pytest.approx(0.3, abs=0.02)
 
 
-def test_what_a_worker_sent_before_its_crash_is_in_this_round_s_mean():
+def test_a_gradient_sent_before_a_crash_counts_in_the_current_round():
     # Worker 2 has sent its gradient at 10 ms; the server waits for worker 0 until 40 ms.
     run = run_with((Fault(kind="crash", rank=2, at=0.02),), slow={0: 4.0})
     counts = contributions(run, 3)
@@ -109,7 +109,7 @@ def test_a_server_left_alone_waits_for_a_late_worker():
     assert (ends > 0.21).sum() > 5
 
 
-def test_where_gradients_are_returned_every_worker_is_needed():
+def test_returning_gradients_requires_every_worker():
     method = SyncSGD(returns="gradient")
     assert not method.survives_loss
     assert SyncSGD().survives_loss

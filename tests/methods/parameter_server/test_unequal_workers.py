@@ -56,7 +56,7 @@ def empty_table():
     return [[] for _ in range(N)]
 
 
-def test_malenia_is_its_pseudocode():
+def test_malenia_matches_its_pseudocode():
     run, gradient = run_of(MaleniaSGD())
     x, table = torch.zeros(8).double(), empty_table()
     held = [x] * N
@@ -70,7 +70,7 @@ def test_malenia_is_its_pseudocode():
     close(run.vector, x)
 
 
-def test_ringleader_is_its_pseudocode_and_uses_no_gradient_older_than_its_bound():
+def test_ringleader_matches_its_pseudocode_and_respects_its_staleness_bound():
     run, gradient = run_of(RingleaderASGD())
     x, table, following = torch.zeros(8).double(), empty_table(), empty_table()
     held, updated, steps, born, ages = [(x, 0)] * N, set(), 0, {}, []
@@ -133,7 +133,7 @@ def test_sampled_fedavg_resumes():
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_fedbuff_is_its_pseudocode(servers):
+def test_fedbuff_matches_its_pseudocode(servers):
     run, gradient = run_of(FedBuff(local_steps=2, buffer_size=2, outer_lr=0.7, servers=servers))
     theta, version, buffer = torch.zeros(8).double(), 0, []
     starts, xs = [(theta, 0)] * N, [theta] * N
