@@ -440,6 +440,7 @@ def test_methods_that_fail_do_not_stop_the_others(tmp_path):
     raising, good, _ = result.entries
     assert raising.rate is None
     assert raising.runs == []
+    assert raising.mean() == {}
     assert "failed at every learning rate" in raising.error
     assert "broken" in raising.error
     assert good.error is None

@@ -131,7 +131,8 @@ class Entry:
 
     def mean(self) -> dict[str, float]:
         """Return the mean of `row` over seeds; time to target is NaN if any seed missed it."""
-        found = self.summaries()
+        if not (found := self.summaries()):
+            return {}
         means = {key: summary.mean for key, summary in found.items()}
         return means | {"staleness_max": max(found["staleness_max"].values)}
 

@@ -53,9 +53,9 @@ def footnotes(comparison: Comparison) -> list[str]:
     """Return notes that explain the table's symbols and missing results."""
     notes: list[str] = []
     entries, table = comparison.entries, comparison.summary
-    if table.seeds_note:
+    if (seeds := max(len(entry.runs) for entry in table.entries)) > 1:
         notes.append(
-            f"± is the sample standard deviation over {len(comparison.seeds)} seeds; values are "
+            f"± is the sample standard deviation over {seeds} seeds; values are "
             "means over the seeds, except for the maximum staleness"
         )
     notes += [*rate_notes(entries), *table.shortfall_notes]

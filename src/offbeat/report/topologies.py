@@ -127,7 +127,7 @@ def _rounds(rounds: float) -> str:
 
 def _bytes(count: float) -> str:
     for unit in ("B", "kB", "MB", "GB"):
-        if count < 1000:
+        if count < 999.5:  # Three digits would round more to 1e+03.
             return f"{count:.3g} {unit}"
         count /= 1000
     return f"{count:,.4g} TB"

@@ -50,7 +50,7 @@ MOST_PREBUILT = 1024
 """Above this many workers, those that begin idle are built when their first message arrives."""
 LARGE_BYTES = 64 << 20
 """The total size of all workers' parameters from which a garbage collection pays off."""
-_LARGE_WORLDS = WeakSet[ExperimentSetup]()
+_LARGE_SETUPS = WeakSet[ExperimentSetup]()
 
 T = TypeVar("T")
 Series: TypeAlias = "Rows | list[Metrics] | array[float]"
@@ -86,13 +86,13 @@ class Simulation(Executor):
         initial: Callable[[int], Tensor] | None = None,
     ) -> None:
         self.experiment = experiment
-        if _LARGE_WORLDS:
+        if _LARGE_SETUPS:
             gc.collect()  # Earlier simulations hold their tensors in reference cycles.
         self.setup = ExperimentSetup(experiment)
         self._on_demand = initial is None and self._builds_on_demand()
         require_memory(self.setup, self.replicas, on_demand=self._on_demand)
         if self.setup.initial.nbytes * experiment.cluster.workers >= LARGE_BYTES:
-            _LARGE_WORLDS.add(self.setup)
+            _LARGE_SETUPS.add(self.setup)
         self._is_large = self.setup.initial.nbytes >= LARGE
         self.method = experiment.method
         self.scheduler = Scheduler(self, self.method)

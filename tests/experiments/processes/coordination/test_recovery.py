@@ -270,7 +270,7 @@ def kill_when_told(monkeypatch: pytest.MonkeyPatch, *, newcomer: bool) -> list[i
     return killed
 
 
-@pytest.mark.parametrize("lost", ["another worker", "who comes in its place"])
+@pytest.mark.parametrize("lost", ["another worker", "the replacement"])
 def test_run_recovers_from_a_second_failure_during_a_restart(
     lost: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -289,7 +289,7 @@ def test_run_recovers_from_a_second_failure_during_a_restart(
     assert_replays(run, tmp_path)
 
 
-@pytest.mark.parametrize("lost", ["another worker", "who joins"])
+@pytest.mark.parametrize("lost", ["another worker", "the joining worker"])
 def test_run_survives_a_worker_failure_during_a_join(
     lost: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
@@ -299,7 +299,9 @@ def test_run_survives_a_worker_failure_during_a_join(
     assert run.error is None
     assert killed == [0 if lost == "another worker" else 1]
     assert run.metrics[-1].samples > 6000
-    assert any("failed while joining" in note for note in run.notes) == (lost == "who joins")
+    assert any("failed while joining" in note for note in run.notes) == (
+        lost == "the joining worker"
+    )
     assert_replays(run, tmp_path)
 
 
