@@ -6,7 +6,6 @@ import os
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 import contextlib
-import fcntl
 import gc
 import http.server
 import importlib
@@ -30,6 +29,8 @@ from offbeat.experiments.simulator.simulation import Simulation
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import small_experiment
 from tests.support.releases import unpack
+
+pytest_plugins = ["pytester", "tests.support.selection"]
 
 # A shell makes background jobs and their children ignore SIGINT, so restore the handler.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -55,8 +56,10 @@ def pytest_collection():
 @pytest.hookimpl(wrapper=True)
 def pytest_make_collect_report(collector):
     """Let one xdist worker compile a module and its imports. The others then load its bytecode."""
-    if not isinstance(collector, pytest.Module):
+    if not isinstance(collector, pytest.Module) or sys.platform != "linux":
         return (yield)
+    import fcntl
+
     with collector.path.open("rb") as file:
         with contextlib.suppress(OSError):  # Some file systems have no locks.
             fcntl.flock(file, fcntl.LOCK_EX)
@@ -77,7 +80,8 @@ IMPORTED = (
 
 @pytest.fixture(scope="session", autouse=True)
 def forks():
-    start_fork_server(IMPORTED)
+    if sys.platform == "linux":  # Elsewhere, only the simulator is tested.
+        start_fork_server(IMPORTED)
 
 
 @pytest.fixture(autouse=True)
@@ -173,6 +177,4 @@ def timm(monkeypatch: pytest.MonkeyPatch):
     try:
         return importlib.import_module("baselines.timm_optimizers")
     except ImportError as error:
-        if os.environ.get("CI") == "true":
-            raise
         pytest.skip(str(error))

@@ -3,6 +3,7 @@
 import json
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import pytest
 import torch
@@ -15,10 +16,8 @@ from offbeat.methods.compressed_all_reduce import ErrorMemory
 from offbeat.methods.outer_compression import OuterErrors
 from offbeat.schedule import Schedule
 from offbeat.testing import Quadratic, small_experiment
-from tests.support.published import REAL_DATA
 
-TRACES = REAL_DATA.parent / "traces"
-pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="the reference traces are absent")
+TRACES = Path(__file__).with_name("traces")
 close = partial(torch.testing.assert_close, rtol=0, atol=1e-5)
 
 

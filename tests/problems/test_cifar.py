@@ -1,8 +1,6 @@
 import io
-import os
 import tarfile
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,7 +8,7 @@ import torch
 
 from offbeat.problems import CIFAR10, CIFAR100, DataError, cifar
 from offbeat.problems.fetch import PublishedFile
-from tests.support.published import REAL_DATA, one_line, sha256
+from tests.support.published import REAL_DATA, needs_data, one_line, sha256
 
 COUNT = 8
 """The number of records in each file of the small datasets below."""
@@ -273,18 +271,9 @@ def test_invalid_num_classes_size_and_test_limit_are_rejected(name, value):
         CIFAR10(**{name: value})
 
 
-# The shared test data stores CIFAR-100 in another format, so OFFBEAT_DATA must name a copy.
-UNPACKED = Path(os.environ.get("OFFBEAT_DATA", REAL_DATA))
-
-needs_cifar = pytest.mark.skipif(
-    not CIFAR100(data_dir=str(UNPACKED)).available(),
-    reason="no CIFAR-100 in the folder named by OFFBEAT_DATA",
-)
-
-
-@needs_cifar
+@needs_data("cifar-100-binary")
 def test_cifar100_has_the_expected_counts_and_normalization():
-    problem = CIFAR100(data_dir=str(UNPACKED))
+    problem = CIFAR100(data_dir=str(REAL_DATA))
     data = problem.data()
     counts = data.train.targets.bincount() + data.validation.targets.bincount()
     assert counts.tolist() == [500] * 100

@@ -1,6 +1,5 @@
 import bz2
 import gzip
-import lzma
 import math
 import tracemalloc
 
@@ -14,7 +13,7 @@ from offbeat.models import SparseLinear
 from offbeat.problems import LIBSVM, DataError
 from offbeat.problems.svmlight import RaggedSplit, pack, read_svmlight
 from tests.support.experiments import NEVER
-from tests.support.published import REAL_DATA, one_line
+from tests.support.published import REAL_DATA, needs_data, one_line
 
 LINES = "-1 1:1 3:0.5 4:-2\n+1 2:3\n\n-1 # nothing is known\n+1 1:1e-1 4:2 # a note\n"
 
@@ -216,17 +215,9 @@ def test_one_long_row_does_not_cause_excessive_padding(tmp_path):
         assert run.metrics[-1].accuracy > 0.99
 
 
-needs_libsvm = pytest.mark.skipif(
-    not (REAL_DATA / "libsvm").is_dir(), reason="no LIBSVM files in ../shared/data"
-)
-
-
-@needs_libsvm
-def test_logistic_regression_learns_a9a(tmp_path):
-    for name in ("a9a", "a9a.t"):
-        packed = (REAL_DATA / "libsvm" / f"{name}.xz").read_bytes()
-        (tmp_path / name).write_bytes(lzma.decompress(packed))
-    problem = LIBSVM(data_dir=str(tmp_path))
+@needs_data("libsvm")
+def test_logistic_regression_learns_a9a():
+    problem = LIBSVM(data_dir=str(REAL_DATA / "libsvm"))
     data = problem.data()
     assert len(data.train) + len(data.validation) == 32_561
     assert int(data.train.targets.sum() + data.validation.targets.sum()) == 7_841

@@ -9,17 +9,10 @@ from PIL import Image
 import offbeat
 from offbeat.problems import MNIST, DataError, FashionMNIST, mnist
 from offbeat.problems.idx import parse_idx, read_idx
-from tests.support.published import REAL_DATA, idx, one_line, published
-
-needs_mnist = pytest.mark.skipif(
-    not (REAL_DATA / "mnist").is_dir(), reason="no copy of MNIST in ../shared/data"
-)
-needs_fashion_mnist = pytest.mark.skipif(
-    not (REAL_DATA / "fashion-mnist").is_dir(), reason="no copy of Fashion-MNIST in ../shared/data"
-)
+from tests.support.published import REAL_DATA, idx, needs_data, one_line, published
 
 
-@needs_mnist
+@needs_data("mnist")
 def test_mnist_has_the_expected_counts_and_normalization():
     data = MNIST(data_dir=str(REAL_DATA)).data()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [54000, 6000, 10000]
@@ -33,7 +26,7 @@ def test_mnist_has_the_expected_counts_and_normalization():
     assert abs(data.train.inputs.std() - 1) < 1e-3
 
 
-@needs_mnist
+@needs_data("mnist")
 def test_decompressed_mnist_is_read_and_limit_keeps_the_first_images(tmp_path, monkeypatch):
     folder = tmp_path / "MNIST" / "raw"
     folder.mkdir(parents=True)
@@ -52,7 +45,7 @@ def test_decompressed_mnist_is_read_and_limit_keeps_the_first_images(tmp_path, m
     assert pixels.max() == pytest.approx(1, abs=1e-6)
 
 
-@needs_mnist
+@needs_data("mnist")
 def test_missing_mnist_file_is_reported_with_its_url_and_checksum(tmp_path):
     for source in (REAL_DATA / "mnist").glob("t*.gz"):
         if source.name != "t10k-labels-idx1-ubyte.gz":
@@ -180,7 +173,7 @@ def test_available_requires_all_four_files(tmp_path, home):
     assert not FashionMNIST().available()
 
 
-@needs_fashion_mnist
+@needs_data("fashion-mnist")
 def test_fashion_mnist_has_the_expected_counts_and_normalization():
     data = FashionMNIST(data_dir=str(REAL_DATA)).data()
     assert [len(part) for part in (data.train, data.validation, data.test)] == [54000, 6000, 10000]
@@ -202,7 +195,7 @@ def test_other_files_with_the_same_names_fail_checksum_verification(problem, tmp
         problem(data_dir=str(tmp_path)).data()
 
 
-@needs_mnist
+@needs_data("mnist")
 def test_resizing_matches_pillow_and_zero_validation_trains_on_all_images():
     problem = MNIST(data_dir=str(REAL_DATA), limit=64, size=32, standardize=False, validation=0)
     data, raw = problem.data(), problem.files().read()[0].inputs.numpy()

@@ -1,11 +1,9 @@
-import lzma
-
 import pytest
 import torch
 
 from offbeat.problems import CharacterText, DataError, state_of_the_union
 from offbeat.problems.text import shuffled, windows
-from tests.support.published import REAL_DATA, one_line
+from tests.support.published import REAL_DATA, needs_data, one_line
 
 
 def written(tmp_path, content):
@@ -130,16 +128,9 @@ def test_both_networks_learn_an_alphabet(tmp_path, network, rate):
     assert metrics["accuracy"] > 0.95
 
 
-needs_shakespeare = pytest.mark.skipif(
-    not (REAL_DATA / "tinyshakespeare").is_dir(), reason="no Tiny Shakespeare in ../shared/data"
-)
-
-
-@needs_shakespeare
-def test_tiny_shakespeare_has_the_expected_size_and_alphabet(tmp_path):
-    packed = REAL_DATA / "tinyshakespeare" / "input.txt.xz"
-    (tmp_path / "input.txt").write_bytes(lzma.decompress(packed.read_bytes()))
-    data = CharacterText(data_dir=str(tmp_path), evaluated=None).data()
+@needs_data("tinyshakespeare")
+def test_tiny_shakespeare_has_the_expected_size_and_alphabet():
+    data = CharacterText(data_dir=str(REAL_DATA), evaluated=None).data()
     assert sum(len(p) for p in (data.train, data.validation, data.test)) == 14_116 + 1_568 + 1_742
     largest = max(int(p.inputs.max()) for p in (data.train, data.validation, data.test))
     assert largest == 65 - 1

@@ -2,14 +2,23 @@
 
 import gzip
 import hashlib
+import os
 import struct
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from offbeat.problems.fetch import PublishedFile
 
-REAL_DATA = Path(__file__).resolve().parents[3] / "shared" / "data"
+_NAMED = os.environ.get("OFFBEAT_DATA")
+REAL_DATA = Path(_NAMED or os.devnull).absolute()
+
+
+def needs_data(folder):
+    """Skip a test unless this folder of real data is in the directory that OFFBEAT_DATA names."""
+    reason = f"OFFBEAT_DATA has no folder {folder}" if _NAMED else "OFFBEAT_DATA is not set"
+    return pytest.mark.skipif(not (REAL_DATA / folder).is_dir(), reason=reason)
 
 
 def one_line(caught):

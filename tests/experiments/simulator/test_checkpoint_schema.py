@@ -5,6 +5,7 @@ import pickletools
 import re
 
 import pytest
+import torch
 
 from offbeat.encoding import decode
 from offbeat.experiments.simulator.checkpoints import Checkpointing, schema
@@ -56,15 +57,18 @@ def save(simulation, directory):
 
 
 @pytest.mark.parametrize("name", SIMULATIONS)
-def test_format_1_resumes_bitwise_identically(released, name):
+def test_format_1_resumes_like_an_uninterrupted_run(released, name):
     expected = runs_of(SIMULATIONS[name]())
     directories = sorted(path.parent for path in (released / name).glob("*/checkpoints"))
     results = [resumed(name, directory) for directory in directories]
     assert results
-    assert all(runs[0].seconds == expected[0].seconds for runs in results)
-    if fingerprint(expected[0]) != (released / name / "fingerprint").read_text():
-        pytest.skip("this machine rounds differently from the one that wrote the checkpoints")
-    assert all(all(map(is_same_run, runs, expected)) for runs in results)
+    # The checkpoints hold the rounding errors of the processor that wrote them.
+    rounds_alike = fingerprint(expected[0]) == (released / name / "fingerprint").read_text()
+    for runs in results:
+        for run, whole in zip(runs, expected, strict=True):
+            assert (run.seconds, run.stop) == (whole.seconds, whole.stop)
+            torch.testing.assert_close(run.vector, whole.vector, atol=1e-4, rtol=1e-3)
+            assert is_same_run(run, whole) or not rounds_alike
 
 
 @pytest.mark.parametrize("name", SIMULATIONS)

@@ -1,0 +1,55 @@
+"""Pytest hooks for the `slow` marker, and for the skips that continuous integration accepts."""
+
+import re
+
+import pytest
+
+KNOWN_SKIPS = (
+    r"needs (a GPU|two GPUs)",
+    r"OFFBEAT_DATA is not set",
+    r"decent-dp is not installed",
+    r"`tc .*` failed",  # The kernel lacks a queueing discipline, such as netem.
+    r"mounting a small tmpfs is not permitted",
+    r"this user may not lock memory",
+    r"a processor that rounds once",
+    r"this Python keeps the exit status of a child",
+)
+SLOW_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.slow\b", re.MULTILINE)
+
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--known-skips-only",
+        action="store_true",
+        help="Fail a test that is skipped for a reason that is not in KNOWN_SKIPS.",
+    )
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import the slow modules to deselect them. Some import large or optional packages."""
+    if config.option.markexpr == "not slow" and collection_path.match("test_*.py"):
+        return bool(SLOW_MODULE.search(collection_path.read_text(encoding="utf-8"))) or None
+    return None
+
+
+def fail_unknown_skip(report, config):
+    if (
+        report.skipped
+        and config.getoption("--known-skips-only")
+        and not hasattr(report, "wasxfail")
+    ):
+        reason = report.longrepr[-1]
+        if not any(re.search(known, reason) for known in KNOWN_SKIPS):
+            report.outcome = "failed"
+            report.longrepr = f"{reason}\nThis reason is not in KNOWN_SKIPS of {__name__}."
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    return fail_unknown_skip((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return fail_unknown_skip((yield), collector.config)

@@ -1,0 +1,34 @@
+"""The hooks that select and skip tests, tried on a small suite of their own."""
+
+import pytest
+
+SKIPPING = """
+import pytest
+
+@pytest.mark.skip(reason="needs a GPU")
+def test_known(): ...
+
+def test_unknown():
+    pytest.skip("the moon is full")
+"""
+
+
+@pytest.fixture
+def run(pytester):
+    pytester.makeini("[pytest]\nmarkers = slow")
+    return lambda *options: pytester.inline_run("-p", "tests.support.selection", *options)
+
+
+def test_an_unknown_skip_fails_only_on_request(pytester, run):
+    pytester.makepyfile(test_one=SKIPPING, test_two="import pytest; pytest.importorskip('absent')")
+    run().assertoutcome(skipped=3)
+    run("--known-skips-only", "--continue-on-collection-errors").assertoutcome(skipped=1, failed=2)
+
+
+def test_a_slow_module_is_not_imported_by_the_quick_tests(pytester, run):
+    pytester.makepyfile(
+        test_quick="def test_quick(): ...",
+        test_slow="import pytest, absent\npytestmark = pytest.mark.slow",
+    )
+    run("-m", "not slow").assertoutcome(passed=1)
+    run("-m", "slow").assertoutcome(failed=1)
