@@ -430,7 +430,7 @@ def test_payload_of_a_killed_sender_stays_readable_and_leaks_nothing(hosts, tmp_
         assert files_shared() == shared
     finally:
         process.kill()
-        process.concatenate(PATIENCE)
+        process.join(PATIENCE)
         process.close()
         receiver.transport.abort()
 
