@@ -111,7 +111,7 @@ def test_the_initial_model_equals_the_initial_parameters(method):
 @pytest.mark.parametrize(
     "name", {repr((type(m), vars(m) | (m.serial or {}))): n for n, m in VARIANTS.items()}.values()
 )
-def test_one_worker_under_the_serial_settings_is_serial_sgd_to_the_bit(name):
+def test_one_worker_with_serial_settings_is_bitwise_identical_to_sgd(name):
     testing.check_serial_equivalence(VARIANTS[name])
 
 

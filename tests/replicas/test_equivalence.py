@@ -41,7 +41,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
-def test_optimizers_on_shards_with_a_schedule(name):
+def test_replicas_match_for_each_optimizer_with_shards_and_a_schedule(name):
     optimizer, settings = OPTIMIZERS[name]
     schedule = Cosine(total=120, warmup=20)
     assert_replicas_match(cells(methods.DANA(servers=2), settings, optimizer, schedule=schedule))

@@ -25,7 +25,7 @@ def descend(
 def mean(terms: Sequence[Tensor], out: Tensor, /) -> bool:
     """out <- (((t_0 + t_1) + t_2) + ...) / n. `out` may alias t_0 or t_1."""
 
-def join(pieces: Sequence[Tensor], out: Tensor, /) -> bool:
+def concatenate(pieces: Sequence[Tensor], out: Tensor, /) -> bool:
     """Concatenate `pieces` into `out`."""
 
 def all_finite(*tensors: Tensor) -> bool:
