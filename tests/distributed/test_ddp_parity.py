@@ -166,7 +166,7 @@ def sparse_gradients(rank):
 
 
 @case
-def such_models_resume(rank):
+def mixed_dtypes_sparse_gradients_and_several_optimizers_resume(rank):
     for make, make_optimizer in ((Mixed, adamw), (Embedded, sparse_adam), (mlp, muon_and_adamw)):
         model, resumed, method = make(), make(), methods.DiLoCo(local_steps=4)
         with distribute(model, make_optimizer(model), method) as optimizer:

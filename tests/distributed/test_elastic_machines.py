@@ -61,8 +61,8 @@ def script(out, port, worker, name, is_sharded):
                 (out / "committed").touch()
             if (step, rank) == (RETURN, 0):
                 (out / "waiting").touch()
-                block = getattr(optimizer._trainer, "_leader", optimizer._trainer)
-                wait_until(lambda block=block: block.membership._member.log.job.quorum.waiting)
+                trainer = getattr(optimizer._trainer, "_leader", optimizer._trainer)
+                wait_until(lambda t=trainer: t.membership._member.log.state.quorum.waiting)
             train(model, optimizer, rank, [step])
     torch.save((first, optimizer.consensus_ranks, flat(model)), out / f"result-{rank}.pt")
     survive_a_nan(model, rank, is_sharded)
@@ -159,12 +159,14 @@ def test_a_machine_that_loses_one_rank_leaves_and_rejoins(is_sharded, tmp_path):
 
 
 def test_a_reduction_commits_for_all_shards_or_for_none():
-    job, tag = MembershipState(size=2, min_workers=1, shards=2), (7, 0)
+    state, tag = MembershipState(size=2, min_workers=1, shards=2), (7, 0)
     everyone = [(rank, shard) for rank in (0, 1) for shard in (0, 1)]
 
     def send(processes, *event):
         entries = (Entry(rank, f"token {rank}", 0, [[*event]], shard) for rank, shard in processes)
-        return [effect for e in entries for effect in job.apply(e) if isinstance(effect, Delivery)]
+        return [
+            effect for e in entries for effect in state.apply(e) if isinstance(effect, Delivery)
+        ]
 
     def request(processes, kind, epoch):
         replies = send(processes, "request", Request(kind, tag, epoch), 1)

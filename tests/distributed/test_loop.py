@@ -31,7 +31,7 @@ from tests.support.loop_ranks import Ended, assert_fine, rank_and_size, run_rank
 from tests.support.runtime import GradientLog, distribute, gradients_path, replay_loop
 
 NAMES = ("none", "all")
-OF_THE_LOOP = {
+SUPPORTED = {
     name: method
     for name, method in METHODS.items()
     if not (method.chooses_samples or method.shares_parameters or method.unequal_rounds)
@@ -55,7 +55,7 @@ def replayed(out: Path, method: Method, size: int) -> torch.Tensor:
 def assert_common(out: Path, method: Method, size: int) -> None:
     models = finals(out, size)
     for other in models[1:]:
-        assert torch.equal(models[0], other), "all ranks end with the common model"
+        assert torch.equal(models[0], other), "all ranks end with the consensus model"
     assert torch.equal(replayed(out, method, size), models[0])
 
 
@@ -65,10 +65,10 @@ def test_every_method_trains_under_distribute_and_replays(tmp_path: Path):
     fields = {"Downpour": {"fetch": "wait"}}
     runs = {
         name: {"method": name, "fields": fields.get(name, {}), "record": True, "consensus": True}
-        for name in OF_THE_LOOP
+        for name in SUPPORTED
     }
     assert_fine(run_job(tmp_path, size, runs))
-    for name, method in OF_THE_LOOP.items():
+    for name, method in SUPPORTED.items():
         out = tmp_path / name
         assert_common(out, method(**fields.get(name, {})), size)
         results = [json.loads((out / f"result-{rank}.json").read_text()) for rank in range(size)]
@@ -77,7 +77,7 @@ def test_every_method_trains_under_distribute_and_replays(tmp_path: Path):
         assert min(min(result["losses"][-5:]) for result in results) < sum(begun) / size, name
         for result in results:
             assert result["consensus"] == results[0]["consensus"], name
-            assert result["lr"] == [0.1, 0.1], "the user's scheduler owns the rate"
+            assert result["lr"] == [0.1, 0.1], "the method must not change the learning rate"
 
 
 def test_batch_norm_and_dropout_train_and_ranks_estimate_the_same_statistics(tmp_path: Path):
@@ -101,15 +101,15 @@ def test_batch_norm_and_dropout_train_and_ranks_estimate_the_same_statistics(tmp
 
 def test_every_method_finishes_with_uneven_loaders_and_sharded_servers_replay(tmp_path: Path):
     uneven = {"steps": [10, 25], "record": True}
-    runs = {name: {"method": name, **uneven} for name in OF_THE_LOOP}
+    runs = {name: {"method": name, **uneven} for name in SUPPORTED}
     runs["sharded"] = {"method": "AsyncSGD", "fields": {"servers": 2}, "record": True}
     assert_fine(run_job(tmp_path, 2, runs))
     assert_common(tmp_path / "sharded", AsyncSGD(servers=2), 2)
-    for name, method in OF_THE_LOOP.items():
+    for name, method in SUPPORTED.items():
         assert_common(tmp_path / name, method(), 2)
 
 
-WITH_SERVERS = {name: method for name, method in OF_THE_LOOP.items() if method().server_count}
+WITH_SERVERS = {name: method for name, method in SUPPORTED.items() if method().server_count}
 
 
 def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path):
@@ -122,7 +122,7 @@ def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path)
     }
     began = time.monotonic()
     assert_fine(run_job(tmp_path, 3, runs))
-    assert time.monotonic() - began < 60, "nobody waited in vain"
+    assert time.monotonic() - began < 60, "a rank waited for its timeout"
     for run, settings in runs.items():
         assert_common(tmp_path / run, METHODS[settings["method"]](), 3)
 
@@ -202,7 +202,7 @@ def test_different_model_shapes_are_reported_on_both_ranks(tmp_path: Path):
     assert (
         "the models differ: parameter 0.weight has shape (16, 64) on rank 0 and (8, 64) on rank 1"
     ) in ended[1].output
-    assert "on rank 0 and (8, 64) on rank 1" in ended[0].output, "the others are told"
+    assert "on rank 0 and (8, 64) on rank 1" in ended[0].output, "rank 0 reports it too"
 
 
 def gradients_returned(out: Path, steps: list[int]) -> None:
@@ -287,14 +287,14 @@ def train_in_a_thread(out: Path, leaves: bool) -> None:
         while threading.main_thread().is_alive():
             time.sleep(0.01)
         model = network()
-        block = distribute(model, optimizer_of(model), method=DPSGD(), timeout=30.0)
+        optimizer = distribute(model, optimizer_of(model), method=DPSGD(), timeout=30.0)
         for _ in range(20):
             model(torch.ones(4, 64)).square().sum().backward()
-            block.step()
-            block.zero_grad()
+            optimizer.step()
+            optimizer.zero_grad()
             time.sleep(0.02)
         if leaves:
-            with block:
+            with optimizer:
                 pass
         print("trained", flush=True)
 

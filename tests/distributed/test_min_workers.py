@@ -109,7 +109,7 @@ def train(
                     os.kill(os.getpid(), fault)
             if step == RETURN and waits:
                 (out / "waiting").touch()
-                quorum = optimizer._trainer.membership._member.log.job.quorum
+                quorum = optimizer._trainer.membership._member.log.state.quorum
                 wait_until(lambda quorum=quorum: quorum.waiting)
             x = next(iter(loader))
             try:
@@ -395,7 +395,7 @@ def train_with_a_bad_link(method):
                 any(optimizer.step() for _ in iter(int, 1))
             assert optimizer.state_dict()["parameters"]
             return
-        while 0 in optimizer._trainer.membership._member.log.job.processes:
+        while 0 in optimizer._trainer.membership._member.log.state.processes:
             optimizer.step()
     assert optimizer.consensus_ranks == [1, 2]
 
@@ -466,7 +466,7 @@ def start_unreachable(out, method, closed_port):
     connect = member.Member._connect
 
     def connect_briefly(self):
-        wait_until(lambda: len(self.log.job.registrations) == 2)
+        wait_until(lambda: len(self.log.state.registrations) == 2)
         self._channel.timeout = 0.3
         connect(self)
 

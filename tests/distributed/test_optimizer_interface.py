@@ -219,7 +219,7 @@ def test_frozen_tensors_come_from_rank_0_and_loader_workers_inherit_no_sockets(t
     )
     for key, value in starts[0].items():
         assert torch.equal(value, starts[1][key]), key
-    assert torch.equal(ends[0]["0.weight"], starts[0]["0.weight"]), "what is frozen stays"
+    assert torch.equal(ends[0]["0.weight"], starts[0]["0.weight"]), "frozen weights changed"
     assert torch.equal(ends[0]["2.weight"], ends[1]["2.weight"])
     assert torch.equal(ends[0]["1.running_mean"], starts[0]["1.running_mean"]), "in eval mode"
     assert torch.equal(ends[1]["1.running_mean"], ends[0]["1.running_mean"])
@@ -278,12 +278,12 @@ def test_step_with_a_closure_matches_a_plain_loop():
     twice(train, lr=0.1)
 
 
-@pytest.mark.parametrize("on_user_s", [False, True])
-def test_schedulers_work_on_either_optimizer_and_step_hooks_run(on_user_s: bool):
+@pytest.mark.parametrize("on_wrapped", [False, True])
+def test_schedulers_work_on_either_optimizer_and_step_hooks_run(on_wrapped: bool):
     calls = []
 
     def train(model, optimizer, user):
-        scheduled = user if on_user_s else optimizer
+        scheduled = user if on_wrapped else optimizer
         schedulers = [
             torch.optim.lr_scheduler.OneCycleLR(scheduled, max_lr=0.1, total_steps=20),
             torch.optim.lr_scheduler.ReduceLROnPlateau(scheduled, patience=1),
@@ -315,10 +315,10 @@ def test_hooks_and_the_profiler_see_only_the_steps_while_they_are_active():
             optimizer.step()
 
         step()
-        everybody_s = hook(lambda stepped, args, kwargs: seen.append((stepped, args, kwargs)))
+        global_hook = hook(lambda stepped, args, kwargs: seen.append((stepped, args, kwargs)))
         own = optimizer.register_step_pre_hook(lambda *_: seen.append(["own"]))
         step()
-        everybody_s.remove()
+        global_hook.remove()
         own.remove()
         # The last call is the method's step of the inner optimizer.
         assert [call[0] for call in seen] == [optimizer, "own", optimizer.node.optimizer.inner]

@@ -348,7 +348,7 @@ class Codebook(nn.Module):
 
 
 @case
-def a_wrapper_s_buffer_broadcast_is_honored(rank):
+def buffers_are_broadcast_as_under_ddp(rank):
     for all_reduce in (None, "gloo"):
         expected, model = (DDP(mlp().insert(2, Codebook())) for _ in range(2))
         train(expected, sgd(expected), rank)

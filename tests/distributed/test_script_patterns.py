@@ -339,8 +339,8 @@ def come_to_a_common_moment_long_after_the_other(out: Path) -> None:
             for _ in range(50):
                 train(model, optimizer)
                 time.sleep(0.08)
-            told = [word for word in channel.unread[0] if isinstance(word, Counts)]
-            assert len(told) == 1, "what it answered meanwhile was told, too"
+            counts = [each for each in channel.unread[0] if isinstance(each, Counts)]
+            assert len(counts) == 1, "rank 0 sent its counts again while it waited"
         with optimizer.consensus():
             channel.timeout = 60
 

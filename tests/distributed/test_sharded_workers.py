@@ -129,7 +129,7 @@ def each_rank_resumes_its_shard(rank):
 
 
 @case
-def what_cannot_be_sharded_is_rejected(rank):
+def unshardable_methods_optimizers_and_meshes_are_rejected(rank):
     model = fsdp()
     for method in (methods.PowerSGD(), methods.ChocoSGD(), methods.CompressedAllReduceSGD()):
         with pytest.raises(ValueError, match=f"^{type(method).__name__} needs the whole"):

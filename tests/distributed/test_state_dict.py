@@ -103,7 +103,7 @@ def test_job_resumed_twice_matches_an_uninterrupted_job(size: int, tmp_path: Pat
         for other in ends[1:]:
             assert torch.equal(ends[0][-1], other[-1]), name
         if kind.synchronous:
-            assert torch.equal(*ends[0]), f"{name}: not to the bit what it was"
+            assert torch.equal(*ends[0]), f"{name}: not bitwise identical"
         else:
             assert sum(used) == size * STEPS, name
 

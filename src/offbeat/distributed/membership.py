@@ -104,19 +104,19 @@ class FixedMembership(Membership):
         trainer.stepper.release_roles()
         trainer.channel.require_alive()
         if trainer.stepper.pending is not None and trainer.phase is Phase.TRAINING:
-            if rank_host.native is not None or not trainer.options.method.survives_loss:
+            if rank_host.backends is not None or not trainer.options.method.survives_loss:
                 trainer.uneven.join(math.inf)
-            if rank_host.native is not None:
+            if rank_host.backends is not None:
                 # Finish all transfers first, so that peers get this rank's tensors before its exit.
                 with trainer.collective():
-                    rank_host.native.advance()
-                    rank_host.native.total([0])
+                    rank_host.backends.advance()
+                    rank_host.backends.total([0])
             trainer.stepper.take_writes()
         trainer.phase = Phase.STOPPED
         with trainer.checkpoints.collective():
             rank_host.departures.leave_loop()
-            if trainer.losses is not None:
-                trainer.losses.report(UNFINISHED)
+            if trainer.absences is not None:
+                trainer.absences.report(UNFINISHED)
             rank_host.quiescence.drain_last("the final synchronization")
             trainer.load_consensus("the final synchronization", rank_host.quiescence.pause_number())
             states = final_states(rank_host)

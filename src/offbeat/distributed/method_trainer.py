@@ -33,7 +33,7 @@ from .model.trained_parameters import TrainedParameters
 from .model.write_guard import WriteGuard
 from .monitoring.counters import WAITING
 from .options import Options
-from .protocol.absences import TAKEN_OVER, UNUSED, LossReporter
+from .protocol.absences import TAKEN_OVER, UNUSED, AbsenceReporter
 from .protocol.channel import RankGone, RankLeft
 from .protocol.operation_counts import OperationCounts
 from .protocol.rank_host import RankHost
@@ -205,7 +205,7 @@ class MethodTrainer(RankTrainer):
             options.seed,
             is_recorded=self.log is not None,
             guard=self.guard if is_own else None,
-            native=rank_host.native,
+            backends=rank_host.backends,
             offloads_outer=options.offload_outer,
         )
         self.settings = Hyperparameters(self.optimizer, rank_host, self.log)
@@ -227,14 +227,14 @@ class MethodTrainer(RankTrainer):
             counts = OperationCounts(channel, self.settings.encoded)
             self._speeds = Speeds(channel)
         is_quiet = self.membership.is_elastic or trained.shard or not method.survives_loss
-        self.losses = None if is_quiet else LossReporter(channel)
+        self.absences = None if is_quiet else AbsenceReporter(channel)
         self._may_advise = method.can_share_batches and self.size > 1 and not trained.shard
         self.stepper = Stepper(rank_host, trained, self.gradients, self.guard, counts)
         averager = self.membership.averager_type(
             trained,
             channel,
             counts,
-            rank_host.native,
+            rank_host.backends,
             applies=applies_mean_gradient(method) and method.synchronous and self.size > 1,
             communicating=self._stepping,
         )
@@ -321,8 +321,8 @@ class MethodTrainer(RankTrainer):
                 self.settings.update()
                 self.membership.step(loss, is_averaged=is_averaged, has_data=True)
         self.completed_steps += 1
-        if self.host.router.departed and self.losses is not None:
-            self.losses.report(TAKEN_OVER if LOOPS else UNUSED)
+        if self.host.router.departed and self.absences is not None:
+            self.absences.report(TAKEN_OVER if LOOPS else UNUSED)
         if self._may_advise and not LOOPS:
             self._speeds.count_step()
         return is_taken
@@ -514,8 +514,8 @@ class MethodTrainer(RankTrainer):
                 self.host.abort()
                 if self._has_started and self.phase is Phase.STOPPED and self._remains is None:
                     self._remains = self.checkpoints.remains(self.completed_steps)
-                if self.rank_host.native is not None:
-                    self.rank_host.native.close(succeeded=self.phase is Phase.FINISHED)
+                if self.rank_host.backends is not None:
+                    self.rank_host.backends.close(succeeded=self.phase is Phase.FINISHED)
                 if self.log is not None:
                     self.log.close()
 

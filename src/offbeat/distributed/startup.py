@@ -25,7 +25,7 @@ from ..transport.wire.handshake import HandshakeError
 from ..util.errors import RunError, Unreachable
 from ..util.labels import label
 from ..util.notices import noticed, say
-from .model.dtensors import local as local_tensor
+from .model.dtensors import local
 from .model.inner_optimizer import members
 from .model.trained_parameters import IMPLEMENTATION_FLAGS, TrainedParameters, settings_of
 from .model.write_guard import is_distributed
@@ -197,5 +197,5 @@ def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> 
 def broadcast_model(channel: Channel, trained: TrainedParameters) -> None:
     """Broadcast rank 0's parameters and buffers, except those that an enclosing block trains."""
     own, named = set(trained.parameters), sorted(trained.tensors().items())
-    tensors = [local_tensor(t) for _, t in named if t in own or not is_distributed(t)]
+    tensors = [local(t) for _, t in named if t in own or not is_distributed(t)]
     broadcast(channel, 0, tensors, "rank 0's parameters")

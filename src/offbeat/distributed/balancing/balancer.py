@@ -213,15 +213,15 @@ class Balancer:
     def _measure(self, split: Split | None) -> None:
         if self._clock is None:
             return
-        job = self.agreement
-        BALANCED.sizes = job.sizes
+        agreement = self.agreement
+        BALANCED.sizes = sizes = agreement.sizes
         self._clock.lap(split)
         for timed, seconds in self._clock.finished():
-            is_planned = bool(job.sizes) and timed and timed.own == job.sizes[job.job.rank]
-            if is_planned and timed is self._timed and job.seconds:
-                job.seconds[-1] += seconds  # Another backward pass for the same batch.
+            is_planned = bool(sizes) and timed and timed.own == sizes[agreement.job.rank]
+            if is_planned and timed is self._timed and agreement.seconds:
+                agreement.seconds[-1] += seconds  # Another backward pass for the same batch.
             elif is_planned:
-                job.seconds.append(seconds)
+                agreement.seconds.append(seconds)
             self._timed = timed
 
     # Problems

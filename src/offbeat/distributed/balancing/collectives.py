@@ -30,8 +30,8 @@ class Phase(enum.Enum):
 class CollectiveWatch:
     """Detects collectives that need equal batches. The `Balancer` sets `phase` and `batch_size`."""
 
-    def __init__(self, job: Agreement) -> None:
-        self._job, self.phase = job, Phase.OTHER
+    def __init__(self, agreement: Agreement) -> None:
+        self._agreement, self.phase = agreement, Phase.OTHER
         self.batch_size: int | None = None
         """The batch size of the latest training step, or None outside a training epoch."""
         self._checked = set[tuple[str, torch.Size]]()
@@ -56,8 +56,9 @@ class CollectiveWatch:
         is_count = call.method == "allreduce" and own.numel() == 1 and not own.is_floating_point()
         # A loss that is divided by an all-reduced count is a sum. Such a script reduces the count
         # from its first step, so this check ends once batches are divided.
-        if is_count and self.phase is not Phase.OTHER and not (is_summed or self._job.has_divided):
-            return f"{problem} (if the loss is divided by it, {self._job.settings.declare_sum})"
+        agreement = self._agreement
+        if is_count and self.phase is not Phase.OTHER and not (is_summed or agreement.has_divided):
+            return f"{problem} (if the loss is divided by it, {agreement.settings.declare_sum})"
         return None
 
     def _follows_batch(self, call: CollectiveCall, shape: torch.Size) -> bool:
@@ -65,12 +66,12 @@ class CollectiveWatch:
 
         While batches are equal, this is a guess. Once they differ, the ranks compare their shapes.
         """
-        if not (self._job.has_divided and call.group.size() == self._job.job.size):
+        if not (self._agreement.has_divided and call.group.size() == self._agreement.job.size):
             return bool(self.batch_size and shape.numel() > 1 and shape[0] % self.batch_size == 0)
         if (call.location, shape) in self._checked:
             return False
         self._checked.add((call.location, shape))
-        return self._job.differs(f"shape/{len(self._checked)}", str(shape))
+        return self._agreement.differs(f"shape/{len(self._checked)}", str(shape))
 
     def restart_count(self) -> None:
         self._counted = world_collectives()

@@ -23,7 +23,7 @@ from .sizes import Timing
 
 FIRST_BLOCKS, FIRST_BLOCK, BLOCK = 16, 1, 16
 """The first `FIRST_BLOCKS` blocks have `FIRST_BLOCK` steps, so that batch sizes settle early."""
-_REMEMBERED = 4096
+_KEPT_SPLITS = 4096
 
 
 @dataclass(frozen=True)
@@ -52,8 +52,8 @@ class Epoch(Iterator[list[Any]]):
     loader: DataLoader[Any]
     """The loader. This attribute exists only while the script holds the loader's iterator."""
 
-    def __init__(self, batches: Iterator[Any], job: Agreement) -> None:
-        self._batches, self._job = batches, job
+    def __init__(self, batches: Iterator[Any], agreement: Agreement) -> None:
+        self._batches, self._agreement = batches, agreement
         self.cursor, self.splits = Cursor(), dict[int, Split]()
         self.has_joined = self._has_read_all = False
         self._drawn = self._depth = self._boundary = self._posts = 0
@@ -68,7 +68,7 @@ class Epoch(Iterator[list[Any]]):
 
     def __next__(self) -> list[Any]:
         with self._lock:
-            if self._name is not None and self._drawn == self._boundary and self._job.is_open:
+            if self._name is not None and self._drawn == self._boundary and self._agreement.is_open:
                 self._exchange()
             if self._read(self._drawn) is None:
                 self.leave()
@@ -76,7 +76,7 @@ class Epoch(Iterator[list[Any]]):
             own = self._ahead.popleft()
             indices, split = self._divided.pop(self._drawn, None) or (own, Split(len(own)))
             self.splits[self._drawn] = split
-            self.splits.pop(self._drawn - _REMEMBERED, None)
+            self.splits.pop(self._drawn - _KEPT_SPLITS, None)
             self._drawn += 1
             return indices
 
@@ -87,7 +87,7 @@ class Epoch(Iterator[list[Any]]):
             batch = next(self._batches, None)
             if before is not None and before != _random_state():
                 # Reading ahead would reorder the script's random draws.
-                self._job.plan = replace(self._job.plan, reads_ahead=False)
+                self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
             if batch is None:
                 self._has_read_all = True
                 return None
@@ -97,52 +97,52 @@ class Epoch(Iterator[list[Any]]):
     def join(self) -> None:
         """Start exchanging. Call this in the first backward pass, which all ranks take together."""
         with self._lock:
-            job, self.has_joined = self._job, True
-            self._name = str(job.next_epoch())
-            if problem := problem_of(self.loader, job.least, job.settings):
-                job.decline(problem)
+            agreement, self.has_joined = self._agreement, True
+            self._name = str(agreement.next_epoch())
+            if problem := problem_of(self.loader, agreement.least, agreement.settings):
+                agreement.decline(problem)
             elif self._has_read_all and self._drawn > self.cursor.first_draws:
-                job.say_once(
-                    f"{job.settings.name()} cannot divide an epoch that the loader requests at "
-                    "once; lower its num_workers or prefetch_factor"
+                agreement.say_once(
+                    f"{agreement.settings.name()} cannot divide an epoch that the loader requests "
+                    "at once; lower its num_workers or prefetch_factor"
                 )
             if has_state(self.loader):
-                job.plan = replace(job.plan, reads_ahead=False)
-            self._keys, job.stale_keys = job.stale_keys, []
+                agreement.plan = replace(agreement.plan, reads_ahead=False)
+            self._keys, agreement.stale_keys = agreement.stale_keys, []
             self._boundary = self._drawn
-            self._post(self._drawn, self._block() if job.plan.reads_ahead else 0)
+            self._post(self._drawn, self._block() if agreement.plan.reads_ahead else 0)
 
     def leave(self) -> None:
         """Tell the other ranks to expect no further post."""
         with self._lock:
-            if self._name is not None and self._job.is_open:
-                post = Post(leaves=self._job.problem or "")
-                last = self._job.post(f"{self._name}/{self._posts}", post)
+            if self._name is not None and self._agreement.is_open:
+                post = Post(leaves=self._agreement.problem or "")
+                last = self._agreement.post(f"{self._name}/{self._posts}", post)
                 last.cancel()
                 if self._pending is not None:
                     self._pending.cancel()
                 self._name = None
-                self._job.stale_keys += [*self._keys, last.key]
+                self._agreement.stale_keys += [*self._keys, last.key]
 
     def _block(self) -> int:
         """Return the next block's length. It covers all batches that the loop draws at once."""
-        is_early = self._job.plan.exchanges < FIRST_BLOCKS
+        is_early = self._agreement.plan.exchanges < FIRST_BLOCKS
         return max(FIRST_BLOCK if is_early else BLOCK, self.cursor.first_draws)
 
     def _post(self, start: int, count: int) -> None:
         """Post this rank's timing, and its surplus indices for `count` batches from `start`."""
-        job, plan = self._job, self._job.plan
-        if job.problem is not None:
+        agreement, plan = self._agreement, self._agreement.plan
+        if agreement.problem is not None:
             self.leave()
             return
         batches: dict[int, tuple[int, list[Any]]] = {}
         for number in range(start, start + count):
             if plan.speeds is not None and (batch := self._read(number)) is not None:
-                size = job.divide(len(batch), plan.speeds)[job.job.rank]
+                size = agreement.divide(len(batch), plan.speeds)[agreement.job.rank]
                 batches[number] = len(batch), list(batch[size:])
         post = Post(
-            plan=job.plan,
-            timing=Timing.of(list(job.seconds)),
+            plan=agreement.plan,
+            timing=Timing.of(list(agreement.seconds)),
             batch_size=batch_size_of(self.loader),
             block=max(count, 1),
             drawn=self._drawn,
@@ -150,46 +150,46 @@ class Epoch(Iterator[list[Any]]):
             batches=batches,
         )
         try:
-            self._pending = job.post(f"{self._name}/{self._posts}", post, self._keys)
+            self._pending = agreement.post(f"{self._name}/{self._posts}", post, self._keys)
         except TypeError as error:
-            job.decline(f"the sampler's indices cannot be sent: {error}")
+            agreement.decline(f"the sampler's indices cannot be sent: {error}")
             self.leave()
             return
         self._keys, self._posts = [self._pending.key], self._posts + 1
 
     def _exchange(self) -> None:
         """At the end of a block, collect the pending posts and post for the next block."""
-        job = self._job
+        agreement = self._agreement
         if self._pending is None:  # The sampler cannot be read ahead.
             self._post(self._drawn, 1)
         if self._pending is None:
             return
-        posts, self._pending = job.collect(self._pending), None
+        posts, self._pending = agreement.collect(self._pending), None
         if not posts or any(post.leaves is not None for post in posts):
             self.leave()
             return
         if self._posts == 1:  # Loaders with more worker processes request batches earlier.
             self._depth = max(post.drawn for post in posts) - self._drawn
-        if len(posts) == job.job.size and len({post.plan.speeds for post in posts}) == 1:
+        if len(posts) == agreement.job.size and len({post.plan.speeds for post in posts}) == 1:
             self._divide(posts)
         self._boundary += posts[0].block
-        if job.plan.speeds is None or all(post.plan.reads_ahead for post in posts):
+        if agreement.plan.speeds is None or all(post.plan.reads_ahead for post in posts):
             self._post(self._boundary + self._depth, self._block())
 
     def _divide(self, posts: Sequence[Post]) -> None:
         """Pool each batch's surplus indices, and hand them to the faster ranks in rank order."""
-        rank, speeds = self._job.job.rank, posts[0].plan.speeds
+        rank, speeds = self._agreement.job.rank, posts[0].plan.speeds
         for number, (length, _) in posts[rank].batches.items():
             entries = [post.batches.get(number, (0, [])) for post in posts]
             if speeds is None or any(size != length for size, _ in entries):
                 continue
-            sizes = self._job.divide(length, speeds)
+            sizes = self._agreement.divide(length, speeds)
             surplus = itertools.chain.from_iterable(indices for _, indices in entries)
             start = sum(max(size - length, 0) for size in sizes[:rank])
             taken = itertools.islice(surplus, start, start + max(sizes[rank] - length, 0))
             indices = [*self._ahead[number - self._drawn][: sizes[rank]], *taken]
             if len(set(sizes)) > 1:
-                self._job.has_divided = True
+                self._agreement.has_divided = True
                 self._divided[number] = indices, Split(sizes[rank], sizes, speeds)
 
 

@@ -87,24 +87,24 @@ class Checkpoints:
         self._method = self._host.scheduler.method
         self._shard = self.trained.shard
         self._states = StateService(self._channel, self.rank_host.await_step)
-        self.stepping = self._saves = SnapshotVote(
+        self.stepping = self._vote = SnapshotVote(
             self._channel,
             self.rank_host.quiescence,
-            self.rank_host.checkpointer,
+            self.rank_host.rewinder,
             self.rank_host.await_step,
         )
         """The context in which to take a step."""
-        self.collective = self._saves.collective
+        self.collective = self._vote.collective
         """Returns the context in which to communicate in a call that all ranks make."""
 
     def start(self) -> None:
         """Begin to answer other ranks, once the worker has requested its first gradient."""
-        self._channel.subscribe(Vote, self._saves.on_vote)
+        self._channel.subscribe(Vote, self._vote.on_vote)
         self._channel.subscribe(StateRequest, self._states.on_request)
 
     def close(self) -> None:
         """Release the last snapshot and remove all hooks from the module."""
-        self._saves.forget()
+        self._vote.forget()
 
     @property
     def _worker(self) -> LoopNode:
@@ -148,10 +148,10 @@ class Checkpoints:
         with self.ending_on_error(tolerates_failure=True):
             if dcp.is_calling():
                 return self._save_for_dcp()
-            saved, part = self._header(steps), self._saves.require() if exact else None
+            saved, part = self._header(steps), self._vote.require() if exact else None
             if exact is None:
                 with suppress(RankGone):  # A portable state dict needs no other rank.
-                    part = self._saves.attempt()
+                    part = self._vote.attempt()
             if part is not None:
                 part = part if in_consensus else self._with_writes(part)
                 scaled_steps = self.gradients.scaled_steps
@@ -189,9 +189,9 @@ class Checkpoints:
     def _with_writes(self, part: Part) -> Part:
         """Update a snapshot with the loop's changes to the model and optimizer."""
         own, rank, layout = self._worker.own, self._channel.rank, self.trained.layout
-        if own is None or (self.trained.binding.is_direct and not self._saves.was_cached):
+        if own is None or (self.trained.binding.is_direct and not self._vote.was_cached):
             return part
-        state = self.rank_host.checkpointer.read(part.nodes[rank])
+        state = self.rank_host.rewinder.read(part.nodes[rank])
         x = layout.flatten(list(state.parameters.values()))
         self.trained.binding.add_writes(x)
         parameters = dict(zip(layout.names, layout.views(x), strict=True))
@@ -202,8 +202,8 @@ class Checkpoints:
         named, source = self.trained.named, self._channel.rank
         if not self._method.replicated:
             source = 0
-            if self._method.synchronous and self.rank_host.checkpointer.is_supported:
-                self._saves.attempt()  # Waits until rank 0 has reached this step.
+            if self._method.synchronous and self.rank_host.rewinder.is_supported:
+                self._vote.attempt()  # Waits until rank 0 has reached this step.
         gathered = self._gather(source)
         if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
             initial = dcp.initial_states(self._worker)
@@ -297,16 +297,14 @@ class Checkpoints:
         if not self._custom(state_dict) or "offbeat" in state_dict:
             require_loadable(state_dict, self._channel, self.optimizer, self._shard)
         part = own_part(state_dict, self._channel) if exact else None
-        return (
-            None if part is None else self.rank_host.checkpointer.restored(self.new_nodes(), part)
-        )
+        return None if part is None else self.rank_host.rewinder.restored(self.new_nodes(), part)
 
     def _load(self, state_dict: Mapping[str, Any], *, keeps_weights: bool) -> None:
         """Resume exactly if every rank has its part of a snapshot, and else from rank 0's state.
 
         With `keeps_weights`, the module's parameters take precedence over the saved ones.
         """
-        checkpointer, paused = self.rank_host.checkpointer, self.rank_host.quiescence.paused
+        rewinder, paused = self.rank_host.rewinder, self.rank_host.quiescence.paused
         restored = self._restored(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
@@ -316,7 +314,7 @@ class Checkpoints:
                     groups = self.optimizer.param_groups
                     for group, saved in zip(groups, state_dict["param_groups"], strict=True):
                         group.update(hyperparameters(saved))
-                    checkpointer.replace(restored)
+                    rewinder.replace(restored)
                     self._restore_settings(state_dict["changed"])
                 self.gradients.scaled_steps = state_dict["scaled_steps"]
                 self.restart()
@@ -375,7 +373,7 @@ class Checkpoints:
         if not portable.custom:
             portable.read_standard(saved, self.optimizer, self.trained.named)
         if "nodes" in saved:
-            read = self.rank_host.checkpointer.read
+            read = self.rank_host.rewinder.read
             states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
             portable.read_worker(states[0], self._method)
             if "params" not in saved["param_groups"][0]:
@@ -392,7 +390,7 @@ class Checkpoints:
 
     def _load_portable(self, portable: Portable) -> None:
         """Restart the method from the same state on all ranks."""
-        checkpointer = self.rank_host.checkpointer
+        rewinder = self.rank_host.rewinder
         with self.rank_host.quiescence.paused(_LOAD):
             self._load_optimizer(portable)
             nodes = self.new_nodes()
@@ -401,7 +399,7 @@ class Checkpoints:
                 views = node.layout.views(node.parameters)
                 for name, view in zip(node.layout.names, views, strict=True):
                     view.copy_(portable.parameters[name])
-            checkpointer.replace(checkpointer.restored(nodes, {}))
+            rewinder.replace(rewinder.restored(nodes, {}))
             self.settings.restore([{} for _ in self.optimizer.param_groups])
         self.restart()
         if portable.outer:
@@ -424,7 +422,7 @@ class Checkpoints:
         model, before = self.trained.module, dict[str, Tensor]()
         pending, replaced = dict(saved), False
 
-        def remember(module: nn.Module, *_: object) -> None:
+        def copy_weights(module: nn.Module, *_: object) -> None:
             if module is model:  # Copies of a module inherit its hooks.
                 before.update(self._module_parameters())
 
@@ -433,18 +431,18 @@ class Checkpoints:
             if module is not model:
                 return
             replaced |= not all(local(p).equal(before[name]) for name, p in self.trained.named)
-            self._saves.on_move = None  # Keep the hooks: torch is iterating over them.
+            self._vote.on_move = None  # Keep the hooks: torch is iterating over them.
             try:
                 self._load(pending, keeps_weights=replaced)
             finally:
-                self._saves.on_move = hooks.close
+                self._vote.on_move = hooks.close
 
         hooks = ExitStack()
-        hooks.enter_context(model.register_load_state_dict_pre_hook(remember))
+        hooks.enter_context(model.register_load_state_dict_pre_hook(copy_weights))
         hooks.enter_context(model.register_load_state_dict_post_hook(reload))
         hooks.callback(pending.clear)
         hooks.callback(before.clear)
-        self._saves.on_move = hooks.close
+        self._vote.on_move = hooks.close
 
 
 def _cloned(state: Mapping[str, Any]) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...tensors.parameters import Layout
 from ...util.errors import CaptureError, RunError
 from ...util.notices import say
-from ..model.dtensors import local as local_tensor
+from ..model.dtensors import local
 from ..model.inner_optimizer import members
 from ..model.trained_parameters import TrainedParameters
 from ..protocol.rank_host import RankHost
@@ -93,7 +93,7 @@ def checksum(trained: TrainedParameters) -> int:
 
 def checksum_of_values(named: Iterable[tuple[str, Tensor]], value: int = 0) -> int:
     for _, parameter in named:
-        if (tensor := local_tensor(parameter)).numel():
+        if (tensor := local(parameter)).numel():
             value = zlib.crc32(tensor.cpu().reshape(-1).view(torch.uint8).numpy().data, value)
     return value
 
@@ -150,15 +150,15 @@ def final_states(rank_host: RankHost) -> dict[int, NodeState] | str | None:
 def _rewound_states(rank_host: RankHost) -> Iterator[tuple[int, NodeState]]:
     channel, scheduler = rank_host.channel, rank_host.host.scheduler
     sent = {channel.rank: Sent(torch.empty(0, 3, dtype=torch.int64))}
-    if rank_host.checkpointer.is_in_round:
+    if rank_host.rewinder.is_in_round:
         try:
-            sent[channel.rank] = rank_host.checkpointer.sent_before_request()
+            sent[channel.rank] = rank_host.rewinder.sent_before_request()
         finally:  # The other ranks wait for this message.
             channel.send_to_others(sent[channel.rank])
         for rank in channel.all_others:
             sent[rank] = channel.receive(Sent, rank, f"rank {rank}'s last round")
     for rank in scheduler.nodes:
-        with rank_host.host.lock, rank_host.checkpointer.rewound(rank, sent):
+        with rank_host.host.lock, rank_host.rewinder.rewound(rank, sent):
             # The user's optimizer carries the inner optimizer's state.
             state = state_of(scheduler, rank, with_optimizer=False)
             unread = tuple((s, n, codec_of(type(m)).copy(m)) for s, n, m in state.unread)

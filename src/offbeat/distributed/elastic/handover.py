@@ -63,12 +63,12 @@ class Handover:
 
     def __init__(
         self,
-        host: RankHost,
+        rank_host: RankHost,
         trained: TrainedParameters,
         optimizer: Optimizer,
         settings: Hyperparameters,
     ) -> None:
-        self._channel, self._host = host.channel, host.host
+        self._channel, self._host = rank_host.channel, rank_host.host
         self._trained, self._optimizer, self._settings = trained, optimizer, settings
         self.source: int | None = None
         """The rank whose hyperparameters this rank's first step must match."""

@@ -31,13 +31,13 @@ MISSED_HEARTBEATS = 30
 
 
 class JobLog:
-    """Appends this process's events, and applies the entries of all processes to `job`.
+    """Appends this process's events, and applies the entries of all processes to `state`.
 
     Args:
         connect: Opens a connection to the store.
-        job: The state before the first entry.
+        state: The state before the first entry.
         token: Identifies this incarnation of the worker.
-        lock: Held while `job` changes.
+        lock: Held while `state` changes.
         heartbeat: Seconds between heartbeats.
         on_effects: Called under the lock after each entry since the registration.
         on_error: Called if the log can no longer be used.
@@ -46,7 +46,7 @@ class JobLog:
     def __init__(
         self,
         connect: Callable[[], Store],
-        job: MembershipState,
+        state: MembershipState,
         rank: int,
         *,
         shard: int,
@@ -56,7 +56,7 @@ class JobLog:
         on_effects: Callable[[list[Effect]], None],
         on_error: Callable[[Exception], None],
     ) -> None:
-        self.job, self.token, self._shard = job, token, shard
+        self.state, self.token, self._shard = state, token, shard
         self._connect, self._rank, self._lock, self._heartbeat = connect, rank, lock, heartbeat
         self._on_effects, self._on_error = on_effects, on_error
         self._events = queue.SimpleQueue[list[Any]]()
@@ -70,19 +70,19 @@ class JobLog:
         store, rank = self._connect(), self._rank
         store.compare_set("floor", "", "0")
         while True:
-            start = self.job.length
+            start = self.state.length
             own = Entry(rank, self.token, start, [["register", machine, addresses]], self._shard)
             found = claim(store, "entry", start, json.dumps(own).encode())
-            while (floor := int(store.get("floor"))) > self.job.length:
+            while (floor := int(store.get("floor"))) > self.state.length:
                 # Unlike `get`, this does not block if the snapshot was deleted meanwhile.
                 if (snapshot := store.compare_set(f"snapshot/{floor}", "-", "-")) != b"-":
-                    self.job = decode(snapshot)
+                    self.state = decode(snapshot)
             if (index := start + len(found) - 1) >= floor:
                 break
             store.delete_key(_key(index))  # The claim reused the key of a deleted entry.
         effects: list[Effect] = []
-        for data in found[self.job.length - start :]:
-            effects = self.job.apply(Entry(*json.loads(data)))
+        for data in found[self.state.length - start :]:
+            effects = self.state.apply(Entry(*json.loads(data)))
         with self._lock:
             self._on_effects(effects)
         for work, connection in ((self._read, store), (self._write, self._connect())):
@@ -103,7 +103,7 @@ class JobLog:
 
     @property
     def _is_registered(self) -> bool:
-        return self.job.find(self._rank, self.token) is not None
+        return self.state.find(self._rank, self.token) is not None
 
     def _is_own(self, entry: Entry) -> bool:
         return (entry.token, entry.shard) == (self.token, self._shard)
@@ -125,9 +125,9 @@ class JobLog:
                 events.append(self._events.get())
             if not self._is_registered:
                 return
-            data = json.dumps(Entry(self._rank, self.token, self.job.length, events, self._shard))
+            data = json.dumps(Entry(self._rank, self.token, self.state.length, events, self._shard))
             # Start after this process's last entry, which may have the same content.
-            index = max(index + 1, self.job.length)
+            index = max(index + 1, self.state.length)
             index += len(claim(store, "entry", index, data.encode())) - 1
             if ["exit"] in events:
                 return
@@ -135,7 +135,7 @@ class JobLog:
     def _read(self, store: Store) -> None:
         store.set_timeout(timedelta(days=1))  # The training thread enforces the timeout.
         while self._is_registered:
-            index = self.job.length
+            index = self.state.length
             *entries, floor = follow(store, "entry", index, "floor")
             if int(floor) > index:
                 # The original entry is gone. This one was written by a removed process.
@@ -149,12 +149,12 @@ class JobLog:
 
     def _apply(self, store: Store, entry: Entry, floor: int) -> None:
         with self._lock:
-            self._on_effects(self.job.apply(entry))
+            self._on_effects(self.state.apply(entry))
         self._detect_failures(entry)
-        if self.job.length % SNAPSHOT_INTERVAL == 0:
+        if self.state.length % SNAPSHOT_INTERVAL == 0:
             if self._is_own(entry):
                 self._compact(store, floor)
-            self._snapshot = self.job.length, encode(self.job)
+            self._snapshot = self.state.length, encode(self.state)
 
     def _detect_failures(self, entry: Entry) -> None:
         """Remove silent processes. Our own heartbeats measure the time, to ignore local pauses."""
@@ -162,8 +162,8 @@ class JobLog:
         if not self._is_own(entry) or time.monotonic() - self._beat_at < 0.9 * self._heartbeat:
             return
         self._beat_at, before, self._missed = time.monotonic(), self._missed, {}
-        for rank, process in self.job.processes.items():
-            keys = [(process.token, shard) for shard in range(self.job.shards)]
+        for rank, process in self.state.processes.items():
+            keys = [(process.token, shard) for shard in range(self.state.shards)]
             self._missed |= {key: before.get(key, 0) + 1 for key in keys}
             if any(self._missed[key] > MISSED_HEARTBEATS for key in keys):
                 reason = f"it sent no heartbeat for {MISSED_HEARTBEATS * self._heartbeat:g} s"
@@ -172,7 +172,7 @@ class JobLog:
     def _compact(self, store: Store, floor: int) -> None:
         """Delete the entries before the previous snapshot, if every live process has read them."""
         index, snapshot = self._snapshot or (0, b"")
-        cursors = (c for p in self.job.processes.values() for c in p.shards.cursors.values())
+        cursors = (c for p in self.state.processes.values() for c in p.shards.cursors.values())
         if index <= floor or any(cursor < index for cursor in cursors):
             return
         store.set(f"snapshot/{index}", snapshot)  # pyright: ignore[reportArgumentType]

@@ -112,12 +112,12 @@ class Member:
             needed = (
                 self._size
                 if time.monotonic() - began < self._heartbeat_timeout
-                else log.job.min_workers
+                else log.state.min_workers
             )
-            is_ready = own.role == "connected" and len(log.job.with_role("connected")) >= needed
+            is_ready = own.role == "connected" and len(log.state.with_role("connected")) >= needed
             return (is_ready and self.rank == 0) or own.role in ("founder", "joiner") or None
 
-        what = f"at least {log.job.min_workers} ranks (min_workers), including rank 0, to start"
+        what = f"at least {log.state.min_workers} ranks (min_workers), including rank 0, to start"
         try:
             channel.wait(can_start, what, POLL_INTERVAL)
         except RunError:
@@ -126,7 +126,7 @@ class Member:
         self.is_joiner = own.role == "joiner"
         if not self.is_joiner:
             if self.rank == 0:
-                if log.job.starts:
+                if log.state.starts:
                     say("all ranks were lost, so training restarts from rank 0's model")
                 log.append("start")
             self._await_barrier(what)
@@ -137,7 +137,7 @@ class Member:
     def _registered(self) -> dict[int, tuple[int, Endpoint]]:
         return {
             rank: (process.incarnation, endpoint)
-            for rank, process in self.log.job.processes.items()
+            for rank, process in self.log.state.processes.items()
             if (endpoint := process.shards.endpoints.get(self._shard)) is not None
         }
 
@@ -158,7 +158,7 @@ class Member:
         """Raise RunError if a rank has registered but never had a connection to this one."""
         with self._host.lock:
             never_connected = self._host.router.departed - self._connected
-            stuck = sorted(never_connected & self.log.job.registrations.keys())
+            stuck = sorted(never_connected & self.log.state.registrations.keys())
             if stuck and self._host.host_lock.failure is None:
                 dialed = {rank: end.addresses for rank, (_, end) in self._earlier.items()}
                 caller, callee = stuck[0], self.rank
@@ -191,7 +191,7 @@ class Member:
     def shortfall(self) -> str | None:
         """Describe the shortage of workers that blocks reductions, or return None."""
         with self._host.lock:
-            quorum = self.log.job.quorum
+            quorum = self.log.state.quorum
             is_healthy = self._host.host_lock.failure is None
             return quorum.shortfall() if is_healthy and quorum and quorum.blocked else None
 
@@ -207,12 +207,12 @@ class Member:
         self._channel.absent.add(rank)
 
     def _on_effects(self, effects: list[Effect]) -> None:
-        job = self.log.job
-        if self._own is None and (own := job.find(self.rank, self.log.token)) is not None:
+        state = self.log.state
+        if self._own is None and (own := state.find(self.rank, self.log.token)) is not None:
             self._own, self._earlier = own, self._registered()
             del self._earlier[self.rank]
             self.elastic.identify(own.incarnation)
-        if job.quorum is not None and job.quorum.loading:
+        if state.quorum is not None and state.quorum.loading:
             # Heartbeats detect a transfer that is stuck.
             self._channel.last_transfer_at = time.monotonic()
         for effect in effects:
@@ -239,7 +239,7 @@ class Member:
             self._host.fail(RunError(text if ";" in reason else f"{text}; restart it to rejoin"))
         elif process.rank != self.rank:
             self.elastic.evict(process.rank, process.incarnation)
-            quorum = self.log.job.quorum
+            quorum = self.log.state.quorum
             if quorum is not None and quorum.members[:1] == (self.rank,) and not self._shard:
                 say(text)
 
@@ -251,7 +251,7 @@ class Member:
                 f"up with min_workers; catch this error and save optimizer.state_dict(), then "
                 f"restart the store and all ranks ({reason})"
             )
-        if not self.log.job.is_finished:
+        if not self.log.state.is_finished:
             self._host.fail(error)
 
 

@@ -138,7 +138,7 @@ class ElasticMembership(Membership):
             if self._number and trainer.rank == 0 and method.outer_steps:
                 say("with min_workers, the outer optimizer restarts in each distribute() block")
         (node,) = trainer.new_nodes()
-        on_one_machine = member.log.job.on_one_machine
+        on_one_machine = member.log.state.on_one_machine
         member.elastic.add(
             node, joining=self.is_joiner, on_one_machine=on_one_machine, companion=handover
         )

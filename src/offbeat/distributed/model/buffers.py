@@ -91,13 +91,13 @@ class BufferBroadcast:
     def __init__(
         self,
         channel: Channel,
-        native: TorchCollectives | None,
+        backends: TorchCollectives | None,
         shared: SharedBuffers,
         *,
         has_data: bool,
     ) -> None:
         self._shared, buffers = shared, shared()
-        self._channel, self._native = channel, native
+        self._channel, self._backends = channel, backends
         # Widest first, so that each is aligned within the message.
         self._buffers = sorted(map(local, buffers), key=lambda buffer: -buffer.itemsize)
         self._sent: Buffers | None = None
@@ -106,7 +106,7 @@ class BufferBroadcast:
             layout = torch.tensor(rows, dtype=torch.int64).view(-1, 2)
             nothing = torch.empty(0, dtype=torch.uint8)
             self._sent = Buffers(layout, _packed(self._buffers) if has_data else nothing)
-            channel.send_to_others(self._sent if native is None else Buffers(layout, nothing))
+            channel.send_to_others(self._sent if backends is None else Buffers(layout, nothing))
 
     def finish(self) -> None:
         if not self._buffers:
@@ -114,10 +114,10 @@ class BufferBroadcast:
         sent = self._sent or self._channel.receive(Buffers, 0, "rank 0's buffers", needs_loop=False)
         (signatures, sizes), data = sent.layout.T.tolist(), sent.data
         device = self._buffers[0].device
-        if self._native is not None and sum(sizes):
+        if self._backends is not None and sum(sizes):
             if self._sent is None:
                 data = torch.empty(sum(sizes), dtype=torch.uint8, device=device)
-            self._native.broadcast(data)
+            self._backends.broadcast(data)
         if self._sent is None and len(sizes) == len(self._buffers):
             parts = zip(self._buffers, signatures, data.to(device).split(sizes), strict=True)
             values = [

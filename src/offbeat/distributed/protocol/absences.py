@@ -35,7 +35,7 @@ def skip_silent_neighbor(channel: Channel) -> None:
         host.drain()
 
 
-class LossReporter:
+class AbsenceReporter:
     """Prints a notice on the lowest remaining rank when the job continues without a rank."""
 
     def __init__(self, channel: Channel) -> None:

@@ -43,7 +43,7 @@ class RankHost:
             journals.mkdir(parents=True, exist_ok=True)
         self._user = threading.current_thread()
         """The thread that runs the training loop. It may outlive the main thread."""
-        self.native: TorchCollectives | None = None
+        self.backends: TorchCollectives | None = None
         self.stream_lock = StreamLock(device) if has_streams(device) else None
         try:
             self.host: Host = Host(
@@ -76,15 +76,15 @@ class RankHost:
         self.channel = Channel(self.host, size, options.timeout, "worker" if has_groups else "rank")
         self.departures = Departures(self.channel)
         self.quiescence = Quiescence(self.channel, secret)
-        self.checkpointer = RoundRewinder(self.channel)
+        self.rewinder = RoundRewinder(self.channel)
         self.host.after_drain = self.departures.notify_servers
         self.host.executor.explain_absence = self.departures.explain_absence
         if method.synchronous:  # Only synchronous methods rewind a round to save it.
-            self.host.executor.observer = self.checkpointer
+            self.host.executor.observer = self.rewinder
 
-    def use(self, native: TorchCollectives) -> None:
+    def use(self, backends: TorchCollectives) -> None:
         """Send the worker's large tensors through torch.distributed from now on."""
-        self.native, self.quiescence.before_draining = native, native.advance
+        self.backends, self.quiescence.before_draining = backends, backends.advance
 
     def wait_for_device(self, waits: bool) -> None:
         """Set whether the training thread waits for its stream from now on; see `StreamLock`."""
@@ -116,9 +116,9 @@ class RankHost:
         self, arrived: set[int], timeout: float
     ) -> tuple[Task, GradientRequest] | None:
         """Like `await_request`, inside `DeferredSignals`. A signal in `arrived` ends the wait."""
-        native = self.native
+        backends = self.backends
 
         def is_interrupted() -> bool:
-            return bool(arrived) or (native is not None and native.has_work())
+            return bool(arrived) or (backends is not None and backends.has_work())
 
         return self.host.serve_request(timeout, until=is_interrupted)

@@ -76,11 +76,11 @@ class SnapshotVote:
         self,
         channel: Channel,
         quiescence: Quiescence,
-        checkpointer: RoundRewinder,
+        rewinder: RoundRewinder,
         await_step: Callable[[], None],
     ) -> None:
         self._channel, self._host, self._await_step = channel, channel.host, await_step
-        self._quiescence, self._checkpointer = quiescence, checkpointer
+        self._quiescence, self._rewinder = quiescence, rewinder
         self._lock = threading.RLock()
         """Held by the thread that steps, communicates or takes a snapshot."""
         self._collectives, self._steps = 0, 0
@@ -138,7 +138,7 @@ class SnapshotVote:
         """Take a snapshot. All ranks must call this."""
         self.was_cached = False
         with self.collective(), self._quiescence.paused(_CALL):
-            return Part(self._quiescence.pause_number(), self._checkpointer.capture())
+            return Part(self._quiescence.pause_number(), self._rewinder.capture())
 
     def attempt(self) -> Part | None:
         """Take a snapshot, or return None if another rank has moved on or this one is interrupted.
@@ -149,7 +149,7 @@ class SnapshotVote:
         self._is_interrupted |= self.depth > 0
         if self._is_interrupted:
             return None
-        self._checkpointer.require_supported()
+        self._rewinder.require_supported()
         with self._calling():
             self.was_cached = self._outcome is not None
             while self._outcome is None and self._declined != self._position:
@@ -224,7 +224,7 @@ class SnapshotVote:
 
     def _capture(self) -> None:
         try:
-            self._outcome = Part(self._quiescence.pause_number(), self._checkpointer.capture())
+            self._outcome = Part(self._quiescence.pause_number(), self._rewinder.capture())
         except (CaptureError, EncodingError) as error:
             self._outcome = error  # The other ranks still expect the end of the pause.
 
@@ -267,7 +267,7 @@ class SnapshotVote:
                     or now - moved_at > idle
                 )
                 if due and not declines and self._lock.acquire(blocking=False):
-                    if self._position == wanted and self._checkpointer.is_supported:
+                    if self._position == wanted and self._rewinder.is_supported:
                         self._vote(wanted, joins=True)
                         return True
                     self._lock.release()

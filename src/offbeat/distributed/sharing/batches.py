@@ -99,7 +99,7 @@ class BatchLoop(SharedLoop[Any]):
             reason = self._shards.obstacle(self._batches, job.ranks, f"sampler {len(job.samplers)}")
             job.samplers[kind] = reason is None
             if reason is not None:
-                job.say_once(
+                job.say_on_rank_0(
                     f"the loop of {self.location} shares nothing because of its sampler, "
                     f"{kind.__name__}: {reason}; use a plain DistributedSampler{self.alternative}"
                 )
@@ -247,25 +247,26 @@ class BatchLoop(SharedLoop[Any]):
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[bool | None]:
         self._count_step(optimizer)
-        job, own, loops = self.job_schedule(optimizer), current_settings(optimizer), self.job.loops
+        overall, loops = self.job_schedule(optimizer), self.job.loops
+        own = current_settings(optimizer)
         if self._is_surplus:
             return nullcontext(True)
         if self._is_in_tail:
-            return applying(optimizer, job.after(loops), own)
+            return applying(optimizer, overall.after(loops), own)
         if optimizer not in self._schedules:
             index = len(self._schedules)
-            self._schedules[optimizer] = LoopSchedule(self.store, job, self.number, index)
+            self._schedules[optimizer] = LoopSchedule(self.store, overall, self.number, index)
         schedule, is_own = self._schedules[optimizer], self._drawn <= self._tail
         if is_own:
             schedule.add(own, is_checked=not self._failed)
         try:
-            job.check_change(own, self._start + self._drawn, self._window, is_own=is_own)
+            overall.check_change(own, self._start + self._drawn, self._window, is_own=is_own)
             self.position = schedule.next_position()
         except CannotShare:
             self.was_refused = True
             raise
         self.count_steps(len(self._steps[optimizer]), self.position + 1)
-        due = job.overriding(self.number, self.position, loops) or schedule.at(self.position)
+        due = overall.overriding(self.number, self.position, loops) or schedule.at(self.position)
         return applying(optimizer, due, own)
 
     def _count_step(self, optimizer: Optimizer) -> None:

@@ -72,8 +72,7 @@ class SharingJob:
             )
         return JobStore(self.ranks, self.workers)
 
-    def say_once(self, text: str) -> None:
-        """Print a notice on rank 0 only."""
+    def say_on_rank_0(self, text: str) -> None:
         if self.ranks is not None and self.ranks.rank == 0:
             say(text)
 
@@ -82,7 +81,7 @@ class SharingJob:
         own, ddp = self.steps[0] + own, self.steps[1] + ddp
         if own != ddp and not self.has_drifted:
             self.has_drifted = True
-            self.say_once(
+            self.say_on_rank_0(
                 f"rank 0 is at its step {own:,}, while the job is at DDP's step {ddp:,}, so "
                 f"{_DRIFTS} drift too; {advice}"
             )
@@ -113,9 +112,13 @@ class SharingJob:
         if not (succeeded and loops):
             return
         if self.advice is not None:
-            self.say_once(self.advice)
+            self.say_on_rank_0(self.advice)
         elif not self.could_share:
-            self.say_once("no batches were shared, because each loop had at most one step per rank")
+            self.say_on_rank_0(
+                "no batches were shared, because each loop had at most one step per rank"
+            )
         elif self.has_drifted:
             own, ddp = self.steps
-            self.say_once(f"rank 0 took {own:,} steps in shared loops, where DDP takes {ddp:,}")
+            self.say_on_rank_0(
+                f"rank 0 took {own:,} steps in shared loops, where DDP takes {ddp:,}"
+            )

@@ -151,8 +151,9 @@ class LoopSchedule:
     step. Each step uses the published values for the job's progress instead of its own.
     """
 
-    def __init__(self, store: JobStore, job: JobSchedule, loop: int, index: int) -> None:
-        self._store, self.job, self._loop, self._name = store, job, loop, f"settings{index}"
+    def __init__(self, store: JobStore, overall: JobSchedule, loop: int, index: int) -> None:
+        self._store, self._overall = store, overall
+        self._loop, self._name = loop, f"settings{index}"
         self._own: list[str] = []
         self._steps = self._published = 0
         self._tables: dict[int, str] = {}
@@ -171,7 +172,7 @@ class LoopSchedule:
     def next_position(self) -> int:
         """Count a step, and return the matching step of DDP, estimated if a reply is pending."""
         self._steps += 1
-        self.job.refresh(self.exchange)
+        self._overall.refresh(self.exchange)
         counted, position = self._counted
         return position + self._steps - counted
 
@@ -197,7 +198,7 @@ class LoopSchedule:
         if position >= len(self._own) and line >= len(self._tables.get(number, "").splitlines()):
             self._tables[number] = store.get(f"{key}/{number}")
         self._counted = steps, position
-        self.job.advance(self._loop, position, self.at(position) or "")
+        self._overall.advance(self._loop, position, self.at(position) or "")
 
     def _publish(self, key: str, number: int) -> None:
         """Extend one table with this rank's settings, and check them against the published ones."""
@@ -210,7 +211,7 @@ class LoopSchedule:
             if pair[0] != pair[1] and not any(each.startswith(_UNCHECKED) for each in pair):
                 for one, other in zip(*map(_rates, pair), strict=True):
                     if not math.isclose(one, other, rel_tol=1e-6):
-                        raise self.job.disagreement(f"{one:g} and {other:g}")
+                        raise self._overall.disagreement(f"{one:g} and {other:g}")
         self._published = start + len(own)
 
 

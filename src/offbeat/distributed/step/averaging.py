@@ -169,14 +169,14 @@ class GradientAverager(BackwardAverager):
         trained: TrainedParameters,
         channel: Channel,
         counts: OperationCounts,
-        native: TorchCollectives | None,
+        backends: TorchCollectives | None,
         *,
         applies: bool,
         communicating: Callable[[], contextlib.AbstractContextManager[None]],
     ) -> None:
-        reducer = Reducer.if_useful(trained, channel, native) if applies else None
+        reducer = Reducer.if_useful(trained, channel, backends) if applies else None
         super().__init__(trained, reducer, applies=applies, communicating=communicating)
-        self._channel, self._counts, self._native = channel, counts, native
+        self._channel, self._counts, self._backends = channel, counts, backends
         self._may_overlap = False
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
@@ -186,15 +186,15 @@ class GradientAverager(BackwardAverager):
         self._counts.announce(reductions=1)
         with without_autocast(self._trained.device):
             buffers = BufferBroadcast(
-                self._channel, self._native, self.shared_buffers, has_data=has_data
+                self._channel, self._backends, self.shared_buffers, has_data=has_data
             )
-            total, unused = self._native and self._native.total, list[int]()
+            total, unused = self._backends and self._backends.total, list[int]()
             if self._reducer is not None:
                 unused = self._reducer.finish(tensors, has_data=has_data, total=total)
             else:
                 self._reduce_at_once(tensors)
             buffers.finish()
-        return missing_tensors(tensors) if self._native is None else unused
+        return missing_tensors(tensors) if self._backends is None else unused
 
     def _reduce_at_once(self, tensors: Sequence[Tensor]) -> None:
         channel, host = self._channel, self._channel.host

@@ -87,7 +87,7 @@ def replay_loop(
     folder = Path(directory)
     trained = TrainedParameters(model, optimizer)
     start = torch.load(folder / "start.pt", weights_only=True)
-    team = NodeFactory(trained, optimizer, method, workers, seed, is_recorded=True)
+    factory = NodeFactory(trained, optimizer, method, workers, seed, is_recorded=True)
 
     @functools.cache
     def gradients(journal: Path) -> Tensor:
@@ -121,7 +121,7 @@ def replay_loop(
     executor = kind(method, folder, recorded, settings, all_reduce)
     executor.add_all(
         range(workers + method.server_count),
-        lambda rank: team.node(rank, executor, start.to(trained.device, copy=True)),
+        lambda rank: factory.node(rank, executor, start.to(trained.device, copy=True)),
     )
     executor.run()
     nodes = executor.survivors if min_workers_of(method) else executor.scheduler.nodes.values()

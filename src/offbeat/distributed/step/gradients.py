@@ -113,10 +113,10 @@ class UserGradients:
             skipped = self._unused.on_all_ranks(missing_tensors(gradient.tensors))
             cast(InnerOptimizer, node.optimizer).skipped = skipped
         elif not (trained.marks_missing or is_averaged):
-            assert node.native is not None
+            assert node.backends is not None
             assert node.own is not None
             own = trained.missing(has_data=has_data)
-            node.own.skipped = node.native.unused_everywhere(own, len(trained.parameters))
+            node.own.skipped = node.backends.unused_everywhere(own, len(trained.parameters))
         if self._clip_norm is None and self._log is None:
             is_small = node.make_own is None and trained.nbytes <= COPIED
             return trained.layout.flatten(gradient.tensors) if is_small else gradient

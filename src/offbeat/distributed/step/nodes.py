@@ -54,7 +54,7 @@ class LoopNode(Node):
     """Whether the current gradient is already the mean of all workers."""
     offloads_outer: bool = False
     """Whether outer optimizers keep their state in host memory."""
-    native: TorchCollectives | None = None
+    backends: TorchCollectives | None = None
     make_own: Callable[[Tensor], OwnOptimizer] | None = None
     """Set on a worker whose steps the user's own optimizer takes."""
     settings: bytes = b""
@@ -85,15 +85,15 @@ class LoopNode(Node):
 
     def peers(self, topology: Topology) -> Neighbors:
         found = super().peers(topology)
-        if self.native is not None:
-            self.native.begin_round(found)
+        if self.backends is not None:
+            self.backends.begin_round(found)
         return found
 
     def send(self, to: int, message: Any) -> None:
         if self.settings and to in self.servers and hasattr(message, "__codec__"):
             message = copy.copy(message)
             vars(message)[ATTACHMENT] = self.settings
-        if self.native is None or not self.native.takes(to, message):
+        if self.backends is None or not self.backends.takes(to, message):
             self.runtime.send(self, to, message)
 
     async def apply_mean(self, gradient: Gradient) -> None:
@@ -102,18 +102,18 @@ class LoopNode(Node):
             pass
         elif self.in_buckets and self.overwrites_gradient and self.elastic is None:
             await self._reduce(mean, self.workers, self._next_tag(self.workers, None))
-        elif self.native is not None:
+        elif self.backends is not None:
             mean = await self.all_reduce(gradient)
         else:
             return await super().apply_mean(gradient)
         return self._step(mean, (gradient.version,))
 
     def _mean(self, values: Dense, group: Group, tag: tuple[int, int]) -> Awaitable[Tensor]:
-        if not self.in_buckets and self.native is None:
+        if not self.in_buckets and self.backends is None:
             return super()._mean(values, group, tag)
 
         async def reduced(copy: Tensor) -> Tensor:
-            if self.native is not None:
+            if self.backends is not None:
                 return await Meet(copy, group, tag)
             await self._reduce(copy, group, tag)
             return copy
@@ -126,13 +126,13 @@ class LoopNode(Node):
 
     async def _reduce(self, values: Dense, group: Group, tag: tuple[int, int]) -> None:
         def bucket_mean(x: Tensor) -> Awaitable[Tensor]:
-            if self.native is not None:
+            if self.backends is not None:
                 return Meet(x, group, tag)
             # Buckets can share a tag, because messages between two nodes arrive in order.
             return self.runtime.all_reduce(self, x, group, tag)
 
         host = self.runtime
-        streams = host.streams if isinstance(host, Host) and self.native is None else 1
+        streams = host.streams if isinstance(host, Host) and self.backends is None else 1
         if isinstance(host, Host) and self.elastic is not None:
             # Membership can change, so agree on the stream count, which sets the bucket size.
             own = self.parameters.new_full((len(group),), host.transport.most_streams)
@@ -192,13 +192,13 @@ class NodeFactory:
         *,
         is_recorded: bool,
         guard: WriteGuard | None = None,
-        native: TorchCollectives | None = None,
+        backends: TorchCollectives | None = None,
         offloads_outer: bool = False,
     ) -> None:
         self._offloads_outer = offloads_outer
         self._trained, self._named = trained, dict(trained.named)
         self._optimizer, self._method, self._seed = optimizer, method, seed
-        self._is_recorded, self._guard, self._native = is_recorded, guard, native
+        self._is_recorded, self._guard, self._backends = is_recorded, guard, backends
         self._workers = range(workers)
         self._servers = range(workers, workers + method.server_count)
         servers, layout = method.server_count, trained.layout
@@ -229,7 +229,7 @@ class NodeFactory:
             dtypes=[self._named[name].dtype for name in layout.names],
             # A journal's messages must not depend on the bucket size.
             in_buckets=is_large(self._trained) and not self._is_recorded,
-            native=self._native,
+            backends=self._backends,
             offloads_outer=self._offloads_outer,
             overwrites_gradient=applies_mean_gradient(self._method),
         )

@@ -102,19 +102,19 @@ class _Reduction:
 
 
 class Reducer:
-    """Averages the gradients of a model bucket by bucket, with `native` or else `channel`."""
+    """Averages the gradients of a model bucket by bucket, with `backends` or else `channel`."""
 
     def __init__(
-        self, trained: TrainedParameters, channel: Channel | None, native: Backends | None
+        self, trained: TrainedParameters, channel: Channel | None, backends: Backends | None
     ) -> None:
-        self._trained, self._channel, self._native = trained, channel, native
+        self._trained, self._channel, self._backends = trained, channel, backends
         uses_backend = channel is not None and channel.host.reductions.uses_backend
         # A backend behind the transport runs one collective at a time.
         self._in_flight = 1 if uses_backend else IN_FLIGHT
         self._sizes = [span.stop - span.start for span in trained.layout.spans]
         self._buckets = assign_buckets(
             [size * trained.dtype.itemsize for size in self._sizes],
-            gradient_bucket_size(trained.nbytes, on_backend=uses_backend or native is not None),
+            gradient_bucket_size(trained.nbytes, on_backend=uses_backend or backends is not None),
         )
         self._bucket_of = {i: b for b, indices in enumerate(self._buckets) for i in indices}
         self._order = list(range(len(self._buckets)))
@@ -124,12 +124,12 @@ class Reducer:
 
     @classmethod
     def if_useful(
-        cls, trained: TrainedParameters, channel: Channel, native: TorchCollectives | None
+        cls, trained: TrainedParameters, channel: Channel, backends: TorchCollectives | None
     ) -> Reducer | None:
         """Return a reducer if there is a backend or a transfer to overlap. All ranks agree."""
-        host, reducer = channel.host, cls(trained, channel, native)
+        host, reducer = channel.host, cls(trained, channel, backends)
         uses_shared_memory = len(set(host.machines)) == 1 and not host.reductions.uses_backend
-        is_useful = native is not None or (reducer.overlaps and not uses_shared_memory)
+        is_useful = backends is not None or (reducer.overlaps and not uses_shared_memory)
         return reducer if is_useful else None
 
     def mark_ready(self, index: int) -> None:
@@ -191,8 +191,8 @@ class Reducer:
 
     def _start(self, reduction: _Reduction, bucket: int, values: Tensor) -> None:
         reduction.started[bucket] = len(reduction.waits), values
-        if self._native is not None:
-            reduction.waits.append(self._native.start_mean(values))
+        if self._backends is not None:
+            reduction.waits.append(self._backends.start_mean(values))
             return
         assert self._channel is not None
         tasks = reduction.tasks

@@ -110,11 +110,11 @@ class Stepper:
 
     def _may_run_ahead(self) -> bool:
         """Return whether the step only queues kernels, and no other thread runs the method."""
-        method, native = self._host.scheduler.method, self._rank_host.native
+        method, backends = self._host.scheduler.method, self._rank_host.backends
         if self.own is None or self._host.elastic is not None:
             return False
         if applies_mean_gradient(method):
-            return native is not None or self._channel.size == 1
+            return backends is not None or self._channel.size == 1
         return self._is_periodic and not method.agreed(self.node.round)
 
     def step_without_data(self) -> None:
@@ -164,9 +164,9 @@ class Stepper:
 
     def _report_late_load(self) -> None:
         method = self._host.scheduler.method
-        remembers_start = method.outer_steps or method.server_count or self._host.records.sent
+        keeps_start = method.outer_steps or method.server_count or self._host.records.sent
         is_expected = self._guard.expects_write or self.own is None
-        if remembers_start and not is_expected and self.was_overwritten():
+        if keeps_start and not is_expected and self.was_overwritten():
             say(
                 f"rank {self._channel.rank} overwrote all parameters before its first step, which "
                 f"{type(method).__name__} treats as an update of the model that it started from; "
@@ -238,5 +238,5 @@ class Stepper:
 
     def _communicate(self, *, waits: bool) -> None:
         """Issue the worker's torch.distributed operations, and wait until it needs a gradient."""
-        if (native := self._rank_host.native) is not None:
-            native.advance(until=lambda: not waits or self._host.requests)
+        if (backends := self._rank_host.backends) is not None:
+            backends.advance(until=lambda: not waits or self._host.requests)
