@@ -19,6 +19,7 @@ from offbeat.cli import main
 from offbeat.collectives import bucketed
 from offbeat.collectives.elastic import worker
 from offbeat.compression import E3M0
+from offbeat.distributed.elastic import connections
 from offbeat.methods import AllReduceSGD, DiLoCo, LocalSGD, SlowMo, StreamingDiLoCo
 from offbeat.runtime.recording.verdicts import incarnations
 from offbeat.system.forks import start_fork_server
@@ -463,14 +464,16 @@ def test_a_missing_store_or_a_bad_address_is_explained(port, monkeypatch, capsys
 def start_unreachable(out, method, closed_port):
     member.machine = lambda: f"boot/{os.environ['RANK']}"
     Access.published = lambda self, addresses: f"tcp:127.0.0.1:{closed_port}"
-    connect = member.Member._connect
+    dial = connections.Connections.dial
 
-    def connect_briefly(self):
-        wait_until(lambda: len(self.log.state.registrations) == 2)
+    def dial_briefly(self, earlier):
+        """Shorten the timeout once both ranks have registered."""
+        (out / f"registered-{os.environ['RANK']}").touch()
+        wait_until(lambda: len([*out.glob("registered-*")]) == 2)
         self._channel.timeout = 0.3
-        connect(self)
+        dial(self, earlier)
 
-    member.Member._connect = connect_briefly
+    connections.Connections.dial = dial_briefly
     offbeat.distribute(*build(), method=method)
 
 

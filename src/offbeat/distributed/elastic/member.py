@@ -1,4 +1,9 @@
-"""One process of a job with `min_workers`: registration, connections and barriers."""
+"""One process of a job with `min_workers`, and its part in the job's log.
+
+Ranks agree on the membership only through the log. This process appends its events: it has
+registered, needs a verdict for a reduction, has lost a connection or has reached a barrier. Each
+entry of any process may have effects on this one: a verdict, a completed barrier or a removal.
+"""
 
 from __future__ import annotations
 
@@ -16,20 +21,20 @@ from ...collectives.elastic import Request, Verdict
 from ...collectives.elastic.quorum import ADMIT
 from ...encoding import decode, encode
 from ...methods.elastic import min_workers_of
-from ...runtime.host.elastic import ElasticHost, Hello
-from ...runtime.rendezvous.access import UNREACHABLE
-from ...runtime.rendezvous.rendezvous import Rendezvous, machine, numbered, reachable
+from ...runtime.host.elastic import ElasticHost
+from ...runtime.rendezvous.rendezvous import Rendezvous, machine
 from ...runtime.rendezvous.store import set_once
 from ...runtime.rendezvous.torchrun import awaited
 from ...tensors.parameters import Layout
 from ...transport.wire.addresses import address_towards, socket_names
 from ...util.errors import RunError
-from ...util.notices import noticed, say
+from ...util.notices import say
 from ..options import Options
 from ..protocol.channel import POLL_INTERVAL
 from ..protocol.rank_host import RankHost
 from ..startup import JobSettings
 from ..worker.siblings import Siblings
+from .connections import Connections, Peers
 from .log import MISSED_HEARTBEATS, JobLog
 from .membership_state import FINISHED, Barrier, Effect, MembershipState, Process, Removal
 from .shards import Endpoint
@@ -39,7 +44,7 @@ HEARTBEAT_TIMEOUT = 30.0
 
 
 class Member:
-    """Connects a rank's host to the job's log.
+    """Appends this process's events to the job's log, and carries out the effects on it.
 
     Args:
         connect: Opens a connection to the store.
@@ -62,25 +67,23 @@ class Member:
         self._shard, shards, token = 0, 1, secrets.token_hex(8)
         if siblings is not None:
             self._shard, shards, token = siblings.rank, siblings.size, siblings.share(token)
-        self.rank, self._size, self._steps = job.rank, job.size, steps
+        self.rank, self._steps = job.rank, steps
         self._heartbeat_timeout = options.patience or min(HEARTBEAT_TIMEOUT, options.timeout / 2)
-        access, machines = options.access, [0] * job.size
-        interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
-        listen = [f"{socket_names()}/{job.rank}", interface]
-        secret = access.job_secret(_nonce(job, settings))
-        self.rank_host = RankHost(
-            job, options, listen, machines, secret, record, device, settings.all_reduce
-        )
-        self._addresses = access.published(self.rank_host.host.transport.addresses)
+        self.rank_host = _open_host(job, options, settings, record, device)
         self._host, self._channel = self.rank_host.host, self.rank_host.channel
+        endpoint = Endpoint(machine(), options.access.published(self._host.transport.addresses))
         self.elastic = ElasticHost(self._host, self._request)
+        self._connections = Connections(self._channel, self.elastic, endpoint)
         self.on_admit: Callable[[Verdict], None] = lambda verdict: None
         """Called under the lock just before this rank sends its state to the verdict's joiners."""
-        self.is_joiner = self.is_too_late = False
+        self.is_joiner = False
+        """Whether this process entered a job that was already training."""
+        self.is_too_late = False
+        """Whether this process was removed because the other ranks had finished."""
         self._own: Process | None = None
-        self._earlier: dict[int, tuple[int, Endpoint]] = {}
-        """The incarnation and endpoint of each peer that registered before this process."""
-        self._connected: set[int] = set()
+        """This process in the log's state, once it has registered."""
+        self._earlier: Peers = {}
+        """The processes that registered before this one."""
         self._barrier: Barrier | None = None
         self.log = JobLog(
             connect,
@@ -94,81 +97,52 @@ class Member:
             on_error=self._on_error,
         )
         self._host.router.on_departure = self._on_departure
-        self._channel.subscribe(Hello, self._on_hello)
+
+    # Entering the job
 
     def enter(self) -> None:
         """Register, connect to the other ranks and wait until the job is running."""
-        host, channel, log = self._host, self._channel, self.log
         # Hold the lock, so that a later rank gets no reply until its incarnation is known here.
-        with awaited(self.rank, "the job's log"), host.lock:
-            log.register(machine(), self._addresses)
-        channel.require_alive()
-        self._connect()
-        log.append("connected")
-        own, began = self._own, time.monotonic()
+        with awaited(self.rank, "the job's log"), self._host.lock:
+            self.log.register(*self._connections.own)
+        self._channel.require_alive()
+        self._connections.dial(self._earlier)
+        self.log.append("connected")
+        self._await_start()
+        with self._host.lock:
+            self._connections.locate(self.log.state.endpoints(self._shard))
+
+    def _await_start(self) -> None:
+        """Wait until this process is a joiner of a running job, or a founder of a new one.
+
+        Rank 0 starts a new job once all ranks are connected. After the heartbeat timeout,
+        `min_workers` ranks are enough.
+        """
+        own, state, began = self._own, self.log.state, time.monotonic()
         assert own is not None
 
         def can_start() -> bool | None:
-            needed = (
-                self._size
-                if time.monotonic() - began < self._heartbeat_timeout
-                else log.state.min_workers
-            )
-            is_ready = own.role == "connected" and len(log.state.with_role("connected")) >= needed
+            is_overdue = time.monotonic() - began >= self._heartbeat_timeout
+            needed = state.min_workers if is_overdue else state.size
+            is_ready = own.role == "connected" and len(state.with_role("connected")) >= needed
             return (is_ready and self.rank == 0) or own.role in ("founder", "joiner") or None
 
-        what = f"at least {log.state.min_workers} ranks (min_workers), including rank 0, to start"
+        what = f"at least {state.min_workers} ranks (min_workers), including rank 0, to start"
         try:
-            channel.wait(can_start, what, POLL_INTERVAL)
+            self._channel.wait(can_start, what, POLL_INTERVAL)
         except RunError:
-            self._require_reachable()
+            self._connections.require_reachable(state.registrations.keys())
             raise
         self.is_joiner = own.role == "joiner"
-        if not self.is_joiner:
-            if self.rank == 0:
-                if log.state.starts:
-                    say("all ranks were lost, so training restarts from rank 0's model")
-                log.append("start")
-            self._await_barrier(what)
-        with host.lock:
-            known = {rank: end.machine for rank, (_, end) in self._registered().items()}
-            host.locate(numbered({rank: known.get(rank, "") for rank in range(self._size)}))
+        if self.is_joiner:
+            return
+        if self.rank == 0:
+            if state.starts:
+                say("all ranks were lost, so training restarts from rank 0's model")
+            self.log.append("start")
+        self._await_barrier(what)
 
-    def _registered(self) -> dict[int, tuple[int, Endpoint]]:
-        return {
-            rank: (process.incarnation, endpoint)
-            for rank, process in self.log.state.processes.items()
-            if (endpoint := process.shards.endpoints.get(self._shard)) is not None
-        }
-
-    def _connect(self) -> None:
-        ends = {rank: endpoint for rank, (_, endpoint) in self._earlier.items()}
-        machines = {rank: end.machine for rank, end in ends.items()} | {self.rank: machine()}
-        addresses = reachable(self.rank, machines, {r: end.addresses for r, end in ends.items()})
-        for rank, (incarnation, _) in self._earlier.items():
-            address = addresses[rank]
-            try:
-                with noticed(f"rank {self.rank} cannot reach rank {rank} at {address}"):
-                    self.elastic.connect({rank: (incarnation, address)}, self._channel.timeout)
-            except ConnectionError as error:
-                self._channel.require_alive()
-                raise RunError(f"rank {self.rank} {error}; {UNREACHABLE}") from None
-
-    def _require_reachable(self) -> None:
-        """Raise RunError if a rank has registered but never had a connection to this one."""
-        with self._host.lock:
-            never_connected = self._host.router.departed - self._connected
-            stuck = sorted(never_connected & self.log.state.registrations.keys())
-            if stuck and self._host.host_lock.failure is None:
-                dialed = {rank: end.addresses for rank, (_, end) in self._earlier.items()}
-                caller, callee = stuck[0], self.rank
-                if caller in dialed:
-                    caller, callee = callee, caller
-                address = dialed.get(callee, self._addresses).split()[-1]
-                raise RunError(
-                    f"rank {caller} reached the store, but not rank {callee} at {address}; "
-                    f"{UNREACHABLE}"
-                ) from None
+    # Events of this process
 
     def barrier(self, what: str, *, is_finite: bool) -> Barrier:
         """Wait for the training ranks and restrict the channel to them."""
@@ -184,8 +158,7 @@ class Member:
         barrier = self._channel.wait(lambda: self._barrier, what, timeout=timeout)
         with self._host.lock:
             self._barrier = None
-            known = enumerate(self.elastic.incarnations)
-            self._channel.absent = {r for r, n in known if barrier.incarnations.get(r) != n}
+            self._connections.restrict_to(barrier.incarnations)
         return barrier
 
     def shortfall(self) -> str | None:
@@ -201,30 +174,34 @@ class Member:
     def _on_departure(self, rank: int) -> None:
         self.log.append("lost", rank, self.elastic.incarnations[rank])
 
-    def _on_hello(self, rank: int, _: Hello) -> None:
-        self._connected.add(rank)
-        self._channel.unread.pop(rank, None)
-        self._channel.absent.add(rank)
+    # Effects of the log's entries
 
     def _on_effects(self, effects: list[Effect]) -> None:
+        """Carry out the effects of one entry. The log calls this under the lock."""
         state = self.log.state
         if self._own is None and (own := state.find(self.rank, self.log.token)) is not None:
-            self._own, self._earlier = own, self._registered()
-            del self._earlier[self.rank]
-            self.elastic.identify(own.incarnation)
+            self._on_registered(own)
         if state.quorum is not None and state.quorum.loading:
-            # Heartbeats detect a transfer that is stuck.
+            # A state transfer suspends the timeouts. Heartbeats detect one that is stuck.
             self._channel.last_transfer_at = time.monotonic()
         for effect in effects:
             if isinstance(effect, Removal):
-                self._on_removal(*effect)
-            elif effect.process is not self._own or effect.shard not in (None, self._shard):
-                continue
-            elif isinstance(effect.content, Barrier):
-                self._barrier = effect.content
-                self._host.changed.notify_all()
-            else:
-                self._host.transport.call_soon(functools.partial(self._deliver, effect.content))
+                self._on_removal(effect)
+            elif effect.process is self._own and effect.shard in (None, self._shard):
+                self._on_delivery(effect.content)
+
+    def _on_registered(self, own: Process) -> None:
+        peers = self.log.state.endpoints(self._shard)
+        del peers[self.rank]
+        self._own, self._earlier = own, peers
+        self.elastic.identify(own.incarnation)
+
+    def _on_delivery(self, content: Barrier | Verdict) -> None:
+        if isinstance(content, Barrier):
+            self._barrier = content
+            self._host.changed.notify_all()
+        else:
+            self._host.transport.call_soon(functools.partial(self._deliver, content))
 
     def _deliver(self, verdict: Verdict) -> None:
         with self._host.lock:
@@ -232,13 +209,15 @@ class Member:
                 self.on_admit(verdict)
             self.elastic.deliver(verdict)
 
-    def _on_removal(self, process: Process, reason: str) -> None:
+    def _on_removal(self, removal: Removal) -> None:
+        process, reason, can_rejoin = removal
         text = f"rank {process.rank} was removed from the job: {reason}"
         if process.token == self.log.token:
             self.is_too_late = reason == FINISHED
-            self._host.fail(RunError(text if ";" in reason else f"{text}; restart it to rejoin"))
+            self._host.fail(RunError(f"{text}; restart it to rejoin" if can_rejoin else text))
         elif process.rank != self.rank:
             self.elastic.evict(process.rank, process.incarnation)
+            # Only the first shard of the first member prints the notice.
             quorum = self.log.state.quorum
             if quorum is not None and quorum.members[:1] == (self.rank,) and not self._shard:
                 say(text)
@@ -253,6 +232,21 @@ class Member:
             )
         if not self.log.state.is_finished:
             self._host.fail(error)
+
+
+def _open_host(
+    job: Rendezvous,
+    options: Options,
+    settings: JobSettings,
+    record: Path | None,
+    device: torch.device,
+) -> RankHost:
+    """Return a host that listens for other ranks. Their machines are not known yet."""
+    access, machines = options.access, [0] * job.size
+    interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
+    listen = [f"{socket_names()}/{job.rank}", interface]
+    secret = access.job_secret(_nonce(job, settings))
+    return RankHost(job, options, listen, machines, secret, record, device, settings.all_reduce)
 
 
 def _nonce(job: Rendezvous, settings: JobSettings) -> bytes:

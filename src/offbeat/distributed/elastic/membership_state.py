@@ -44,6 +44,8 @@ class Process:
 class Removal(NamedTuple):
     process: Process
     reason: str
+    can_rejoin: bool
+    """Whether it helps to restart just this process. If not, `reason` says what to do."""
 
 
 class Barrier(NamedTuple):
@@ -111,6 +113,14 @@ class MembershipState:
     def with_role(self, *roles: str) -> list[Process]:
         return [process for process in self.processes.values() if process.role in roles]
 
+    def endpoints(self, shard: int) -> dict[int, tuple[int, Endpoint]]:
+        """Return the incarnation and the endpoint of each rank's process for this shard."""
+        return {
+            rank: (process.incarnation, endpoint)
+            for rank, process in self.processes.items()
+            if (endpoint := process.shards.endpoints.get(shard)) is not None
+        }
+
     def _register(self, entry: Entry, machine: str, addresses: str) -> None:
         rank = entry.rank
         if (process := self.find(rank, entry.token)) is None:
@@ -123,7 +133,7 @@ class MembershipState:
             )
         process.shards.endpoints[entry.shard] = Endpoint(machine, addresses)
         if self.is_finished:
-            self._remove(process, FINISHED)
+            self._remove(process, FINISHED, can_rejoin=False)
 
     def _on_connected(self, author: Process, shard: int) -> None:
         if author.shards.gather("connected", shard):
@@ -191,10 +201,10 @@ class MembershipState:
         else:
             self._remove(author, "it exited")
 
-    def _remove(self, process: Process, reason: str) -> None:
+    def _remove(self, process: Process, reason: str, *, can_rejoin: bool = True) -> None:
         del self.processes[process.rank]
         self.arrived.pop(process.rank, None)
-        self.effects.append(Removal(process, reason))
+        self.effects.append(Removal(process, reason, can_rejoin))
         if self.quorum is not None:
             self._send(self.quorum.remove(process.rank))
 
@@ -219,12 +229,12 @@ class MembershipState:
             self.is_finished = True
             self._release(done)
             for process in self.with_role("connecting", "joiner"):
-                self._remove(process, FINISHED)
+                self._remove(process, FINISHED, can_rejoin=False)
         elif self.quorum.lost:
             reason = f"{self.quorum.shortfall()}; restart all ranks from a checkpoint"
             self.quorum = None
             for process in self.with_role("joiner"):
-                self._remove(process, reason)
+                self._remove(process, reason, can_rejoin=False)
 
     def _release(self, processes: list[Process]) -> None:
         non_finite = tuple(p.rank for p in processes if not p.is_finite)

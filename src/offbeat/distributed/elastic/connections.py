@@ -1,0 +1,78 @@
+"""The connections of one process of a job with `min_workers` to the other ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Set
+
+from ...runtime.host.elastic import ElasticHost, Hello
+from ...runtime.rendezvous.access import UNREACHABLE
+from ...runtime.rendezvous.rendezvous import numbered, reachable
+from ...util.errors import RunError
+from ...util.notices import noticed
+from ..protocol.channel import Channel
+from .shards import Endpoint
+
+Peers = Mapping[int, tuple[int, Endpoint]]
+"""The incarnation and the endpoint of each process, by rank."""
+
+
+class Connections:
+    """Dials the processes that registered before this one. Those that register later dial it.
+
+    Args:
+        own: The machine of this process, and the addresses at which other ranks reach it.
+    """
+
+    def __init__(self, channel: Channel, elastic: ElasticHost, own: Endpoint) -> None:
+        self._channel, self._host, self._rank = channel, channel.host, channel.rank
+        self._elastic, self.own = elastic, own
+        self._dialed: dict[int, str] = {}
+        """The published addresses of the ranks that this process has to dial."""
+        self._has_connected: set[int] = set()
+        channel.subscribe(Hello, self._on_hello)
+
+    def dial(self, earlier: Peers) -> None:
+        """Connect to each of these processes, unless it is removed from the job meanwhile."""
+        self._dialed = {rank: end.addresses for rank, (_, end) in earlier.items()}
+        machines = {rank: end.machine for rank, (_, end) in earlier.items()}
+        addresses = reachable(self._rank, machines | {self._rank: self.own.machine}, self._dialed)
+        for rank, (incarnation, _) in earlier.items():
+            address = addresses[rank]
+            try:
+                with noticed(f"rank {self._rank} cannot reach rank {rank} at {address}"):
+                    self._elastic.connect({rank: (incarnation, address)}, self._channel.timeout)
+            except ConnectionError as error:
+                self._channel.require_alive()
+                raise RunError(f"rank {self._rank} {error}; {UNREACHABLE}") from None
+
+    def require_reachable(self, registered: Set[int]) -> None:
+        """Raise RunError if one of these ranks has never had a connection to this one."""
+        with self._host.lock:
+            stuck = sorted(registered & (self._host.router.departed - self._has_connected))
+            if not stuck or self._host.host_lock.failure is not None:
+                return
+        if stuck[0] in self._dialed:
+            caller, callee, addresses = self._rank, stuck[0], self._dialed[stuck[0]]
+        else:
+            caller, callee, addresses = stuck[0], self._rank, self.own.addresses
+        raise RunError(
+            f"rank {caller} reached the store, but not rank {callee} at {addresses.split()[-1]}; "
+            f"{UNREACHABLE}"
+        ) from None
+
+    def locate(self, peers: Peers) -> None:
+        """Tell the host which ranks share a machine. Requires the lock."""
+        known = {rank: end.machine for rank, (_, end) in peers.items()}
+        ranks = range(self._channel.size)
+        self._host.locate(numbered({rank: known.get(rank, "") for rank in ranks}))
+
+    def restrict_to(self, incarnations: Mapping[int, int]) -> None:
+        """Limit the channel's collectives to these processes. Requires the lock."""
+        connected = enumerate(self._elastic.incarnations)
+        self._channel.absent = {rank for rank, n in connected if incarnations.get(rank) != n}
+
+    def _on_hello(self, rank: int, _: Hello) -> None:
+        """Forget a rank's previous process. The new one takes part in collectives only later."""
+        self._has_connected.add(rank)
+        self._channel.unread.pop(rank, None)
+        self._channel.absent.add(rank)
