@@ -74,7 +74,7 @@ docs: $(READY)
 # Kill, interrupt and starve real runs, and check for hangs and leaked resources.
 chaos: $(READY)
 	mkdir -p build
-	$(BIN)/python benchmarks/chaos.py --out build/chaos.json
+	$(BIN)/python -m benchmarks.faults --out build/chaos.json
 
 lint: types
 	$(BIN)/ruff check .

@@ -16,7 +16,6 @@ import threading
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -171,10 +170,9 @@ def site(tmp_path, home):
 
 
 @pytest.fixture
-def timm(monkeypatch: pytest.MonkeyPatch):
+def timm():
     """timm's Lars and Lamb, as reference implementations."""
-    monkeypatch.syspath_prepend(Path(__file__).parents[1] / "benchmarks")
     try:
-        return importlib.import_module("baselines.timm_optimizers")
+        return importlib.import_module("benchmarks.baselines.timm_optimizers")
     except ImportError as error:
         pytest.skip(str(error))

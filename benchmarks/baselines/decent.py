@@ -6,9 +6,10 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
-from common.groups import Place, Step
-from common.workloads import Optimizer, RandomData, minibatches
 from torch.optim import Optimizer as TorchOptimizer
+
+from benchmarks.common.groups import Place, Step
+from benchmarks.common.workloads import Optimizer, RandomData, minibatches
 
 
 @contextmanager

@@ -6,9 +6,9 @@ from collections.abc import Generator
 from contextlib import contextmanager
 
 import torch
-from common.groups import Place, Step
-from common.workloads import Optimizer, RandomData, plain_step
 
+from benchmarks.common.groups import Place, Step
+from benchmarks.common.workloads import Optimizer, RandomData, plain_step
 from offbeat.system.allocator import keep_freed_memory
 
 

@@ -7,9 +7,10 @@ from contextlib import contextmanager
 
 import torch
 import torch.distributed as dist
-from common.groups import Place, Step
-from common.workloads import Optimizer, RandomData, minibatches
 from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.common.groups import Place, Step
+from benchmarks.common.workloads import Optimizer, RandomData, minibatches
 
 
 @contextmanager

@@ -1,1 +1,1 @@
-"""The fault-injection scenarios of `chaos.py`."""
+"""The fault-injection suite. `__main__.py` lists its scenarios."""

@@ -13,7 +13,7 @@ import time
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -28,16 +28,25 @@ from offbeat.testing import simulated, small_experiment
 from tests.support.leaks import adopt_orphans
 
 FOLDER = Path(__file__).parents[2] / "benchmarks"
-SCRIPTS = sorted(FOLDER.glob("*.py"))
+SCRIPTS = [
+    ".".join(path.relative_to(FOLDER).with_suffix("").parts)
+    for pattern in ("speed/[!_]*.py", "accuracy/[!_]*.py", "**/__main__.py")
+    for path in sorted(FOLDER.glob(pattern))
+]
+OVERHEAD, SIMULATOR = "speed.overhead.__main__", "speed.simulator.__main__"
+FAULTS = "faults.__main__"
+
+
+def load(name: str) -> ModuleType:
+    return importlib.import_module(f"benchmarks.{name}")
 
 
 @pytest.fixture(autouse=True)
 def _as_a_script(monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
     """As if one of that folder had been started; what it sets of PyTorch ends with it."""
-    monkeypatch.syspath_prepend(FOLDER)
     # Threads that keep both cores awake while they wait for each other take, when other tests have
     # those cores, milliseconds for every turn.
-    monkeypatch.setattr("common.cores.PASSES", 2)
+    monkeypatch.setattr("benchmarks.common.cores.PASSES", 2)
     threads = torch.get_num_threads()
     yield
     torch.set_num_threads(threads)
@@ -47,14 +56,15 @@ def figures_of(name: str, arguments: Sequence[str], folder: Path) -> dict[str, A
     """What a script writes; the processes that it has started are gone."""
     before = {process.pid for process in multiprocessing.active_children()}
     out = folder / "figures.json"
-    importlib.import_module(name).main([*arguments, "--out", str(out)])
+    load(name).main([*arguments, "--out", str(out)])
     assert {process.pid for process in multiprocessing.active_children()} == before
     return json.loads(out.read_text())
 
 
-@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_it_can_be_imported(path: Path):
-    assert callable(importlib.import_module(path.stem).main)
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_benchmark_imports_and_is_listed_in_the_readme(name: str):
+    assert callable(load(name).main)
+    assert f"`{name.removesuffix('.__main__')}`" in (FOLDER / "README.md").read_text()
 
 
 MEASURED = {
@@ -77,9 +87,9 @@ def test_real_runs_quickly(
     monkeypatch.setitem(sys.modules, "decent_dp", None)
     if part == "steps":
         # So does each contestant; those left out are started as these are.
-        steps = importlib.import_module("parts.steps")
+        steps = load("speed.overhead.steps")
         monkeypatch.setattr(steps, "METHODS", {"AllReduceSGD": steps.METHODS["AllReduceSGD"]})
-    figures = figures_of("real", [part, "--quick"], tmp_path)
+    figures = figures_of(OVERHEAD, [part, "--quick"], tmp_path)
     printed = capsys.readouterr().out
     medians: dict[str, float] = {}
     for found in figures["parts"].values():
@@ -99,45 +109,53 @@ def test_real_runs_quickly(
     ("name", "arguments", "text"),
     [
         (
-            "real",
+            OVERHEAD,
             ["mean", "--rounds", "0"],
             "invalid number of rounds '0'; expected an integer of at least 1",
         ),
         (
-            "real",
+            OVERHEAD,
             ["mean", "--rounds", "-1"],
             "invalid number of rounds '-1'; expected an integer of at least 1",
         ),
         (
-            "real",
+            OVERHEAD,
             ["mean", "--rounds", "many"],
             "invalid number of rounds 'many'; expected an integer of at least 1",
         ),
-        ("real", ["mean", "--out", "no/such.json"], "directory no does not exist; create it first"),
         (
-            "chaos",
+            OVERHEAD,
+            ["mean", "--out", "no/such.json"],
+            "directory no does not exist; create it first",
+        ),
+        (
+            FAULTS,
             ["--parts", "--out", "no/such.json"],
             "directory no does not exist; create it first",
         ),
-        ("hogwild", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
-        ("hogwild", ["sped"], "unknown part sped; choose from speed, limit, delays, density"),
-        ("hogwild_processes", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
-        ("optimizers", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
-        ("simulator", ["--quick", "--repeats", "0"], "invalid number of rounds '0'"),
-        ("real", ["means"], "invalid choice: 'means'"),
+        ("speed.hogwild_threads", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
+        (
+            "speed.hogwild_threads",
+            ["sped"],
+            "unknown part sped; choose from speed, limit, delays, density",
+        ),
+        ("speed.hogwild_processes", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
+        ("speed.optimizer_step", ["--quick", "--rounds", "0"], "invalid number of rounds '0'"),
+        (SIMULATOR, ["--quick", "--repeats", "0"], "invalid number of rounds '0'"),
+        (OVERHEAD, ["means"], "invalid choice: 'means'"),
     ],
 )
 def test_options_are_refused_before_anything_is_measured(
     name: str, arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ):
     with pytest.raises(SystemExit) as ended:
-        importlib.import_module(name).main(arguments)
+        load(name).main(arguments)
     assert ended.value.code == 2
     assert text in capsys.readouterr().err
 
 
 def test_figures_are_medians_and_ratios_have_verdicts(capsys: pytest.CaptureFixture[str]):
-    figures = importlib.import_module("common.figures")
+    figures = load("common.figures")
     part = figures.Part(name="one", title="One thing, ms")
     for value in (3.0, 100.0, 1.0):
         part.add("ours", value)
@@ -157,7 +175,7 @@ def test_figures_are_medians_and_ratios_have_verdicts(capsys: pytest.CaptureFixt
 
 
 def test_times_are_read_from_a_trace():
-    ours = importlib.import_module("common.ours")
+    ours = load("common.ours")
     run = simulated(small_experiment(SGD(), workers=2, steps=15))
     run.trace = Trace()
     ms = 1_000_000
@@ -193,7 +211,7 @@ def fails(place):
 
 
 def test_a_group_works_in_turns_and_leaves_nothing():
-    groups = importlib.import_module("common.groups")
+    groups = load("common.groups")
     with groups.Group(process_number, "here", beside=works_alone) as group:
         times = group.burst(4, warm=1)
         alone = group.burst(2, warm=1, beside=True)
@@ -210,7 +228,7 @@ def test_a_group_works_in_turns_and_leaves_nothing():
 
 
 def _wait_to_be_killed(pipe: Any) -> None:
-    groups = importlib.import_module("common.groups")
+    groups = load("common.groups")
     with groups.Group(process_number, "here") as group:
         pipe.send(([process.pid for process in group._processes], group._folder.name))
         time.sleep(60)
@@ -237,7 +255,7 @@ def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
 
 
 def test_a_contestant_that_fails_is_named():
-    groups = importlib.import_module("common.groups")
+    groups = load("common.groups")
     before = multiprocessing.active_children()
     with pytest.raises(RuntimeError, match=r"test_benchmarks\.fails: ValueError: no such baseline"):
         groups.Group(fails)
@@ -246,9 +264,9 @@ def test_a_contestant_that_fails_is_named():
 
 def test_decent_dp_takes_steps():
     pytest.importorskip("decent_dp", reason="decent-dp is not installed")
-    groups = importlib.import_module("common.groups")
-    decent = importlib.import_module("baselines.decent")
-    problem = importlib.import_module("common.workloads").RandomData(network="small_mlp")
+    groups = load("common.groups")
+    decent = load("baselines.decent")
+    problem = load("common.workloads").RandomData(network="small_mlp")
     with groups.Group(decent.decent_dp, problem, "ring") as group:
         assert len(group.burst(3)) == 6
 
@@ -264,7 +282,7 @@ def run_with(accuracies: list[float]) -> Run:
 
 
 def test_methods_are_timed_to_a_share_of_what_all_reduce_reaches():
-    goals = importlib.import_module("common.goals")
+    goals = load("common.goals")
     found = goals.times(
         {
             "AllReduceSGD": [run_with([0.5, 0.9, 0.991, 1.0]), run_with([0.8, 0.7])],
@@ -279,7 +297,7 @@ def test_methods_are_timed_to_a_share_of_what_all_reduce_reaches():
 
 
 def test_the_reference_is_tuned_for_its_accuracy_and_the_others_for_the_time_to_it():
-    contest = importlib.import_module("common.contest")
+    contest = load("common.contest")
     failed = run_with([0.99, 0.99, 0.99])
     failed.error = "the loss is not finite"
     tried = {
@@ -299,9 +317,9 @@ def test_hogwild_runs_quickly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     # Measure the latency once. On a busy machine its two threads spin for whole time slices.
-    cores = importlib.import_module("common.cores")
+    cores = load("common.cores")
     monkeypatch.setattr(cores, "transfer", functools.cache(cores.transfer))
-    figures = figures_of("hogwild", ["--quick"], tmp_path)
+    figures = figures_of("speed.hogwild_threads", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     assert list(figures) == ["speed", "limit", "delays", "density"]
     for name, measured in figures["speed"].items():
@@ -324,7 +342,7 @@ def test_hogwild_runs_quickly(
 def test_what_was_measured_while_cores_were_far_apart_does_not_count(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    cores = importlib.import_module("common.cores")
+    cores = load("common.cores")
     ways, taken = iter([50.0, 60.0, 50.0, 300.0, 70.0, 70.0]), iter([1.0, 1000.0, 3.0])
     monkeypatch.setattr(cores, "transfer", lambda: next(ways))
     trials = cores.Trials()
@@ -342,7 +360,7 @@ def test_what_was_measured_while_cores_were_far_apart_does_not_count(
 
 
 def test_blocks_of_disturbed_moments_do_not_count():
-    blocks = importlib.import_module("common.blocks")
+    blocks = load("common.blocks")
 
     def block(added: float, *each: float, way: float = 50.0) -> Any:
         return blocks.Block(added=added, each=each, way=way)
@@ -361,7 +379,7 @@ def test_blocks_of_disturbed_moments_do_not_count():
 
 
 def test_a_block_is_compared_with_the_steps_alone_around_it(monkeypatch: pytest.MonkeyPatch):
-    blocks = importlib.import_module("common.blocks")
+    blocks = load("common.blocks")
     monkeypatch.setattr(blocks, "transfer", lambda: 50.0)
     # Two processes, and a machine that gets slower.
     alone, together = iter([(2.0, 4.0), (3.0, 5.0), (6.0, 6.0)]), iter([5.0, 7.0])
@@ -379,7 +397,7 @@ def test_a_block_is_compared_with_the_steps_alone_around_it(monkeypatch: pytest.
 
 
 def test_hogwild_of_processes_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    figures = figures_of("hogwild_processes", ["--quick"], tmp_path)
+    figures = figures_of("speed.hogwild_processes", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     variants = ["offbeat, 1 thread", "example, default threads", "example, 1 thread"]
     for name in [*variants, "nothing shared, 1 thread"]:
@@ -390,7 +408,7 @@ def test_hogwild_of_processes_runs_quickly(tmp_path: Path, capsys: pytest.Captur
 
 
 def test_injected_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    figures = figures_of("injected", ["--quick"], tmp_path)
+    figures = figures_of("accuracy.simulated_runs", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     assert list(figures) == ["AllReduceSGD", "AsyncSGD", "ADPSGD", "StochasticGradientPush"]
     for name, seconds in figures.items():
@@ -400,7 +418,7 @@ def test_injected_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str
 
 
 def test_transport_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    figures = figures_of("transport", ["--quick"], tmp_path)
+    figures = figures_of("speed.message_latency", ["--quick"], tmp_path)
     assert "300,000 pooled" in capsys.readouterr().out
     for way in ("unix", "tcp"):
         assert list(figures[way]) == ["64", "300000"]
@@ -412,7 +430,7 @@ def test_transport_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[st
 
 
 def test_optimizers_have_the_shapes_of_a_resnet_50():
-    shapes = list(importlib.import_module("optimizers").resnet50_shapes())
+    shapes = list(load("speed.optimizer_step").resnet50_shapes())
     assert len(shapes) == 161
     assert sum(math.prod(shape) for shape in shapes) == 25_557_032
 
@@ -420,9 +438,9 @@ def test_optimizers_have_the_shapes_of_a_resnet_50():
 def test_optimizers_run_quickly_without_timm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    monkeypatch.delitem(sys.modules, "baselines.timm_optimizers", raising=False)
+    monkeypatch.delitem(sys.modules, "benchmarks.baselines.timm_optimizers", raising=False)
     monkeypatch.setitem(sys.modules, "timm", None)
-    figures = figures_of("optimizers", ["--quick"], tmp_path)
+    figures = figures_of("speed.optimizer_step", ["--quick"], tmp_path)
     assert list(figures["medians"]) == ["LARS", "LAMB", "torch.optim.SGD", "torch.optim.AdamW"]
     assert all(value > 0 for value in figures["medians"].values())
     assert figures["ratios"] == []
@@ -431,7 +449,7 @@ def test_optimizers_run_quickly_without_timm(
 
 @pytest.mark.usefixtures("timm")
 def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
-    figures = figures_of("optimizers", ["--quick"], tmp_path)
+    figures = figures_of("speed.optimizer_step", ["--quick"], tmp_path)
     whats = ["LARS / the faster timm Lars", "LAMB / the faster timm Lamb"]
     assert [ratio["what"] for ratio in figures["ratios"]] == whats
     assert len(figures["medians"]) == 8
@@ -442,7 +460,7 @@ def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.Captu
 def test_simulator_runs_quickly(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
-    simulator = importlib.import_module("simulator")
+    simulator = load(SIMULATOR)
     # Both affect only timings. Collections scan all that earlier tests left, and threads spin.
     monkeypatch.setattr(simulator, "gc", SimpleNamespace(collect=lambda: None))
     monkeypatch.setattr(simulator, "available_cores", lambda: 1)
@@ -456,8 +474,8 @@ def test_simulator_runs_quickly(
 
 
 def test_crossings_are_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
-    crossings = importlib.import_module("crossings")
-    # All of them are in test_crossings.py.
+    crossings = load("accuracy.simulated_rounds")
+    # All of them are in test_simulated_rounds.py.
     monkeypatch.setattr(crossings, "SCHEMES", ("SGP", "D-PSGD"))
     crossings.main()
     printed = capsys.readouterr().out
@@ -468,7 +486,7 @@ def test_crossings_are_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
 def test_chaos_says_what_it_has_done(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     few = ["--parts", "workers", "--only", "ADPSGD", "--runs", "1"]
     try:
-        (outcome,) = figures_of("chaos", few, tmp_path)
+        (outcome,) = figures_of(FAULTS, few, tmp_path)
     finally:
         adopt_orphans(adopt=False)
     printed = capsys.readouterr().out

@@ -11,7 +11,7 @@ from tests.support.namespaces import skip_reason
 def test_quick_run_reports_phases_that_add_up():
     if (reason := skip_reason()) is not None:
         pytest.skip(reason)
-    script = Path(__file__).parents[2] / "benchmarks/overlap.py"
+    script = Path(__file__).parents[2] / "benchmarks/speed/overlap.py"
     code, output, errors = Command("--quick", script=script).finish()
     assert code == 0, errors
     rows = [line.strip("| ").split(" | ") for line in output.splitlines() if "|" in line]

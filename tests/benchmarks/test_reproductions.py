@@ -1,16 +1,9 @@
 """The reproductions fill in only what their tables lack."""
 
-import importlib
-from pathlib import Path
-
-ROOT = Path(__file__).parents[2]
+from benchmarks.reproductions import relaysum, tables
 
 
-def test_relaysum_takes_the_published_number_of_steps(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    tables, relaysum = (
-        importlib.import_module(f"reproductions.{n}") for n in ("tables", "relaysum")
-    )
+def test_relaysum_takes_the_published_number_of_steps(tmp_path):
     table = tmp_path / "table.csv"
     table.write_text(
         "topology,workers,lr,ours,cpu_seconds\n"

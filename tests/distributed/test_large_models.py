@@ -60,7 +60,7 @@ def a_sliced_consensus_includes_method_state(rank):
 
 
 def test_peak_memory_is_close_to_ddp():
-    script = Path(__file__).parents[2] / "benchmarks" / "memory.py"
+    script = Path(__file__).parents[2] / "benchmarks/speed/peak_memory.py"
     command = [sys.executable, script, "--millions", "34", "--ranks", "2"]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, timeout=600)
     rows = list(csv.DictReader(output.stdout.splitlines()))

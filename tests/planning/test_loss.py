@@ -18,9 +18,8 @@ ROOT = Path(__file__).parents[2]
 CLUSTER = offbeat.Cluster(workers=8, parameters="1.3B")
 
 
-def test_stored_loss_fit_and_documented_table_match_the_source_data(monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "benchmarks")
-    benchmark = importlib.import_module("published_losses")
+def test_stored_loss_fit_and_documented_table_match_the_source_data():
+    benchmark = importlib.import_module("benchmarks.accuracy.published_losses")
     known = benchmark.results()
     assert asdict(benchmark.fitted(known)) == pytest.approx(asdict(loss.packaged_fit()), rel=0.01)
     page = (ROOT / "docs/reference/plan.md").read_text()

@@ -433,9 +433,8 @@ def test_torchrun_restarts_a_killed_rank_and_the_result_is_bitwise_identical(
     assert before.leaks(timeout=5.0) == []
 
 
-def test_wrong_origin_checks_which_checkpoint_a_run_resumed_from(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.syspath_prepend(Path(__file__).parents[2] / "benchmarks")
-    from faults.jobs import wrong_origin
+def test_wrong_origin_checks_which_checkpoint_a_run_resumed_from():
+    from benchmarks.faults.jobs import wrong_origin
 
     said = "note       resumed from /tmp/run/checkpoints/640 at 0.31 s\n"
     assert wrong_origin(said, 640) == wrong_origin(said, 320) == []

@@ -1,0 +1,1 @@
+"""Predictions of the simulator and of `offbeat plan`, compared with reference values."""

@@ -1,1 +1,0 @@
-"""The individual benchmarks that `real.py` runs."""

@@ -1,0 +1,1 @@
+"""The speed of the simulator, compared with plain PyTorch loops."""
