@@ -35,7 +35,7 @@ def changed_parts(old: Study, new: Study) -> list[str]:
 
 def publish(path: Path, parts: list[str], directory: str) -> None:
     """Combine new and committed rows, move the design into the catalog, and write the pages."""
-    from website import publish as pages
+    from website import studies as pages
 
     study, name = load_study(path), path.stem
     old, new = load_results(name), load_results(load_study(path, parts=parts), directory)

@@ -11,7 +11,7 @@ from offbeat.studies.adapting.cost import Cost
 from offbeat.studies.report.panels import chart_of
 from offbeat.studies.report.tables import part_table, published_table, tuning_table
 from offbeat.textio.csv_output import read_rows
-from website import publish
+from website import studies as publish
 
 STUDY = """
 question: Q
@@ -109,7 +109,7 @@ def test_a_long_study_prints_its_estimated_time_before_it_runs(
 
 @pytest.mark.parametrize("name", publish.published_names())
 def test_committed_verdicts_and_pages_follow_from_the_committed_results(name):
-    """After editing claims or text, run `python -m website.publish NAME`."""
+    """After editing claims or text, run `python -m website.studies NAME`."""
     result = committed(name)
     assert result.verdict_rows() == read_rows(result.directory / "verdicts.csv")
     for path, text in publish.generated_pages(result).items():
