@@ -34,7 +34,7 @@ except offbeat.TrainingFinished:
 
 with optimizer:
     print(f"rank {optimizer.rank} starts at step {optimizer.completed_steps}", flush=True)
-    optimizer.register_state("scheduler", scheduler)  # a restarted rank gets a peer's
+    optimizer.register_state("scheduler", scheduler)  # a restarted rank copies a peer's state
     for step in range(optimizer.completed_steps, args.steps):
         generator = torch.Generator().manual_seed(step * optimizer.world_size + optimizer.rank)
         batch = torch.randint(len(data.train.inputs), (16,), generator=generator)

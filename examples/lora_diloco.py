@@ -2,8 +2,8 @@
 
 torchrun --nproc-per-node 2 examples/lora_diloco.py --text input.txt --out adapter
 
-During training, ranks exchange only the adapter, once every --local-steps steps. Requires
-`pip install 'offbeat[examples]'`; the model is downloaded from the Hugging Face Hub.
+During training, ranks exchange only the adapter, once every --local-steps steps. Requires offbeat's
+`examples` extra; the model is downloaded from the Hugging Face Hub.
 """
 
 import argparse

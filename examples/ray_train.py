@@ -3,7 +3,7 @@
 python examples/ray_train.py --workers 2 --storage ray_results
 
 Running it again with more --epochs resumes from the latest checkpoint, with any number of workers.
-Set RAY_ADDRESS to use an existing cluster. Requires `pip install 'offbeat[examples]'`.
+Set RAY_ADDRESS to use an existing cluster. Requires offbeat's `examples` extra.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-# A study: staleness lowers the largest stable learning rate. LeNet-5 on MNIST, momentum SGD,
+# A sweep: staleness lowers the largest stable learning rate. LeNet-5 on MNIST, momentum SGD,
 # asynchronous SGD with 1, 2, 5 and 9 identical workers, 60 runs of about ten seconds each:
 #
 #   offbeat sweep --config examples/staleness.yaml --over optimizer.lr=0.001,0.0032,0.01,0.032,0.1 \

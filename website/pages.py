@@ -1,4 +1,4 @@
-"""The files of the site: the repository's pages, what they link to, and the generated references.
+"""Collect the site's files: the pages, the files that they link to, and the generated references.
 
 Pages are written to be read in the repository, so their links are translated here.
 """
@@ -65,7 +65,7 @@ def source_page(path: Path, files: dict[str, str | bytes]) -> str:
 
 
 def add(path: Path, files: dict[str, str | bytes]) -> None:
-    """Add a file of the repository to `files`, with all that it links to."""
+    """Add a file of the repository to `files`, and recursively the files that it links to."""
     name = site_name(path)
     if name in files:
         return
@@ -85,7 +85,7 @@ def add(path: Path, files: dict[str, str | bytes]) -> None:
         add(target, files)
         return "](" + posixpath.relpath(site_name(target), posixpath.dirname(name) or ".")
 
-    files[name] = ""  # Pages link to each other.
+    files[name] = ""  # A placeholder, which ends the recursion if pages link to each other.
     text = notebook_page(path, files) if path.suffix == ".ipynb" else path.read_text("utf-8")
     files[name] = LINK.sub(translate, text)
 

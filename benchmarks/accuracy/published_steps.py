@@ -28,7 +28,7 @@ class Cell(NamedTuple):
     compute: float
     measured: float
     held_out: bool = False
-    """Whether the plan's constants were fixed before this cell was looked at."""
+    """Whether the plan's constants were fixed before this measurement was consulted."""
     overlap: bool = True
     local_steps: int | None = None
 

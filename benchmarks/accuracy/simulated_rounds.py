@@ -36,18 +36,18 @@ ROUNDS = 5
 
 
 def size_of(message: type, *numbers: float) -> int:
-    """Bytes of a message that carries all parameters."""
+    """Return the size in bytes of a message that carries all parameters."""
     return codec_of(message).size(message(torch.empty(PARAMETERS, device="meta"), *numbers))
 
 
 def closed_form(scheme: str, bandwidth: float) -> float:
-    """Seconds of one round, computing included. `bandwidth` in bytes per second."""
+    """Return the seconds of one round, including computation. `bandwidth` is in bytes/s."""
     if scheme == "SGP":
         return COMPUTE + size_of(Share, 1.0) / bandwidth + LATENCY
     if scheme == "D-PSGD":
         return max(COMPUTE, 2 * size_of(Share, 1.0) / bandwidth + LATENCY)
     if scheme == "server":
-        # The server takes in the next round's gradients while it still answers: n transfers.
+        # The server receives new gradients while it still replies, so a round takes n transfers.
         return COMPUTE + WORKERS * size_of(Chunk, 0, 0) / bandwidth + 2 * LATENCY
     return COMPUTE + cost(scheme, WORKERS, size_of(Chunk, 0, 0), LATENCY, bandwidth)
 
@@ -68,7 +68,7 @@ async def push(node: offbeat.Node, x: Tensor) -> None:
 
 
 async def gossip(node: offbeat.Node, x: Tensor) -> None:
-    """D-PSGD on a ring: both neighbours' models travel while the gradient is computed."""
+    """D-PSGD on a ring: exchange models with both neighbors while computing the gradient."""
     peers = node.peers(Ring())
     for peer in peers.out:
         node.send(peer, Share(x, 1.0))
@@ -78,13 +78,13 @@ async def gossip(node: offbeat.Node, x: Tensor) -> None:
 
 
 GOSSIP = {"SGP": push, "D-PSGD": gossip}
-# "shared" is for the processes of one machine; between machines it costs what "direct" does.
+# "shared" only helps within one machine. Between machines it costs the same as "direct".
 SCHEMES = (*(name for name in ALL_REDUCES if ALGORITHMS[name] is not SHARED), *GOSSIP)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Timed(offbeat.Method):
-    """Repeats a scheme's round, and keeps when each worker has ended each."""
+    """Repeats a scheme's round, and records in `ends` when each worker finishes each round."""
 
     round: Callable[[offbeat.Node, Tensor], Awaitable[None]]
     ends: list[list[float]]
@@ -105,7 +105,7 @@ class Timed(offbeat.Method):
 
 @functools.cache
 def simulated(scheme: str, bandwidth: float) -> float:
-    """Seconds of a round in the simulator: the mean of all but the first."""
+    """Return the mean seconds of a simulated round, excluding the first."""
     ends: list[list[float]] = [[] for _ in range(WORKERS)]
     method = Timed(round=GOSSIP.get(scheme, all_reduce), ends=ends)
     algorithm = cast(AllReduce, scheme) if scheme in ALL_REDUCES else "ring"
@@ -126,7 +126,7 @@ def crossing(
     low: float = 1e5,
     high: float = 1e13,
 ) -> float | None:
-    """The bandwidth (bytes/s) at which two schemes' rounds last equally long, by bisection."""
+    """Find the bandwidth (bytes/s) at which two schemes' rounds take equally long, if any."""
 
     def lead(bandwidth: float) -> float:
         return seconds(one, bandwidth) - seconds(other, bandwidth)

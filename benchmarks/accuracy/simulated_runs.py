@@ -28,7 +28,7 @@ CLUSTER = offbeat.Cluster(workers=4, compute=Lognormal(seconds=0.04, sigma=0.3),
 
 
 def seconds_to(share: float, run: Run) -> float:
-    """When that share of the budget's gradients had been computed, in seconds."""
+    """Return the time in seconds at which `share` of the budget's gradients had been computed."""
     ends = np.sort(run.trace.gradients["end_ns"])
     return float(ends[round(share * run.experiment.gradients) - 1]) / 1e9
 

@@ -14,7 +14,7 @@ from benchmarks.common.workloads import Optimizer, RandomData, minibatches
 
 @contextmanager
 def decent_dp(place: Place, problem: RandomData, topology: str) -> Generator[Step]:
-    """Its quickstart's loop; the optimizer steps, and averaging begins, inside `backward`."""
+    """Yield a step of decent-dp's quickstart. `backward` steps the optimizer and starts gossip."""
     from decent_dp.ddp import DecentralizedDataParallel
     from loguru import logger
 

@@ -14,7 +14,7 @@ from offbeat.system.allocator import keep_freed_memory
 
 @contextmanager
 def alone(place: Place, problem: RandomData) -> Generator[Step]:
-    """A plain PyTorch loop, with offbeat's setting of the C library's allocator."""
+    """Yield a step of a plain PyTorch loop, with offbeat's allocator settings."""
     keep_freed_memory()
     model = problem.model()
     optimizer = Optimizer(model.parameters())
@@ -23,7 +23,7 @@ def alone(place: Place, problem: RandomData) -> Generator[Step]:
 
 @contextmanager
 def copy(place: Place, count: int) -> Generator[Step]:
-    """A copy of so many float32 numbers, from memory that is there to memory that is there."""
+    """Yield a step that copies `count` float32 numbers between two preallocated tensors."""
     source, target = torch.ones(count), torch.zeros(count)
 
     def step() -> None:

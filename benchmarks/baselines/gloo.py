@@ -15,7 +15,7 @@ from benchmarks.common.workloads import Optimizer, RandomData, minibatches
 
 @contextmanager
 def ddp(place: Place, problem: RandomData) -> Generator[Step]:
-    """The tutorial's loop, with gradients that are views of the buckets."""
+    """Yield a step of the DDP tutorial's loop, with gradients that are views of the buckets."""
     with place.join_gloo():
         model = DistributedDataParallel(problem.model(), gradient_as_bucket_view=True)
         optimizer = Optimizer(model.parameters())
@@ -32,7 +32,7 @@ def ddp(place: Place, problem: RandomData) -> Generator[Step]:
 
 @contextmanager
 def all_reduce(place: Place, count: int) -> Generator[Step]:
-    """The sum of so many float32 numbers, in place."""
+    """Yield a step that sums `count` float32 numbers across the processes, in place."""
     with place.join_gloo():
         values = torch.zeros(count)
 

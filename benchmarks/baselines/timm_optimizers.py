@@ -1,7 +1,7 @@
-"""timm's LARS and LAMB, from the files of its package that hold them.
+"""timm's LARS and LAMB, imported without the rest of timm.
 
-`import timm.optim` imports all of timm, whose models need the torchvision that fits the installed
-torch; the optimizers need torch alone, and so does `pip install --no-deps timm`.
+`import timm.optim` also imports timm's models, which need a torchvision that matches torch. The
+optimizers need only torch, so `pip install --no-deps timm` is enough.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from pathlib import Path
 from types import ModuleType
 
 PACKAGE = "timm_optim"
-"""The folder `timm/optim` by this name, so that whoever imports timm itself has all of it."""
+"""A separate package name for `timm/optim`, so that a regular `import timm` is not affected."""
 
 found = find_spec("timm")
 if found is None or found.submodule_search_locations is None:

@@ -1,9 +1,8 @@
 """Interleave distributed and local steps in blocks, and exclude disturbed blocks.
 
-On a shared machine a core may for seconds take half as long again. Who waits for another process
-takes the slower one's time then, and who trains alone does not, so that every contestant would seem
-to add what in truth the machine does. Such blocks are left out, of all contestants by one rule that
-does not know what the contestant took.
+On a shared machine, a core can be 50% slower for seconds at a time. A distributed step then takes
+the slower process's time, whereas a local step does not, so the slowdown would count as overhead.
+Such blocks are excluded by a rule that does not look at the distributed steps' times.
 """
 
 from __future__ import annotations
@@ -17,17 +16,17 @@ from .cores import NEAR_NS, transfer
 from .groups import Group
 
 SLOW = 1.2
-"""A process is disturbed when its step alone takes so many times what it does in its best tenth."""
+"""A process is disturbed if a local step takes this many times its 10th-percentile time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Block:
-    """Some steps, and some alone before and after.
+    """The timings of a burst of distributed steps between two bursts of local steps.
 
     Args:
-        added: milliseconds by which a step took longer than one alone, of medians.
-        each: what a step alone took each of the processes, the longer of before and after.
-        way: nanoseconds that a cache line took from core to core, the longer of before and after.
+        added: the median distributed step minus the median local step, in milliseconds.
+        each: each process's median local step in milliseconds, from its slower burst.
+        way: the core-to-core latency in nanoseconds, before or after, whichever is larger.
     """
 
     added: float
@@ -40,11 +39,11 @@ class Block:
 
 
 Life = list[Block]
-"""Of a contestant, from its start to its end."""
+"""All blocks of one contestant."""
 
 
 def take(contestant: Group, blocks: int, steps: int) -> list[Block]:
-    """Measure so many blocks of so many steps."""
+    """Measure `blocks` blocks of `steps` steps each."""
 
     def burst(*, beside: bool) -> list[float]:
         return [1e3 * s for s in contestant.burst(steps, warm=steps // 5, beside=beside)]
@@ -55,7 +54,7 @@ def take(contestant: Group, blocks: int, steps: int) -> list[Block]:
         together = burst(beside=False)
         after, way_after = burst(beside=True), transfer()
         floor = (statistics.median(before) + statistics.median(after)) / 2
-        # One process after the other.
+        # A burst lists all steps of one process, then those of the next.
         each = [
             max(statistics.median(alone[at : at + steps]) for alone in (before, after))
             for at in range(0, len(after), steps)
@@ -67,13 +66,13 @@ def take(contestant: Group, blocks: int, steps: int) -> list[Block]:
 
 
 def quiet(lives: Iterable[Life]) -> list[Block]:
-    """The blocks that count; all of them, if none does."""
+    """Return the undisturbed blocks, or all blocks if every one was disturbed."""
     known = list(lives)
     return list(chain(*map(_quiet, known))) or list(chain(*known))
 
 
 def counted(lives: Iterable[Life]) -> str:
-    """One line on how many blocks count."""
+    """Return a note that says how many blocks were kept."""
     known = list(lives)
     left, every = (sum(map(len, found)) for found in (map(_quiet, known), known))
     return (

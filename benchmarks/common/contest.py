@@ -1,10 +1,10 @@
 """Tune each method's learning rate, then compare the methods in real runs.
 
-Rates are of one grid, and are tried in the simulator, of the same cluster, on the validation part
-and under seeds that do not count later. All-reduce sets the goal, so its rate is that by which it
-ends with the best mean accuracy. Every other method has that by which it is soonest at the goal, by
-the median over the seeds. How accurately it ends is no guide to that: two rates may end alike, and
-one of them take twice as long.
+All methods use one grid of learning rates. Tuning simulates the same cluster, on the validation
+split and with other seeds than are reported. All-reduce sets the target accuracy, so it gets the
+learning rate with the best mean final accuracy. Every other method gets the one with the shortest
+median time to that target, because two learning rates with equal final accuracy can differ twofold
+in time.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from .goals import REFERENCE, times
 QUICK_RATES = (0.1, 0.3)
 
 Runs = dict[str, list[Run]]
-"""By method, in the order of the seeds."""
+"""Each method's runs, in the order of the seeds."""
 
 
 def tune(
     methods: Mapping[str, Method], experiment: Experiment, *, seeds: Sequence[int], quick: bool
 ) -> tuple[dict[str, float], Runs]:
-    """Every method's rate, and its simulated runs on the test part; it says what it has chosen.
+    """Print and return each method's learning rate, with its simulated runs on the test split.
 
     Raises:
         SystemExit: a method fails in the simulator.
@@ -79,10 +79,9 @@ def tune(
 
 
 def choose(tried: Mapping[float, Runs]) -> dict[str, float]:
-    """Each method's rate, of those tried.
+    """Return the best of the tried learning rates for each method.
 
-    One under which a run failed is worse than all others. Where none leads to the goal it is the
-    most accurate.
+    One with a failed run ranks last. If none reaches the target, the most accurate wins.
     """
 
     def accuracy(name: str, rate: float) -> float:
@@ -104,10 +103,10 @@ def choose(tried: Mapping[float, Runs]) -> dict[str, float]:
 
 
 def in_turns(simulated: Runs, measure: Callable[[Run], Run]) -> Runs:
-    """The measured run for each simulated one."""
+    """Repeat each simulated run with `measure`, and return the measured runs."""
     runs: Runs = {name: [] for name in simulated}
     for of_seed in zip(*simulated.values(), strict=True):
-        # Methods take turns, so that what slows the machine down slows all alike.
+        # Methods take turns, so that the machine's load affects them equally.
         for name, run in zip(simulated, of_seed, strict=True):
             runs[name].append(measure(run))
         print(f"seed {of_seed[0].experiment.seed} done", flush=True)
@@ -115,7 +114,7 @@ def in_turns(simulated: Runs, measure: Callable[[Run], Run]) -> Runs:
 
 
 def print_notes(name: str, runs: Sequence[Run]) -> None:
-    """The first of what a method's runs have to say."""
+    """Print the first note of a method's runs, and the number of notes."""
     notes = [note for run in runs for note in run.notes]
     if notes:
         print(f"note: {name}: {notes[0]}; {len(notes)} such notes in {len(runs)} runs")

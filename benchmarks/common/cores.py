@@ -1,7 +1,7 @@
 """Measure the latency of a cache line transfer between two cores.
 
-A virtual machine's cores move. While they share a cache a line goes from one to the other in some
-50 ns, and else it may take four times as long, and what two processes share with it.
+A virtual machine's cores migrate between physical cores. A transfer takes about 50 ns while they
+share a cache, and up to four times as long otherwise, which also slows down shared memory.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from offbeat.hogwild.kernels.atomics import atomic_load, atomic_store, nanosecon
 from offbeat.hogwild.kernels.compiling import compiled
 
 NEAR_NS = 100.0
-"""A cache line takes less between cores that share a cache."""
+"""A transfer between cores that share a cache takes less than this."""
 PASSES = 20_000
 
 
 @dataclass
 class Trials:
-    """Figures by name, each with the nanoseconds that a cache line took before it or after."""
+    """Measurements by name, each paired with the core-to-core latency around it, in nanoseconds."""
 
     taken: dict[str, list[tuple[float, float]]] = field(
         default_factory=dict[str, list[tuple[float, float]]]
@@ -37,7 +37,7 @@ class Trials:
         self.taken.setdefault(name, []).append((max(before, transfer()), value))
 
     def values(self, name: str) -> list[float]:
-        """The figures that count: of when the cores were near each other, if they ever were."""
+        """Return the measurements taken at low latency, or all of them if there are none."""
         return [value for _, value in _near(self.taken[name])]
 
     def medians(self) -> dict[str, float]:
@@ -45,13 +45,13 @@ class Trials:
 
     @property
     def transfer(self) -> float:
-        """Median nanoseconds of a cache line, with those that count."""
+        """The median core-to-core latency of the kept measurements, in nanoseconds."""
         kept = (_near(taken) for taken in self.taken.values())
         return statistics.median(ns for taken in kept for ns, _ in taken)
 
     @property
     def aside(self) -> int:
-        """Figures that do not count."""
+        """The number of excluded measurements."""
         return sum(len(taken) - len(_near(taken)) for taken in self.taken.values())
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ def _near(taken: Iterable[tuple[float, float]]) -> list[tuple[float, float]]:
 
 
 def together(work: Callable[[int], object]) -> float:
-    """Seconds in which two threads do `work(0)` and `work(1)`."""
+    """Run `work(0)` and `work(1)` on two threads, and return the elapsed seconds."""
     both = [threading.Thread(target=work, args=(mine,)) for mine in (0, 1)]
     begun = time.perf_counter()
     for thread in both:
@@ -79,7 +79,7 @@ def together(work: Callable[[int], object]) -> float:
 
 
 def transfer() -> float:
-    """Nanoseconds that a cache line takes from one core to another."""
+    """Return the nanoseconds that a cache line takes from one core to another."""
     turn, taken = np.zeros(1, np.int64), np.zeros(2, np.int64)
     together(lambda mine: pass_on(turn, mine, PASSES, taken))
     return float(taken[0] / PASSES / 2)
@@ -87,9 +87,9 @@ def transfer() -> float:
 
 @compiled
 def pass_on(turn: Any, mine: int, times: int, taken: Any) -> None:
-    """Wait for one's turn, and give the other thread its own; as often before the clock starts.
+    """Pass a counter back and forth between two threads, and time the last `times` round trips.
 
-    Threads may begin milliseconds one after the other.
+    As many untimed round trips come first, because the threads can start milliseconds apart.
     """
     for k in range(2 * times):
         if k == times:
@@ -104,15 +104,15 @@ def pass_on(turn: Any, mine: int, times: int, taken: Any) -> None:
 def read_and_write(
     features: Any, values: Any, writes: Any, x: Any, begin: int, end: int, passes: int
 ) -> None:
-    """The accesses of sparse SGD, and hardly more: read a row's coordinates, and write them if so.
+    """Imitate the memory accesses of sparse SGD: read a row's coordinates, and maybe write them.
 
     Args:
         features: (rows, nonzeros) int32.
         values: (rows, nonzeros) float32.
-        writes: (rows,) bool.
+        writes: (rows,) bool, whether each row writes.
         x: (d,) float32.
-        begin, end: the rows that are gone through.
-        passes: how often.
+        begin, end: the range of rows to process.
+        passes: the number of passes over those rows.
     """
     width, rows = features.shape[1], end - begin
     for at in range(passes * rows):
@@ -121,7 +121,7 @@ def read_and_write(
         for k in range(width):
             score += x[features[row, k]] * values[row, k]
         if writes[row]:
-            # So small that x stays 0: only the accesses count.
+            # The change is negligible, because only the memory accesses matter.
             change = score * np.float32(1e-30) + np.float32(1e-30)
             for k in range(width):
                 x[features[row, k]] -= change * values[row, k]

@@ -13,11 +13,11 @@ from rich.table import Table
 
 @dataclass(frozen=True, kw_only=True)
 class Ratio:
-    """One number to be held against a target.
+    """A measured ratio and its optional target.
 
     Args:
-        above: the target is the least that is good, rather than the most.
-        between: where nine of ten are when rounds are drawn again from those there were.
+        above: whether the target is a minimum instead of a maximum.
+        between: the 90% bootstrap interval.
     """
 
     what: str
@@ -35,13 +35,13 @@ class Ratio:
 
 @dataclass(kw_only=True)
 class Part:
-    """What one part of the benchmark has measured.
+    """The measurements of one part of a benchmark.
 
     Args:
-        title: of its table, with the unit of all figures.
-        rounds: for each thing measured one number a round, each a median itself.
-        ratios: of medians.
-        notes: what a reader should know, a line each.
+        title: the title of its table, including the unit.
+        rounds: each quantity's values, one per round. Each value is itself a median.
+        ratios: ratios between medians.
+        notes: lines to print below the table.
     """
 
     name: str
@@ -65,7 +65,7 @@ class Part:
         above: bool = False,
         also: Sequence[float] = (),
     ) -> None:
-        """Note a ratio, with what it might have been instead: its values of resampled rounds."""
+        """Add a ratio. `also` holds its bootstrap samples, which give its interval."""
         between = None
         if also:
             twentieths = statistics.quantiles(also, n=20)

@@ -1,7 +1,7 @@
 """The time each method takes to reach the final result of all-reduce SGD.
 
-The goal is 99 % of the accuracy with which all-reduce ends, under the same seed. What is compared
-is the time to it divided by all-reduce's own; a run that never gets there is infinitely slow.
+The goal is 99% of all-reduce's final accuracy with the same seed. Each method's time to the goal is
+divided by that of all-reduce. A run that never reaches the goal has an infinite time.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from offbeat.experiments.runs import Run
 
 REFERENCE = "AllReduceSGD"
 GOAL = 0.99
-"""Share of the reference's final accuracy."""
+"""The goal, as a fraction of the reference's final accuracy."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Times:
-    """Of one method under one seed.
+    """The result of one method with one seed.
 
     Args:
-        accuracy: on the test part, at the end.
-        goal: what is to be reached.
-        seconds, samples: to it; infinite if it was not reached (null in JSON).
-        lasted: seconds until the budget was spent.
+        accuracy: the final test accuracy.
+        goal: the accuracy to reach.
+        seconds, samples: the cost of reaching the goal, or infinity (null in JSON) if missed.
+        lasted: the duration of the whole run, in seconds.
     """
 
     accuracy: float
@@ -38,7 +38,7 @@ class Times:
 
 
 def times(runs: Mapping[str, Sequence[Run]]) -> dict[str, list[Times]]:
-    """Of every method under every seed, the seeds in the same order for all."""
+    """Return each method's result for each seed. All methods must have the same order of seeds."""
     goals = [GOAL * run.metrics[-1].accuracy for run in runs[REFERENCE]]
     return {
         name: [_to(goal, run) for run, goal in zip(of_method, goals, strict=True)]
@@ -58,12 +58,12 @@ def _to(goal: float, run: Run) -> Times:
 
 
 def lasted(found: Mapping[str, Sequence[Times]], name: str) -> float:
-    """Seconds until the budget was spent, the median over the seeds."""
+    """Return the median duration of a method's runs, in seconds."""
     return statistics.median(of_seed.lasted for of_seed in found[name])
 
 
 def ratios(found: Mapping[str, Sequence[Times]], name: str) -> list[float]:
-    """Of times to the goal, by seed."""
+    """Return a method's time to the goal divided by the reference's, for each seed."""
     return [
         own.seconds / reference.seconds
         for own, reference in zip(found[name], found[REFERENCE], strict=True)
@@ -71,7 +71,7 @@ def ratios(found: Mapping[str, Sequence[Times]], name: str) -> list[float]:
 
 
 def ratio(found: Mapping[str, Sequence[Times]], name: str) -> float:
-    """The median of these."""
+    """Return the median of `ratios`."""
     return statistics.median(ratios(found, name))
 
 
@@ -80,7 +80,7 @@ def table(
     simulated: Mapping[str, Sequence[Times]],
     measured: Mapping[str, Sequence[Times]],
 ) -> str:
-    """Markdown."""
+    """Return a Markdown table of the measured and simulated results."""
     lines = [
         "| method | learning rate | test accuracy | seconds to target | simulated | ratio, "
         "median (min to max) | simulated |",
@@ -105,7 +105,7 @@ def as_json(
     simulated: Mapping[str, Sequence[Times]],
     measured: Mapping[str, Sequence[Times]],
 ) -> dict[str, Any]:
-    """The same figures, and every run's; what is not finite is null."""
+    """Return the median ratios and every run's result. Non-finite values become null."""
     return {
         name: {
             "rate": rate,

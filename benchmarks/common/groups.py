@@ -21,19 +21,19 @@ import torch
 
 from offbeat.system.forks import start_fork_server
 
-_PR_SET_PDEATHSIG = 1  # Of <linux/prctl.h>.
+_PR_SET_PDEATHSIG = 1  # From <linux/prctl.h>.
 START_TIMEOUT = 120.0
-"""Seconds in which a contestant has to be ready, and then to end each burst."""
+"""The timeout for a contestant's startup and for each burst, in seconds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Place:
-    """Where a process of a contestant stands.
+    """The rank of a contestant's process, and the resources that its group shares.
 
     Args:
-        rank, size: which of how many it is.
-        port: of this machine's loopback, free for the contestant's own rendezvous.
-        folder: empty, shared by its processes, and gone when they are.
+        rank, size: the process's rank and the number of processes.
+        port: a free loopback port for the contestant's rendezvous.
+        folder: an empty directory, which is deleted when the processes end.
     """
 
     rank: int
@@ -42,11 +42,11 @@ class Place:
     folder: Path
 
     def join_gloo(self) -> AbstractContextManager[None]:
-        """torch.distributed's default group over gloo, for as long as the block lasts."""
+        """Return a context in which the default process group exists and uses gloo."""
         return _gloo(self)
 
     def announce(self) -> None:
-        """Tell this process who it is, in torchrun's variables."""
+        """Set the environment variables that torchrun would set for this process."""
         os.environ |= {
             "RANK": str(self.rank),
             "WORLD_SIZE": str(self.size),
@@ -59,21 +59,21 @@ class Place:
 
 Step = Callable[[], None]
 Contestant = Callable[..., AbstractContextManager[Step]]
-"""Called in each process with its `Place` and the contestant's settings; gives its step."""
+"""An implementation to time. Each process enters it with its `Place`, and gets a step function."""
 
 
 class Group:
-    """The processes of one contestant, each of one thread, stopped between its turns.
+    """The single-threaded processes of one contestant, which are suspended between its turns.
 
-    Their heartbeats too: threads that wake fifty times a second disturb whoever's turn it is.
+    Suspending also stops their heartbeat threads, which would disturb the other contestants.
 
     Args:
-        contestant, settings: what every process is given.
-        size: processes.
-        beside: a second contestant that lives in the same processes, to be compared with.
+        contestant, settings: the implementation that every process runs, and its arguments.
+        size: the number of processes.
+        beside: a baseline that runs in the same processes.
 
     Raises:
-        RuntimeError: one of them ended, or said nothing for two minutes.
+        RuntimeError: if a process fails, exits or does not respond within `START_TIMEOUT`.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Group:
         self._signal(signal.SIGSTOP)
 
     def burst(self, steps: int, warm: int = 3, *, beside: bool = False) -> list[float]:
-        """Seconds of each of so many steps, after some that do not count; of all processes."""
+        """Run `warm` untimed and `steps` timed steps, and return the seconds of all processes."""
         self._signal(signal.SIGCONT)
         for pipe in self._pipes:
             pipe.send((beside, steps, warm))
@@ -155,15 +155,16 @@ class Group:
 
 
 def send_signal(process: int, number: signal.Signals) -> None:
-    """To a process that may have ended."""
+    """Send a signal to a process, unless it has already exited."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(process, number)
 
 
 def die_with_parent() -> None:
-    """Who is stopped does not notice that the parent is gone, and the server of forks with it.
+    """Make the kernel kill this process when the benchmark ends, even if it is suspended.
 
-    That one goes when nobody holds its pipe any more, of which every process forked has an end.
+    The parent is the fork server, which exits once all copies of its liveness pipe are closed.
+    Every forked process inherits a copy, so this one closes its own.
     """
     server: Any = forkserver._forkserver
     if server._forkserver_alive_fd is not None:
@@ -179,7 +180,7 @@ def _live(
     settings: tuple[Any, ...],
     pipe: Any,
 ) -> None:
-    # An interrupt reaches the whole terminal; the parent says when it is over.
+    # Ctrl-C reaches the whole process group. Let the parent decide when to exit.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     die_with_parent()
     torch.set_num_threads(1)
@@ -200,7 +201,7 @@ def _live(
 
 
 def timed(step: Step, steps: int, warm: int) -> list[float]:
-    """Seconds of each of so many steps, after some that do not count."""
+    """Run `warm` untimed steps, and return the seconds of each of the next `steps`."""
     for _ in range(warm):
         step()
     ends = [time.perf_counter()]
@@ -214,7 +215,7 @@ def timed(step: Step, steps: int, warm: int) -> list[float]:
 def _gloo(place: Place) -> Generator[None]:
     import torch.distributed as dist
 
-    # Loopback, as both processes are here.
+    # All processes are on this machine.
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     place.announce()
     dist.init_process_group("gloo")

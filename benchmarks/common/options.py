@@ -11,7 +11,7 @@ QUICK = "run a short smoke test"
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
-    """A script's own, with what most of them have: `--quick` and `--out`."""
+    """Return a parser with the common options `--quick` and `--out`."""
     made = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -21,10 +21,10 @@ def parser(description: str | None) -> argparse.ArgumentParser:
 
 
 def rounds(text: str) -> int:
-    """How often every contestant has its turn.
+    """Parse a number of measurement rounds.
 
     Raises:
-        argparse.ArgumentTypeError: it is no number, or less than 1.
+        argparse.ArgumentTypeError: if it is not an integer of at least 1.
     """
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(
@@ -34,10 +34,10 @@ def rounds(text: str) -> int:
 
 
 def out_file(text: str) -> Path:
-    """A file to be written at the end.
+    """Parse the path of an output file.
 
     Raises:
-        argparse.ArgumentTypeError: its folder is not there.
+        argparse.ArgumentTypeError: if its directory does not exist.
     """
     path = Path(text)
     if not path.parent.is_dir():
@@ -48,6 +48,6 @@ def out_file(text: str) -> Path:
 
 
 def write(figures: Any, out: Path | None) -> None:
-    """What `--out` asks for."""
+    """Write the results to `out` as JSON, unless it is None."""
     if out is not None:
         out.write_text(json.dumps(figures, indent=2, allow_nan=False) + "\n")

@@ -16,14 +16,14 @@ from .groups import Place, Step
 from .workloads import Optimizer, RandomData, plain_step
 
 WARM = 10
-"""Steps of each worker that do not count."""
+"""The number of untimed warm-up steps per worker."""
 NEVER = 1 << 60
-"""Samples between evaluations."""
+"""A value of `evaluate_every` that disables evaluation during training."""
 
 
 @contextmanager
 def loop(place: Place, problem: RandomData, method: Method) -> Generator[Step]:
-    """The README's loop, as torchrun would start it."""
+    """Yield a step of the README's `distribute` loop."""
     place.announce()
     model = problem.model()
     with offbeat.distribute(model, Optimizer(model.parameters()), method=method) as optimizer:
@@ -31,20 +31,20 @@ def loop(place: Place, problem: RandomData, method: Method) -> Generator[Step]:
 
 
 def run(method: Method, problem: RandomData, *, workers: int = 2, steps: int) -> Run:
-    """A run as processes, each worker for so many steps (after `WARM` more), never evaluated.
+    """Train with real processes for `steps` steps per worker after warm-up, without evaluation.
 
     Raises:
-        RuntimeError: it ended badly.
+        RuntimeError: if the run fails.
     """
     gradients = workers * (WARM + steps + 1)
     return _run(method, problem, workers, offbeat.Budget(samples=gradients * problem.batch_size))
 
 
 def run_for(method: Method, problem: RandomData, *, workers: int, seconds: float) -> Run:
-    """The same for so many seconds, of a method that may ask for no gradients.
+    """Like `run`, with a time budget, for methods that may not request gradients.
 
     Raises:
-        RuntimeError: it ended badly.
+        RuntimeError: if the run fails.
     """
     return _run(method, problem, workers, offbeat.Budget(seconds=seconds))
 
@@ -64,19 +64,19 @@ def _run(method: Method, problem: RandomData, workers: int, budget: offbeat.Budg
 
 
 def gap_seconds(run: Run) -> list[float]:
-    """From the end of each gradient to the beginning of the worker's next one."""
+    """Return the times from the end of each gradient to the start of the same worker's next one."""
     begun, ended = _by_worker(run, "start_ns"), _by_worker(run, "end_ns")
     return _seconds([s[1:] - e[:-1] for s, e in zip(begun, ended, strict=True)])
 
 
 def together_seconds(run: Run) -> list[float]:
-    """From the end of the slowest worker's k-th gradient until all go on to the next."""
+    """Return the times from the last worker finishing a gradient to the last starting its next."""
     begun, ended = np.stack(_by_worker(run, "start_ns")), np.stack(_by_worker(run, "end_ns"))
     return _seconds([begun[:, 1:].max(axis=0) - ended[:, :-1].max(axis=0)])
 
 
 def message_seconds(run: Run, kind: str) -> list[float]:
-    """Between the sendings of one message of that kind and of the next, of all senders."""
+    """Return the intervals between consecutive messages of one kind, from any sender."""
     rows = run.trace.messages
     sent = np.sort(rows["sent_ns"][rows["kind"] == run.trace.kind(kind)])
     return _seconds([np.diff(sent[WARM:])])

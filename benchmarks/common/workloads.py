@@ -1,4 +1,4 @@
-"""The models that are trained, on random data, and a plain step of each."""
+"""The benchmarks' models, their random data, and a plain training step."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from offbeat.models.lenet import lenet5
 from offbeat.problems import Data, Problem, Split
 
 Optimizer = functools.partial(torch.optim.SGD, lr=0.001, fused=True)
-"""Of every contestant: one rate, and PyTorch's fused step."""
+"""The optimizer of every contestant."""
 
 
 def mlp(width: int = 2048) -> nn.Module:
@@ -43,17 +43,17 @@ NETWORKS: dict[str, tuple[Callable[[], nn.Module], tuple[int, ...]]] = {
     "matrix": (matrix, (5000,)),
     "small_matrix": (functools.partial(matrix, 500), (500,)),
 }
-"""By name: what makes the model, and the shape of one input."""
+"""Each network's model factory and the shape of one input."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RandomData(Problem):
-    """Inputs of standard normal numbers in ten random classes.
+    """Standard normal inputs with random labels from ten classes.
 
     Args:
         network: a name in `NETWORKS`.
-        batch_size: samples of one minibatch.
-        samples: to train on.
+        batch_size: the number of samples in a minibatch.
+        samples: the size of the training set.
     """
 
     network: str
@@ -85,7 +85,7 @@ def _draw(shape: tuple[int, ...], samples: int) -> Data:
 
 
 def minibatches(problem: RandomData, rank: int) -> Callable[[], tuple[Tensor, Tensor]]:
-    """Draws one minibatch at a call, as a plain loop over tensors in memory does."""
+    """Return a function that draws the next minibatch from in-memory tensors."""
     train = problem.data().train
     order = torch.randperm(len(train), generator=torch.Generator().manual_seed(rank))
     batches = itertools.cycle(order.split(problem.batch_size))
@@ -100,7 +100,7 @@ def minibatches(problem: RandomData, rank: int) -> Callable[[], tuple[Tensor, Te
 def plain_step(
     problem: RandomData, model: nn.Module, optimizer: torch.optim.Optimizer, rank: int
 ) -> Callable[[], None]:
-    """The body of a plain training loop: its own minibatches for every rank."""
+    """Return the body of a plain training loop. Each rank draws different minibatches."""
     draw = minibatches(problem, rank)
 
     def step() -> None:

@@ -29,7 +29,7 @@ RANKS = 2
 
 
 def interrupts(settings: Settings) -> Iterator[Outcome]:
-    """Ctrl-C to all processes of a run, as a terminal sends it, at a random time."""
+    """Send Ctrl-C to all processes of a run at a random time, as a terminal does."""
     rng = random.Random(f"{settings.seed} interrupts")
     names = settings.chosen(survivors())
     for index in range(settings.runs if names else 0):
@@ -116,7 +116,7 @@ def _under_torchrun(line: list[str]) -> list[str]:
 
 
 def _kill_rank(rank: int) -> bool:
-    """Kill the process that torchrun has started as that rank; False if there is none."""
+    """Kill the process of a torchrun rank, and return whether it was found."""
     ours = descendants()
     for pid in sorted(ours):
         try:

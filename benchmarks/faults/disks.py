@@ -20,7 +20,7 @@ SIZES_WITH_CHECKPOINTS = ("4180k", "4250k", "4330k")
 
 
 def disk(settings: Settings) -> Iterator[Outcome]:
-    """A run directory on a disk that becomes full, in a mount namespace of the command's own."""
+    """Run with the run directory on a small disk, which is mounted in a private namespace."""
     if not _may_mount():
         print("disk: skipped, because mounting a tmpfs requires root", flush=True)
         return

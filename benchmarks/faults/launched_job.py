@@ -30,11 +30,11 @@ class Event(NamedTuple):
 
 
 class LaunchedJob:
-    """Machine 0 hosts torchrun's rendezvous, and both share the checkpoint in `folder`.
+    """A job on two machines that share `folder`. Machine 0 hosts torchrun's rendezvous.
 
     Args:
         options: The method and its options.
-        arguments: Those of the script.
+        arguments: The script's arguments.
         deadline: The seconds after which any wait fails.
     """
 

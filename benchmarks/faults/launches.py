@@ -32,7 +32,7 @@ PAUSES = (1, 2, 5, 35)
 """Seconds. The longest exceeds the silence after which `distribute` drops a rank by default."""
 
 Recoveries = list[tuple[str, float]]
-"""What has happened, and the seconds from then until rank 0 had finished a step again."""
+"""The name of each event, and the seconds from it until rank 0 finished its next step."""
 
 
 def _until_started(job: LaunchedJob, what: str, ranks: int, since: float) -> tuple[str, float]:

@@ -33,7 +33,7 @@ class Settings:
         only: names of methods; all if not given.
         runs: kills per method. Slow scenarios use `few` instead.
         deadline: seconds after which a run counts as hung.
-        earlier: outcomes that `launch` need not produce again.
+        earlier: saved outcomes, whose jobs `launch` skips.
     """
 
     only: tuple[str, ...] | None
@@ -53,7 +53,7 @@ class Settings:
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """One run.
+    """The result of one run of a scenario.
 
     Args:
         what: the injected fault.
@@ -72,7 +72,7 @@ class Outcome:
 
 
 def observed(part: str, method: str, what: str, carry: Callable[[Path], ObservedRun]) -> Outcome:
-    """Run a scenario in a temporary directory, and check its result and for leaks."""
+    """Run a scenario in a temporary directory, then check its result and look for leaks."""
     before, began = Resources.now(), time.monotonic()
     done = False
     with tempfile.TemporaryDirectory(prefix="offbeat-chaos-", dir="/tmp") as folder:

@@ -1,4 +1,4 @@
-"""Train the LAMB run in a plain PyTorch loop, to find why it leads the published curve."""
+"""Train the LAMB run in a plain PyTorch loop, to find why it is ahead of the published curve."""
 
 from collections.abc import Iterable
 
@@ -19,7 +19,7 @@ PROBLEM = CIFAR100(validation=0, batch_size=BATCH_SIZE)
 
 
 class Loop:
-    """LAMB and its schedule, written without offbeat's, from the initial model of seed 0."""
+    """An independent implementation of LAMB and its schedule, with the initial model of seed 0."""
 
     def __init__(self) -> None:
         torch.manual_seed(0)

@@ -1,6 +1,7 @@
-"""Train the delayed cell that misses most for two epochs, in offbeat and in a plain PyTorch loop.
+"""Compare offbeat with a plain PyTorch loop on the `delayed` run that deviates most from the paper.
 
-The two share the initial model and the batches, so a difference would be due to offbeat.
+Both train for two epochs. They share the initial model and the batches, so a difference would be
+due to offbeat.
 """
 
 from collections import deque

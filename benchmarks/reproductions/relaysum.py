@@ -68,7 +68,7 @@ def run(row: Row, folder: Path) -> dict[str, object]:
     means = torch.zeros(steps, D, dtype=torch.float64)
 
     class Observed(kind):
-        """An evaluation sees the workers at one time; the source takes them at one step."""
+        """Averages the workers at equal steps, as the source does, not at equal times."""
 
         async def step(self, node: Node) -> None:
             await super().step(node)

@@ -1,4 +1,4 @@
-"""What shared batches cost if the job's store is far away.
+"""The cost of shared batches when the job's store has a high latency.
 
 Two ranks train with AsyncSGD, with and without sharing. Each step sleeps, and each of the sharing
 requests takes one round trip, during which it occupies the rank's connection to the store.

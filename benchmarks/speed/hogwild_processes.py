@@ -24,7 +24,7 @@ from typing import Any
 
 import torch
 
-# Its tensors are shared with the processes that they are passed to.
+# This import makes tensors that are passed to other processes use shared memory.
 import torch.multiprocessing
 import torch.nn.functional as F
 from torch import Tensor, nn
@@ -50,7 +50,7 @@ class Net(nn.Module):
         self.fc2 = nn.Linear(50, 10)
 
     def forward(self, images: Tensor) -> Tensor:
-        """Logarithms of probabilities (b, 10) for images (b, 1, 28, 28)."""
+        """Return log-probabilities (b, 10) for images (b, 1, 28, 28)."""
         x = F.relu(F.max_pool2d(self.conv1(images), 2))
         x = F.relu(F.max_pool2d(self.conv2_drop(self.conv2(x)), 2))
         x = F.relu(self.fc1(x.view(-1, 320)))
@@ -88,8 +88,8 @@ class Turn:
     """How long each variant trains at a time, in seconds.
 
     Args:
-        warmup: before the clock starts.
-        counted: from then on.
+        warmup: the untimed part.
+        counted: the timed part.
     """
 
     warmup: float = 0.5
@@ -97,7 +97,7 @@ class Turn:
 
 
 def ours(processes: int, turn: Turn) -> float:
-    """Samples per second of `offbeat.run`."""
+    """Return the samples per second of `offbeat.run`."""
     run = offbeat.run(
         Hogwild(),
         RandomImages(),
@@ -113,11 +113,11 @@ def ours(processes: int, turn: Turn) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class Loops:
-    """The example's training loop, in processes.
+    """The settings of the processes that run the example's training loop.
 
     Args:
-        threads: of each process; PyTorch's choice if None.
-        shared: whether they train one module or have one each.
+        threads: the number of threads per process, or None for PyTorch's default.
+        shared: whether the processes train one module instead of one each.
     """
 
     threads: int | None
@@ -125,7 +125,7 @@ class Loops:
 
 
 def train(loops: Loops, model: nn.Module, rank: int, orders: Any) -> None:
-    """One process: when told to, it trains for some seconds, and says how much."""
+    """Train during each interval that arrives on `orders`, and reply with the number of steps."""
     if loops.threads is not None:
         torch.set_num_threads(loops.threads)
     if not loops.shared:
@@ -136,7 +136,7 @@ def train(loops: Loops, model: nn.Module, rank: int, orders: Any) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=MOMENTUM)
 
     def step() -> None:
-        # The example's loader takes samples one by one; this is what it does at best.
+        # Indexing a whole batch is faster than the example's loader, which fetches single samples.
         batch = torch.randint(IMAGES, (BATCH,))
         optimizer.zero_grad()
         loss = F.nll_loss(model(train.inputs[batch]), train.targets[batch])
@@ -157,7 +157,7 @@ def train(loops: Loops, model: nn.Module, rank: int, orders: Any) -> None:
 
 @contextlib.contextmanager
 def example(loops: Loops, processes: int) -> Generator[Callable[[Turn], float]]:
-    """Samples per second of so many processes, asked for as often as one likes."""
+    """Start the example's processes, and yield a function that measures their samples/s."""
     context = start_fork_server()
     model = Net()
     model.share_memory()
@@ -221,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     print("|---|---|---|---|")
     for name in dict.fromkeys(name for name, _ in variants):
         one, two = median[name, 1], median[name, 2]
-        # In so short a turn as a quick one there may be no step at all.
+        # With --quick, a turn may be too short for a single step.
         print(f"| {name} | {one:,.0f} | {two:,.0f} | {two / one if one else math.nan:.2f} |")
     options.write({f"{name}, {n}": rates for (name, n), rates in figures.items()}, asked.out)
 

@@ -49,16 +49,17 @@ SHARING: tuple[tuple[Scheme, str], ...] = (
 RIVAL, APART = "SGDClassifier", "2 threads that share nothing"
 SKEWS = {"drawn uniformly": 0.0, "by Zipf's law, exponent 0.75": 0.75}
 PASSES = 10
-"""Over the rows, of the bare accesses: threads begin milliseconds one after the other."""
+"""The number of passes in `limit`. One is too short, because threads start milliseconds apart."""
 Figures = dict[str, Any]
 
 
 class Regularized(NamedTuple):
     alpha: float
-    """SGDClassifier's: the penalty is alpha / 2 |x|^2; its default, or none."""
+    """SGDClassifier's coefficient of the penalty alpha / 2 |x|^2: its default, or zero."""
     step: float
-    """With the penalty the best of 0.02, 0.1, 0.3, 1 and 3 on 50,000 noisier rows; without one not
-    the best: 3 ends lower by an eighth."""
+    """The learning rate. With the penalty, it was the best of 0.02, 0.1, 0.3, 1 and 3 on 50,000
+    noisier rows. Without the penalty, 3 would lower the final objective by an eighth.
+    """
     epochs: int
 
 
@@ -69,7 +70,7 @@ KINDS = {
 
 
 def measured(contestants: dict[str, Callable[[], float]], rounds: int) -> Trials:
-    """What each takes; in a round all take turns."""
+    """Measure each contestant once per round."""
     trials = Trials()
     for _ in range(rounds):
         for name, measure in contestants.items():
@@ -86,7 +87,7 @@ def read_once(vertices: Any, values: Any, shrinkage: Any) -> float:
 
 
 def speed(rounds: int, rows: int, quick: bool) -> Figures:
-    """Nanoseconds for each nonzero and epoch."""
+    """Print and return the nanoseconds per nonzero and epoch of each variant."""
     figures: Figures = {}
     for of_features, skew in SKEWS.items():
         for kind, regularized in KINDS.items():
@@ -189,7 +190,7 @@ def _blocks(block: int) -> str:
 
 
 def _apart(instance: Instance, epochs: int, step: float) -> float:
-    """Seconds in which two threads take half of the edges each, so often, with an x of its own."""
+    """Return the seconds in which two threads each train a private model on half of the edges."""
     (order,) = orders(instance.edges, Settings(), np.random.default_rng(0))
 
     def take(share: Any) -> None:
@@ -202,7 +203,7 @@ def _apart(instance: Instance, epochs: int, step: float) -> float:
 
 
 def limit(rounds: int, rows: int, given: Sequence[float]) -> Figures:
-    """Nanoseconds for each nonzero of the bare accesses: 1 thread, 2, and 2 with an x each."""
+    """Time only the memory accesses, for one thread and for two with a shared or private model."""
     rng = np.random.default_rng(0)
     features = np.sort(rng.integers(0, 47_236, (rows, 75), np.int32))
     values = np.full((rows, 75), 0.1, np.float32)
@@ -252,7 +253,7 @@ SCHEMES: tuple[Scheme, ...] = ("hogwild", "locked", "vector-lock", "round-robin"
 
 
 def delays(rounds: int, rows: int, given: Sequence[float]) -> Figures:
-    """Seconds of an epoch over those of one worker."""
+    """Print and return each scheme's speedup over one worker, for each delay."""
     problem = SparseSVM(rows=rows)
     figures: Figures = {}
     for simulated, workers in ((False, 2), (True, 10)):
@@ -284,7 +285,7 @@ def delays(rounds: int, rows: int, given: Sequence[float]) -> Figures:
 
 
 def density(rounds: int, rows: int, given: Sequence[int]) -> Figures:
-    """Speed-ups."""
+    """Print and return the speedups and collision rates for each number of features."""
     print(f"\nspeed-up against density: {rows:,} samples of 20 nonzeros\n")
     print("| features | Delta | rho | 2 threads | 10 simulated | collided | lost |")
     print("|---|---|---|---|---|---|---|")

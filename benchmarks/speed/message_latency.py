@@ -32,7 +32,7 @@ PATIENCE = 60.0
 
 
 def answer(listen: str, pipe: Any) -> None:
-    """The receiver: says when each payload had come, and when it was read."""
+    """Run the receiver, which replies with the times at which each payload arrived and was read."""
     torch.set_num_threads(1)
     over = threading.Event()
 
@@ -67,7 +67,7 @@ class Sender:
         self.transport.connect({1: address}, PATIENCE)
 
     def send(self, payload: Tensor) -> tuple[float, float, float]:
-        """Seconds until it had come, until it was read, until the answer was here."""
+        """Send a payload, and return the seconds until it arrived, was read and was answered."""
         began = time.monotonic()
         self.transport.send(1, b"payload", payload)
         self._answered.acquire()
@@ -84,7 +84,7 @@ class Sender:
 
 
 def measure(sender: Sender, size: int, rounds: int) -> dict[str, list[float]]:
-    """Medians in seconds: of a copy, and of both kinds of payload the three times."""
+    """Return the median seconds of an in-memory copy, and of `send` for both kinds of payload."""
     source, target = torch.ones(size, dtype=torch.uint8), torch.ones(size, dtype=torch.uint8)
     pooled = sender.transport.pool.tensor(size, torch.uint8).fill_(1)
     rows: dict[str, list[tuple[float, ...]]] = {"copy": [], "copied": [], "pooled": []}
@@ -94,7 +94,7 @@ def measure(sender: Sender, size: int, rounds: int) -> dict[str, list[float]]:
         taken = {"copy": (time.monotonic() - began,)}
         taken["copied"] = sender.send(source)
         taken["pooled"] = sender.send(pooled)
-        if k >= 3:  # The first ones make and touch the buffers.
+        if k >= 3:  # The first rounds allocate the buffers and fault their pages in.
             for name, times in taken.items():
                 rows[name].append(times)
     return {

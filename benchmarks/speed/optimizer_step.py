@@ -23,14 +23,14 @@ from benchmarks.common import figures, options
 from offbeat.optim import LAMB, LARS, without_decay
 
 RATE = 1e-6
-"""So small that the parameters stay what they are."""
+"""A learning rate so small that the parameters barely change."""
 DECAY = 1e-4
 AT_MOST = 1.2
-"""Times timm's step."""
+"""The target for the ratio to timm's step time."""
 
 
 def resnet50_shapes(width: int = 64) -> Iterator[tuple[int, ...]]:
-    """Shapes of the 161 tensors of a ResNet-50: 25.6 million numbers at its width of 64."""
+    """Yield the shapes of ResNet-50's 161 tensors, which have 25.6 million elements at width 64."""
     yield from _convolution(3, width, 7)
     entering = width
     for stage, blocks in enumerate((3, 4, 6, 3)):
@@ -47,7 +47,7 @@ def resnet50_shapes(width: int = 64) -> Iterator[tuple[int, ...]]:
 
 
 def _convolution(entering: int, leaving: int, side: int) -> Iterator[tuple[int, ...]]:
-    """Its kernels, and the gain and shift of the batch norm after it."""
+    """Yield the shapes of a convolution's weight, and of its batch norm's weight and bias."""
     yield (leaving, entering, side, side)
     yield (leaving,)
     yield (leaving,)
@@ -70,7 +70,7 @@ def contestants(parameters: list[nn.Parameter]) -> dict[str, Optimizer]:
             how = "foreach" if foreach else "each"
             settings: dict[str, Any] = {"foreach": foreach}
             plain[f"timm Lars, {how}"] = functools.partial(Lars, momentum=0.9, **settings)
-            # Clipping is no part of LAMB.
+            # timm clips gradients by default, but LAMB itself does not.
             plain[f"timm Lamb, {how}"] = functools.partial(Lamb, max_grad_norm=None, **settings)
     return {
         name: made([dict(group) for group in groups], lr=RATE, weight_decay=DECAY)
@@ -90,7 +90,7 @@ def measure(width: int, rounds: int) -> figures.Part:
     )
     optimizers = contestants(parameters)
     for optimizer in optimizers.values():
-        optimizer.step()  # The first makes the buffers.
+        optimizer.step()  # The first step allocates the state.
     for _ in range(rounds):
         for name, optimizer in optimizers.items():
             start = time.perf_counter()

@@ -99,7 +99,7 @@ def run_on(
 
 
 def latency(hosts: Sequence[NetworkHost]) -> float:
-    """Half of the median time that a byte takes there and back, in seconds."""
+    """Return half the median round-trip time of one byte, in seconds."""
     with hosts[1].start([sys.executable, "-c", ECHO, hosts[1].address]) as server:
         assert server.stdout is not None
         server.stdout.readline()
@@ -108,7 +108,7 @@ def latency(hosts: Sequence[NetworkHost]) -> float:
 
 
 def experiment(samples: int, waiting: float, workers: int = 4) -> offbeat.Experiment:
-    """`waiting` is the lines' latency in seconds."""
+    """Return the benchmark's experiment. `waiting` is the link latency in seconds."""
     return offbeat.Experiment(
         method=METHODS[REFERENCE],
         problem=offbeat.problems.Digits(hidden=3333),
@@ -127,12 +127,12 @@ def experiment(samples: int, waiting: float, workers: int = 4) -> offbeat.Experi
 
 
 def clocked(simulated: Run, measured: Run) -> Run:
-    """The measured run, with the simulated one's evaluations at the times of its own gradients.
+    """Return the measured run with the simulated run's metrics, placed at measured times.
 
-    An evaluation after n gradients of all workers is at the end of the n-th, as in the simulator.
+    As in the simulator, an evaluation after n gradients takes place when the n-th one ends.
 
     Raises:
-        RuntimeError: their final models differ.
+        RuntimeError: if their final models differ.
     """
     if not torch.equal(simulated.vector, measured.vector):
         apart = (simulated.vector - measured.vector).abs().max().item()

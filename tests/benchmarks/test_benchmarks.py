@@ -1,4 +1,4 @@
-"""The scripts of benchmarks/: what they import is there, and quick modes run."""
+"""The benchmarks can be imported, their quick modes run, and their shared code is correct."""
 
 import functools
 import importlib
@@ -43,9 +43,8 @@ def load(name: str) -> ModuleType:
 
 @pytest.fixture(autouse=True)
 def _as_a_script(monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
-    """As if one of that folder had been started; what it sets of PyTorch ends with it."""
-    # Threads that keep both cores awake while they wait for each other take, when other tests have
-    # those cores, milliseconds for every turn.
+    """Shorten the latency measurement, and restore PyTorch's thread count afterward."""
+    # The two threads spin, so each pass takes milliseconds when other tests occupy the cores.
     monkeypatch.setattr("benchmarks.common.cores.PASSES", 2)
     threads = torch.get_num_threads()
     yield
@@ -53,7 +52,7 @@ def _as_a_script(monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
 
 
 def figures_of(name: str, arguments: Sequence[str], folder: Path) -> dict[str, Any]:
-    """What a script writes; the processes that it has started are gone."""
+    """Run a benchmark, check that it leaves no process behind, and return its JSON output."""
     before = {process.pid for process in multiprocessing.active_children()}
     out = folder / "figures.json"
     load(name).main([*arguments, "--out", str(out)])
@@ -77,16 +76,16 @@ MEASURED = {
 
 
 @pytest.mark.parametrize("part", MEASURED)
-def test_real_runs_quickly(
+def test_overhead_quick_mode_reports_each_part(
     part: str,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ):
-    # What is not installed everywhere takes long to start.
+    # Skip the optional baseline, which is slow to start.
     monkeypatch.setitem(sys.modules, "decent_dp", None)
     if part == "steps":
-        # So does each contestant; those left out are started as these are.
+        # Each contestant is slow to start too, and all methods start in the same way.
         steps = load("speed.overhead.steps")
         monkeypatch.setattr(steps, "METHODS", {"AllReduceSGD": steps.METHODS["AllReduceSGD"]})
     figures = figures_of(OVERHEAD, [part, "--quick"], tmp_path)
@@ -99,7 +98,7 @@ def test_real_runs_quickly(
             assert math.isfinite(ratio["value"])
             assert ratio["what"] in printed
     for what in MEASURED[part]:
-        # What a step takes above one alone may be lost in the noise of so few.
+        # With so few steps, noise can make the measured overhead negative.
         assert medians[what] > 0 or (part == "steps" and what != "a step alone")
     if part == "steps":
         assert "is not installed: skipped" in printed
@@ -145,7 +144,7 @@ def test_real_runs_quickly(
         (OVERHEAD, ["means"], "invalid choice: 'means'"),
     ],
 )
-def test_options_are_refused_before_anything_is_measured(
+def test_invalid_options_are_rejected_before_measuring(
     name: str, arguments: list[str], text: str, capsys: pytest.CaptureFixture[str]
 ):
     with pytest.raises(SystemExit) as ended:
@@ -210,7 +209,7 @@ def fails(place):
     yield lambda: None
 
 
-def test_a_group_works_in_turns_and_leaves_nothing():
+def test_group_times_bursts_and_cleans_up():
     groups = load("common.groups")
     with groups.Group(process_number, "here", beside=works_alone) as group:
         times = group.burst(4, warm=1)
@@ -237,7 +236,7 @@ def _wait_to_be_killed(pipe: Any) -> None:
 def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
     context = start_fork_server()
     ours, theirs = context.Pipe()
-    # Not a daemon: it has processes of its own.
+    # A daemon process could not start children.
     process = context.Process(target=_wait_to_be_killed, args=(theirs,), daemon=False)
     process.start()
     try:
@@ -251,10 +250,10 @@ def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
     while any(Path(f"/proc/{number}").exists() for number in stopped):
         assert time.monotonic() < deadline
         time.sleep(0.01)
-    shutil.rmtree(folder)  # Of one that is killed it stays.
+    shutil.rmtree(folder)  # A killed benchmark leaves its directory behind.
 
 
-def test_a_contestant_that_fails_is_named():
+def test_error_names_the_failed_contestant():
     groups = load("common.groups")
     before = multiprocessing.active_children()
     with pytest.raises(RuntimeError, match=r"test_benchmarks\.fails: ValueError: no such baseline"):
@@ -272,7 +271,7 @@ def test_decent_dp_takes_steps():
 
 
 def run_with(accuracies: list[float]) -> Run:
-    """A run evaluated once a second."""
+    """Return a run with these accuracies, evaluated once per second."""
     run = simulated(small_experiment(SGD(), workers=1, steps=2))
     run.metrics = [
         Metrics(seconds=k, samples=k, steps=k, loss=0.0, accuracy=a, consensus=0.0, bytes=0)
@@ -281,7 +280,7 @@ def run_with(accuracies: list[float]) -> Run:
     return run
 
 
-def test_methods_are_timed_to_a_share_of_what_all_reduce_reaches():
+def test_goal_is_99_percent_of_the_final_all_reduce_accuracy():
     goals = load("common.goals")
     found = goals.times(
         {
@@ -289,14 +288,14 @@ def test_methods_are_timed_to_a_share_of_what_all_reduce_reaches():
             "AsyncSGD": [run_with([0.98, 0.9]), run_with([0.5, 0.75])],
         }
     )
-    # 0.99 of 1.0 and of 0.7: the goal is the final accuracy's, not the best one's.
+    # The goals are 0.99 of the final accuracies 1.0 and 0.7, not of the best ones.
     assert [t.seconds for t in found["AllReduceSGD"]] == [3, 1]
     assert [t.seconds for t in found["AsyncSGD"]] == [math.inf, 2]
     assert goals.ratios(found, "AsyncSGD") == [math.inf, 2]
     assert [t.accuracy for t in found["AsyncSGD"]] == [0.9, 0.75]
 
 
-def test_the_reference_is_tuned_for_its_accuracy_and_the_others_for_the_time_to_it():
+def test_all_reduce_is_tuned_for_accuracy_and_other_methods_for_time():
     contest = load("common.contest")
     failed = run_with([0.99, 0.99, 0.99])
     failed.error = "the loss is not finite"
@@ -313,7 +312,7 @@ def test_the_reference_is_tuned_for_its_accuracy_and_the_others_for_the_time_to_
     assert contest.choose(missed) == {"AllReduceSGD": 0.1, "AsyncSGD": 1.0}
 
 
-def test_hogwild_runs_quickly(
+def test_hogwild_threads_quick_mode_reports_each_part(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     # Measure the latency once. On a busy machine its two threads spin for whole time slices.
@@ -324,11 +323,11 @@ def test_hogwild_runs_quickly(
     assert list(figures) == ["speed", "limit", "delays", "density"]
     for name, measured in figures["speed"].items():
         assert all(ns > 0 for ns in measured["ns"].values())
-        # The same problem: all of them end near each other. Without a penalty these few steps are
-        # so large that it is by chance where they end.
+        # All variants solve the same problem, so their objectives are close. Without a penalty,
+        # the few steps are so large that the final objective is mostly noise.
         ends = list(measured["objective"].values())
         assert len(ends) == 7
-        # An x for each thread has had few edges in so short a time.
+        # In so short a run, each of HogWild++'s models has seen only a few edges.
         near = [end for name, end in measured["objective"].items() if "HogWild++" not in name]
         assert len(near) == 5
         assert max(near) < 1.01 * min(near) or "without" in name
@@ -339,7 +338,7 @@ def test_hogwild_runs_quickly(
     assert figures["density"]["100"]["collided"] > figures["density"]["2000"]["collided"]
 
 
-def test_what_was_measured_while_cores_were_far_apart_does_not_count(
+def test_measurements_at_high_core_latency_are_excluded(
     monkeypatch: pytest.MonkeyPatch,
 ):
     cores = load("common.cores")
@@ -359,26 +358,26 @@ def test_what_was_measured_while_cores_were_far_apart_does_not_count(
     assert trials.aside == 1
 
 
-def test_blocks_of_disturbed_moments_do_not_count():
+def test_disturbed_blocks_are_excluded():
     blocks = load("common.blocks")
 
     def block(added: float, *each: float, way: float = 50.0) -> Any:
         return blocks.Block(added=added, each=each, way=way)
 
-    # The second process takes longer throughout: that is no disturbance.
+    # The second process is always slower, which is not a disturbance.
     calm = [block(0.1 * k, 5.0, 6.0 + 0.01 * k) for k in range(18)]
     disturbed = [block(7.0, 5.0, 7.3), block(8.0, 6.1, 6.0), block(9.0, 5.0, 6.0, way=240.0)]
     life = [*disturbed, *calm]
     assert blocks.quiet([life]) == calm
     assert blocks.quiet([life, life]) == calm * 2
     assert "36 of 42 blocks kept" in blocks.counted([life, life])
-    # What never was undisturbed counts as it is.
+    # If every block is disturbed, all are kept.
     far = [block(1.0, 5.0, 5.0, way=240.0)] * 3
     assert blocks.quiet([far]) == far
     assert blocks.quiet([far, life]) == calm
 
 
-def test_a_block_is_compared_with_the_steps_alone_around_it(monkeypatch: pytest.MonkeyPatch):
+def test_block_overhead_is_relative_to_the_surrounding_local_steps(monkeypatch: pytest.MonkeyPatch):
     blocks = load("common.blocks")
     monkeypatch.setattr(blocks, "transfer", lambda: 50.0)
     # Two processes, and a machine that gets slower.
@@ -396,28 +395,34 @@ def test_a_block_is_compared_with_the_steps_alone_around_it(monkeypatch: pytest.
     assert second.each == pytest.approx((6, 6))
 
 
-def test_hogwild_of_processes_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_hogwild_processes_quick_mode_reports_each_variant(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     figures = figures_of("speed.hogwild_processes", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     variants = ["offbeat, 1 thread", "example, default threads", "example, 1 thread"]
     for name in [*variants, "nothing shared, 1 thread"]:
         assert f"| {name} |" in printed
         assert all(len(figures[f"{name}, {processes}"]) == 1 for processes in (1, 2))
-    # On a busy machine some may not get to the end of a step.
+    # On a busy machine some variants may not finish a step.
     assert sum(rate for rates in figures.values() for rate in rates) > 0
 
 
-def test_injected_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_simulated_runs_quick_mode_reports_both_times(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     figures = figures_of("accuracy.simulated_runs", ["--quick"], tmp_path)
     printed = capsys.readouterr().out
     assert list(figures) == ["AllReduceSGD", "AsyncSGD", "ADPSGD", "StochasticGradientPush"]
     for name, seconds in figures.items():
         assert f"| {name} | {seconds['simulated']:.2f} | {seconds['measured']:.2f} |" in printed
-        # Real gradients take as long as the simulated ones at least.
+        # Real gradients take at least as long as simulated ones.
         assert seconds["measured"] > 0.8 * seconds["simulated"] > 0.1
 
 
-def test_transport_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_message_latency_quick_mode_covers_unix_and_tcp(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     figures = figures_of("speed.message_latency", ["--quick"], tmp_path)
     assert "300,000 pooled" in capsys.readouterr().out
     for way in ("unix", "tcp"):
@@ -429,13 +434,13 @@ def test_transport_runs_quickly(tmp_path: Path, capsys: pytest.CaptureFixture[st
                 assert 0 < came < was_read < answered
 
 
-def test_optimizers_have_the_shapes_of_a_resnet_50():
+def test_optimizer_benchmark_uses_resnet_50_shapes():
     shapes = list(load("speed.optimizer_step").resnet50_shapes())
     assert len(shapes) == 161
     assert sum(math.prod(shape) for shape in shapes) == 25_557_032
 
 
-def test_optimizers_run_quickly_without_timm(
+def test_optimizer_benchmark_skips_timm_if_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     monkeypatch.delitem(sys.modules, "benchmarks.baselines.timm_optimizers", raising=False)
@@ -448,7 +453,7 @@ def test_optimizers_run_quickly_without_timm(
 
 
 @pytest.mark.usefixtures("timm")
-def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_optimizer_benchmark_compares_with_timm(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     figures = figures_of("speed.optimizer_step", ["--quick"], tmp_path)
     whats = ["LARS / the faster timm Lars", "LAMB / the faster timm Lamb"]
     assert [ratio["what"] for ratio in figures["ratios"]] == whats
@@ -457,7 +462,7 @@ def test_optimizers_run_quickly_beside_timm(tmp_path: Path, capsys: pytest.Captu
     assert all(f"{what}: " in printed for what in whats)
 
 
-def test_simulator_runs_quickly(
+def test_simulator_quick_mode_reports_every_row(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ):
     simulator = load(SIMULATOR)
@@ -473,9 +478,11 @@ def test_simulator_runs_quickly(
     assert simulator.ROWS["workers"].verdict(1.4) == "at most 1.5: met"
 
 
-def test_crossings_are_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]):
+def test_round_times_and_crossover_bandwidths_are_printed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+):
     crossings = load("accuracy.simulated_rounds")
-    # All of them are in test_simulated_rounds.py.
+    # test_simulated_rounds.py covers all schemes.
     monkeypatch.setattr(crossings, "SCHEMES", ("SGP", "D-PSGD"))
     crossings.main()
     printed = capsys.readouterr().out
@@ -483,7 +490,9 @@ def test_crossings_are_printed(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     assert "| D-PSGD | SGP | 1.92 | 1.92 |" in printed
 
 
-def test_chaos_says_what_it_has_done(tmp_path: Path, capsys: pytest.CaptureFixture[str]):
+def test_fault_injection_prints_and_saves_each_outcome(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
     few = ["--parts", "workers", "--only", "ADPSGD", "--runs", "1"]
     try:
         (outcome,) = figures_of(FAULTS, few, tmp_path)

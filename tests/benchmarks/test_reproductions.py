@@ -1,4 +1,4 @@
-"""The reproductions fill in only what their tables lack."""
+"""The reproductions run only the unfinished rows of their tables."""
 
 from benchmarks.reproductions import relaysum, tables
 

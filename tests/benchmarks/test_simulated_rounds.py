@@ -1,4 +1,4 @@
-"""When communication decides: rounds' lengths and where schemes overtake each other."""
+"""Simulated round times and crossover bandwidths agree with their closed forms."""
 
 import functools
 import itertools
@@ -18,7 +18,7 @@ MEGABIT_100 = 12.5e6  # bytes per second
 
 
 class Large(nn.Module):
-    """A tenth of the table's parameters, of which the output uses one."""
+    """A model with a tenth of the benchmark's parameters, only one of which affects the output."""
 
     def __init__(self):
         super().__init__()
@@ -29,9 +29,9 @@ class Large(nn.Module):
 
 
 def period(method, rounds):
-    """Seconds of a round of a real method at 100 Mbit/s, of the last gradients.
+    """Return the seconds per round of a built-in method, as if on 100 Mbit/s links.
 
-    The model is a tenth of the table's, and so is the bandwidth: messages take as long.
+    Model size and bandwidth are both a tenth of the benchmark's, so messages take equally long.
     """
     data = Split(torch.ones(640, 1), torch.ones(640, 1))
     experiment = Experiment(
@@ -61,25 +61,25 @@ def period(method, rounds):
     return (ends.max() - ends.min()) / 1e9 / (rounds - 1)
 
 
-def test_all_reduce_sgd_takes_the_seconds_of_the_table():
+def test_all_reduce_sgd_round_matches_the_closed_form():
     assert simulated_rounds.PARAMETERS == 6_000_000
     measured = period(AllReduceSGD(), 2)
     assert measured == pytest.approx(simulated_rounds.closed_form("ring", MEGABIT_100), rel=1e-3)
     assert measured == pytest.approx(simulated_rounds.simulated("ring", MEGABIT_100), rel=1e-3)
 
 
-def test_stochastic_gradient_push_takes_the_seconds_of_the_table():
+def test_stochastic_gradient_push_round_matches_the_closed_form():
     measured = period(StochasticGradientPush(), 2)
     assert measured == pytest.approx(simulated_rounds.closed_form("SGP", MEGABIT_100), rel=1e-3)
     assert measured == pytest.approx(simulated_rounds.simulated("SGP", MEGABIT_100), rel=1e-3)
 
 
-def test_d_psgd_takes_the_seconds_of_the_table():
+def test_d_psgd_round_matches_the_closed_form():
     measured = period(DPSGD(), 3)
     assert measured == pytest.approx(simulated_rounds.closed_form("D-PSGD", MEGABIT_100), rel=1e-3)
 
 
-def test_at_100_mbit_the_order_is_server_direct_ring_gossip():
+def test_server_is_slowest_and_gossip_fastest_at_100_mbit():
     seconds = {
         scheme: simulated_rounds.simulated(scheme, MEGABIT_100)
         for scheme in simulated_rounds.SCHEMES
@@ -89,12 +89,12 @@ def test_at_100_mbit_the_order_is_server_direct_ring_gossip():
     for scheme in simulated_rounds.SCHEMES:
         form = simulated_rounds.closed_form(scheme, MEGABIT_100)
         assert seconds[scheme] == pytest.approx(form, rel=1e-4)
-    # Two models a round are more than the ring's 15/8.
+    # D-PSGD sends two models per round, and ring all-reduce sends 15/8.
     assert seconds["ring"] < seconds["D-PSGD"] < seconds["tree"]
 
 
 def by_formula(S, n=16, c=0.1, L=1e-4):
-    """Bandwidths at which rounds last equally long, solved by hand from x = S / bandwidth."""
+    """Return the crossover bandwidths for messages of S bytes, solved from the closed forms."""
     return {
         ("ring", "whole-ring"): S * (n - 1) * (1 - 2 / n) / ((n - 1) * L),
         ("ring", "direct"): S * (n - 1) * (1 - 2 / n) / ((n - 1) * L),
@@ -108,7 +108,7 @@ def by_formula(S, n=16, c=0.1, L=1e-4):
     }
 
 
-def test_schemes_change_places_where_the_closed_forms_do():
+def test_crossover_bandwidths_match_the_closed_forms():
     expected = by_formula(S=24e6)
     for pair in itertools.combinations(simulated_rounds.SCHEMES, 2):
         if pair in expected:

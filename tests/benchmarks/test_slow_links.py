@@ -1,4 +1,4 @@
-"""Three machines on lines of 100 Mbit/s: as slow, and in the order, that the simulator says."""
+"""Real runs on three machines with 100 Mbit/s links agree with the simulator."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from offbeat.testing import simulated, small_experiment
 from tests.support.namespaces import Network, left_over, skip_reason
 
 COMPUTE = 0.04
-"""Seconds of a gradient, of which some 2 ms are work."""
+"""The seconds per gradient, of which about 2 ms are computation and the rest is sleep."""
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def network() -> Generator[Network]:
 
 
 def run_of(seconds: list[float]) -> Run:
-    """A run of four gradients, evaluated after all and after half of them."""
+    """Return a run whose four gradients end at these times, evaluated after 0, 2 and 4 of them."""
     run = simulated(small_experiment(AllReduceSGD(), workers=2, steps=2))
     batch = run.experiment.problem.batch_size
     row = run.metrics[-1]
@@ -87,7 +87,7 @@ def test_rounds_on_slow_links_take_as_long_as_simulated(quick, capsys: pytest.Ca
     for name, found in figures.items():
         assert f"{name}: a round takes " in printed
         (real,), (virtual,) = found["runs"], found["runs, simulated"]
-        # The same models at other times.
+        # The models are identical, but the times differ.
         assert real["accuracy"] == virtual["accuracy"] > 0.2
         assert real["lasted"] != virtual["lasted"]
         # Never faster than the links allow. A busy machine may take longer.
@@ -97,7 +97,7 @@ def test_rounds_on_slow_links_take_as_long_as_simulated(quick, capsys: pytest.Ca
     assert figures["AllReduceSGD"]["median ratio"] == 1
 
 
-def test_without_permission_it_says_so_in_one_line(monkeypatch: pytest.MonkeyPatch):
+def test_exits_with_a_message_without_network_namespaces(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(slow_links, "skip_reason", lambda: "network namespaces need root")
     with pytest.raises(SystemExit, match=r"^slow_links.py: network namespaces need root$"):
         slow_links.main([])

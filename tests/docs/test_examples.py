@@ -1,4 +1,4 @@
-"""The scripts of examples/: alone and as two ranks."""
+"""Run the scripts in examples/, in one process and on two ranks."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def alone(monkeypatch: pytest.MonkeyPatch):
     torch.set_num_threads(threads)
 
 
-def test_train_alone(tmp_path: Path, capsys):
+def test_train_example_learns_in_one_process(tmp_path: Path, capsys):
     run(tmp_path, "train.py")
     assert re.fullmatch(r"1 ranks, test accuracy 9\d\.\d%\n", capsys.readouterr().out)
 
 
-def test_train_on_two_ranks(tmp_path: Path):
+def test_train_example_learns_on_two_ranks(tmp_path: Path):
     ended = run_ranks(run, 2, tmp_path, "train.py")
     assert_fine(ended)
     accuracy = re.search(r"2 ranks, test accuracy ([\d.]+)%", ended[0].output)
@@ -51,7 +51,7 @@ def test_train_on_two_ranks(tmp_path: Path):
 
 
 def bars(folder: Path) -> IDXSet:
-    """A data set of ten classes in MNIST's files: a bright bar, lower down for each class."""
+    """Write a data set in MNIST's format, in which the position of a bright bar gives the class."""
     random = np.random.default_rng(0)
     contents = []
     for count in (640, 100):
@@ -79,13 +79,13 @@ def run_on_bars(out: Path, *arguments: str) -> None:
     run(out, "mnist_cnn.py", "--data-dir", str(folder), *arguments)
 
 
-def test_mnist_cnn(tmp_path: Path, capsys, monkeypatch: pytest.MonkeyPatch):
+def test_mnist_cnn_runs_in_one_process(tmp_path: Path, capsys, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(MNIST, "published", MNIST.published)
     run_on_bars(tmp_path, "--epochs", "2")
     assert re.search(r"epoch 2: loss [\d.]+\n1 ranks, test accuracy", capsys.readouterr().out)
 
 
-def test_mnist_cnn_on_two_ranks(tmp_path: Path):
+def test_mnist_cnn_learns_on_two_ranks(tmp_path: Path):
     arguments = ("--epochs", "3", "--method", "LocalSGD")
     ended = run_ranks(run_on_bars, 2, tmp_path, *arguments)
     assert_fine(ended)
@@ -95,7 +95,7 @@ def test_mnist_cnn_on_two_ranks(tmp_path: Path):
     assert ended[1].output == ""
 
 
-def test_mnist_cnn_without_data_says_what_is_missing(tmp_path: Path):
+def test_mnist_cnn_names_the_missing_data_file(tmp_path: Path):
     with pytest.raises(SystemExit) as caught:
         run(tmp_path, "mnist_cnn.py", "--data-dir", str(tmp_path))
     assert re.match(r"mnist_cnn\.py: .*train-images-idx3-ubyte", str(caught.value))
@@ -104,7 +104,7 @@ def test_mnist_cnn_without_data_says_what_is_missing(tmp_path: Path):
 # The Transformer
 
 
-def test_transformer_on_two_ranks_goes_on_from_its_checkpoint(tmp_path: Path):
+def test_transformer_on_two_ranks_resumes_from_its_checkpoint(tmp_path: Path):
     (tmp_path / "text").write_text(TEXT)
     arguments = ["--text", str(tmp_path / "text"), "--length", "16"]
     lines = [
@@ -122,7 +122,7 @@ def test_transformer_on_two_ranks_goes_on_from_its_checkpoint(tmp_path: Path):
         assert torch.equal(parameter, parts.parameters[name])
 
 
-def test_transformer_alone_and_what_it_refuses(tmp_path: Path, capsys):
+def test_transformer_runs_in_one_process_and_rejects_bad_text_files(tmp_path: Path, capsys):
     (tmp_path / "text").write_text(TEXT)
     text = ["--text", str(tmp_path / "text")]
     run(tmp_path, "transformer.py", *text, "--steps", "2", "--length", "16", "--method", "SGD")

@@ -52,7 +52,7 @@ def shapes(method: offbeat.Method) -> set[str | None]:
     return {shape.get("class") for shape in ElementTree.fromstring(timeline({"": method}))}
 
 
-def test_a_timeline_shows_who_waits_and_sends():
+def test_timeline_shows_waits_and_messages():
     kinds = {"wait", "reduce", "message", "server"}
     assert shapes(AllReduceSGD()) & kinds == {"wait", "reduce"}
     assert shapes(AsyncSGD()) & kinds == {"wait", "message", "server"}

@@ -45,7 +45,7 @@ def test_the_citation_names_this_version():
     assert f"\nversion: {offbeat.__version__}\n" in (ROOT / "CITATION.cff").read_text()
 
 
-def test_the_story_runs(
+def test_the_readme_commands_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ):
     enter_workplace(tmp_path, monkeypatch)

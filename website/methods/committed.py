@@ -71,7 +71,7 @@ def support_table() -> str:
 
 
 def committed_files() -> dict[Path, str]:
-    """Return what each file should contain."""
+    """Return the expected contents of each generated file."""
     blocks = {"catalog": catalog(), "support": support_table()}
     text = BLOCK.sub(lambda m: f"{m[1]}\n\n{blocks[m[2]]}\n\n{m[3]}", PAGE.read_text("utf-8"))
     images = {DOCS / f"images/timelines/{name}.svg": timeline(p) for name, p in FIGURES.items()}

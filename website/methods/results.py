@@ -1,4 +1,4 @@
-"""A method's measured results: its rows in docs/reference/methods.md, and the studies of it."""
+"""A method's rows in docs/reference/methods.md, and the studies that run it."""
 
 import functools
 import re
@@ -32,7 +32,7 @@ def on_digits(name: str) -> dict[str, str]:
 
 @functools.cache
 def _studies() -> dict[str, tuple[str, str]]:
-    """Return the question and the lines that choose methods, of each study."""
+    """Return each study's question and the text of its `method:` settings."""
     found = {}
     for path in sorted(CATALOG.glob("*.yaml")):
         text = path.read_text(encoding="utf-8")

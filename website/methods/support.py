@@ -1,4 +1,4 @@
-"""Where a method runs, in the words of the site's tables."""
+"""The cells of the tables that say where a method runs."""
 
 from offbeat import Method
 from offbeat.methods.capabilities import backend_operation, runs_in_script
@@ -10,7 +10,7 @@ def in_run(method: Method) -> str:
 
 
 def in_launch(method: Method) -> str:
-    """`launch` is built on `distribute`, so the answer holds for both."""
+    """Return whether the method runs under `launch` and `distribute`."""
     return "Yes" if runs_in_script(method) else "No"
 
 

@@ -1,4 +1,4 @@
-"""Draw who computes, waits and sends in a short simulation, as SVG for light and dark pages."""
+"""Draw when each node computes, waits and sends in a simulation, as SVG for both color themes."""
 
 from offbeat import Method
 from offbeat.core.trace import Trace

@@ -1,7 +1,7 @@
 """All-reduce of 100 MB across two processes: gloo compared with `node.all_reduce`.
 
-A method gives `node.all_reduce` either a gradient as it comes, in the pieces that autograd made,
-or a vector, for which the pieces have been copied into one.
+`node.all_reduce` is timed both on the separate tensors that autograd returns, and on a flat vector
+into which they are first copied.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from offbeat.core.node import Node
 
 @dataclass(frozen=True, kw_only=True)
 class Mean(Method):
-    """Averages gradients, and does nothing with the mean.
+    """Averages gradients and discards the result.
 
     Args:
-        joined: they are made vectors first.
+        joined: whether to flatten each gradient into a vector first.
     """
 
     joined: bool = False

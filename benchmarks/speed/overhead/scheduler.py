@@ -1,7 +1,7 @@
 """Per-step scheduler overhead and message round-trip latency.
 
-One host with its transport, journal and node lock, a worker that asks for gradients, and gradients
-that cost nothing; then two processes that send each other messages with nothing in them.
+The first part times one host, with its transport, journal and lock, whose worker gets precomputed
+gradients. The second times two processes that exchange minimal messages.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ DIMENSION = 2_410
 
 @dataclass(frozen=True, kw_only=True)
 class Idle(Method):
-    """Asks for gradients and drops them: the scheduler alone."""
+    """Requests gradients and discards them, so that only the scheduler takes time."""
 
     async def step(self, node: Node) -> None:
         await node.gradient()
@@ -159,7 +159,7 @@ def _round_trips(rounds: int, quick: bool) -> Part:
 
 @contextmanager
 def unix_socket(place: Place) -> Generator[Step]:
-    """Two processes that send each other 64 bytes, without any library."""
+    """Yield a step in which two processes exchange 64 bytes over a plain Unix socket."""
     with socket.socket(socket.AF_UNIX) as own:
         address = str(place.folder / "socket")
         if place.rank == 0:

@@ -17,7 +17,7 @@ from offbeat.methods.async_sgd import Pull, Push
 
 @dataclass(frozen=True, kw_only=True)
 class PushAndPull(AsyncSGD):
-    """AsyncSGD whose server takes gradients in and sends its parameters, but does not step."""
+    """AsyncSGD whose server receives gradients and sends its parameters, but does not step."""
 
     async def serve(self, node: Node) -> None:
         worker, _ = await node.recv(Push)

@@ -1,12 +1,11 @@
 """Communication overhead of synchronous steps, compared with DDP and decent-dp.
 
-Every contestant's processes hold a second model, which each of them trains alone in a plain loop,
-both at the same time. In a turn these steps and the contestant's alternate, some of each. What
-counts is the difference, the price of communication, and ratios are of these. What was measured
-while a core was slow, or the two far from each other, does not count (`common/blocks.py`).
+Each process also holds a second model, which it trains without communication. Bursts of these local
+steps alternate with bursts of distributed steps, and the overhead is the difference in step time.
+Blocks in which the machine was disturbed are excluded (see `common/blocks.py`).
 
-Steps of the same program differ from process to process, for as long as each lives, which is why
-they are compared within one.
+Both kinds of step run in the same process, because the same program's step time differs
+persistently from one process to another.
 """
 
 from __future__ import annotations
@@ -35,11 +34,11 @@ METHODS: dict[str, Method] = {
 }
 TOPOLOGIES = ("ring", "complete")
 BLOCKS = {"mlp": 5, "lenet5": 15}
-"""Of a turn, each of some steps of the contestant and some alone."""
+"""The number of blocks in a contestant's turn."""
 STEPS = {"mlp": 5, "lenet5": 20}
-"""Of either in a block."""
+"""The number of steps in a burst."""
 SETTLING_STEPS = {"mlp": 10, "lenet5": 60}
-"""At the beginning of every turn; they do not count."""
+"""The number of untimed steps at the start of each turn."""
 TITLES = {"mlp": "MLP 784-2048-2048-10, batch 32", "lenet5": "LeNet-5, batch 32"}
 RESAMPLED = 1000
 
@@ -77,7 +76,7 @@ def _measure(network: str, rounds: int, quick: bool) -> Part:
 
 
 def _start(problem: RandomData, stack: ExitStack) -> Contest:
-    """All contestants, each with processes of its own, which are stopped until its turn."""
+    """Start every contestant's processes, which stay suspended until its turn."""
 
     def loops(contestant: Callable[..., Any], *settings: Any) -> Group:
         beside = functools.partial(floor.alone, problem=problem)
@@ -113,7 +112,7 @@ def _compare(part: Part) -> None:
 
 
 def _resampled(part: Part) -> Iterator[dict[str, float]]:
-    """Medians as they would be of other blocks: of as many, drawn from those there were."""
+    """Yield bootstrap samples of the medians, by resampling the blocks."""
     drawn = random.Random(0)
     for _ in range(RESAMPLED):
         yield {

@@ -50,7 +50,7 @@ def random_text(batch_size: int) -> Supervised:
 
 
 def digits(batch_size: int, workers: int) -> Supervised:
-    """The digits' images, over and over until every worker holds four minibatches."""
+    """Digits, repeated until every worker has at least four minibatches."""
     data = Digits().data()
     copies = -(-4 * batch_size * workers // len(data.train))
     train = Split(data.train.inputs.repeat(copies, 1), data.train.targets.repeat(copies))
@@ -128,7 +128,7 @@ def simulate(
 
 
 def train(problem: Supervised, steps: int, threads: int) -> float:
-    """Seconds of a plain loop; no evaluation, no record of losses."""
+    """Return the seconds of a plain training loop that neither evaluates nor records losses."""
     before = torch.get_num_threads()
     torch.set_num_threads(threads)
     model, data = problem.model(), problem.data().train
