@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -58,8 +59,18 @@ def test_the_index_lists_every_page():
         assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
 
 
+def test_the_architecture_tables_match_the_import_contract():
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
+    layers = [row.split(" | ") for row in contracts["contracts"][0]["layers"] if row != "__main__"]
+    tour, _, table = PAGES["design/architecture.md"].partition("## Layers")
+    rows = re.findall(r"^\| (`.*?) \|", table, re.MULTILINE)
+    assert [row.replace("`", "").split(", ") for row in rows] == layers
+    grouped = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|.*", tour, re.MULTILINE)))
+    assert sorted(grouped) == sorted(name for layer in layers for name in layer)
+
+
 @pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: example.stem)
-def test_an_example_describes_an_experiment(example: Path):
+def test_example_config_builds_an_experiment(example: Path):
     parser = experiment_parser("offbeat")
     options = ["--config", str(example), "--method", "AsyncSGD"]
     assert build(parser, parse(parser, options)).cluster.workers >= 1
