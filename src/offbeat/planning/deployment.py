@@ -16,7 +16,7 @@ from ..collectives.bucketed import IN_FLIGHT, LARGE, bucket_count
 from ..compression import Compressor, Identity
 from ..core.method import Method, ServerMethod
 from ..methods import AllReduceSGD, DeMo, LocalSGD, PowerSGD, SparseLoCo, StreamingDiLoCo
-from ..methods.capabilities import backend_operation, is_built_in, runs_in_script
+from ..methods.capabilities import allows_backend, backend_operation, is_built_in, runs_in_script
 from ..methods.elastic import min_workers_of, supports_min_workers
 from ..util.labels import label
 from . import links
@@ -63,12 +63,6 @@ class Deployment:
         return is_fixed and runs_in_script(self.method) and self.sharding is None
 
     @property
-    def _has_backend(self) -> bool:
-        """Whether NCCL carries the method's traffic, unless `all_reduce` selects the transport."""
-        tolerates = _has_failures(self.cluster)
-        return backend_operation(self.method, tolerate_failures=tolerates) is not None
-
-    @property
     def _all_reduce(self) -> str | None:
         """The `all_reduce` argument of `distribute`, or None for its default.
 
@@ -78,12 +72,13 @@ class Deployment:
             return self.cluster.all_reduce
         is_long = links.longest_latency(self.cluster) > links.WIDE_AREA
         is_ddp = self.keeps and not self.cluster.sites  # NCCL is not modelled across sites.
-        return "ring" if is_long and self._has_backend and not is_ddp else None
+        has_backend = allows_backend(self.method, tolerate_failures=_has_failures(self.cluster))
+        return "ring" if is_long and has_backend and not is_ddp else None
 
     @property
     def on_backend(self) -> bool:
         """Whether NCCL or Gloo carries the method's traffic, instead of offbeat's transport."""
-        if not self._has_backend:
+        if not backend_operation(self.method, tolerate_failures=_has_failures(self.cluster)):
             return False
         if self._all_reduce is not None:
             return self._all_reduce in BACKENDS

@@ -107,13 +107,13 @@ class _ConstantGradients(Gradients):
 class _PlainSGD(ParameterOptimizer):
     """Stateless SGD. Creating a torch optimizer per node would take a third of a short run."""
 
-    states: Sequence[str] = ()
+    state_names: Sequence[str] = ()
     """The names of placeholder optimizer states, for methods that communicate them."""
 
     def states_by_name(self) -> dict[str, dict[str, Any]]:
         zeros = self._layout.views(torch.zeros_like(self._vector))
         pairs = zip(self._layout.names, zeros, strict=True)
-        return {name: dict.fromkeys(self.states, tensor) for name, tensor in pairs}
+        return {name: dict.fromkeys(self.state_names, tensor) for name, tensor in pairs}
 
     def copy_for(self, parameters: Tensor) -> _PlainSGD:
         """Return an optimizer for other parameters with the same layout."""
@@ -162,7 +162,7 @@ class DryRun(Simulation):
         self.gradients = _ConstantGradients(self.setup, weights, self.optimizer_seconds)
         setup = self.setup
         self._optimizer = _PlainSGD(setup.initial.clone(), setup.layout, setup.make_optimizer)
-        self._optimizer.states = assumed_states(method)
+        self._optimizer.state_names = assumed_states(method)
 
     def _place(self, rank: int, start: Tensor) -> Node:
         node = super()._place(rank, start)
