@@ -263,6 +263,10 @@ def test_the_status_names_a_slow_a_stalled_and_a_silent_rank():
         status.add(rank, report(status.totals[rank], is_waiting=True), 50.0)
     assert status.line(50.0) == "step 50, training loss 2; rank 2 stopped reporting"
     assert Status(1, "rank", True, has_resumed=True).line(10.0) == "step 0 after resuming"
+    untimed = Status(2, "rank", is_synchronous=True)
+    for rank in range(2):
+        untimed.add(rank, report(Totals(steps=1, seconds=1.0)), 1.0)
+    assert untimed.verdict().startswith("no rank was much slower")
 
 
 def test_metrics_are_read_from_whole_lines_of_the_output(monkeypatch):

@@ -116,8 +116,9 @@ class Status:
         listed = ", ".join(map(str, sizes[:MAX_LISTED])) + ", ..." * (len(sizes) > MAX_LISTED)
         text = f"batch sizes {listed}; " if sizes else ""
         if others := [worker for worker in times if worker != slowest]:
-            ratio = times[slowest] / statistics.median(times[worker] for worker in others)
-            if ratio >= SLOW:
+            # On an accelerator, the times are zero until a step's events have been read.
+            usual = statistics.median(times[worker] for worker in others)
+            if usual and (ratio := times[slowest] / usual) >= SLOW:
                 text += f"{self._unit} {slowest} was {ratio:.1f} times slower"
                 return "; ".join(filter(None, (text, f"the others {waited(others)}", self._advice)))
         if len(set(sizes)) > 1:

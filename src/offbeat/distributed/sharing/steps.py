@@ -78,7 +78,7 @@ class StepLoop(SharedLoop[int]):
         self.count_steps(taken, len(self._steps), has_ended=True)
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[None]:
-        self._learning_rates.append(float(optimizer.param_groups[0]["lr"]))
+        self._learning_rates.append(float(optimizer.param_groups[0].get("lr") or 0))
         schedule, own = self.job_schedule(optimizer), current_settings(optimizer)
         step = self.number, self._position
         schedule.refresh(lambda: schedule.advance(*step, own))
