@@ -1,12 +1,17 @@
 """Control of the global generators that datasets use for augmentation."""
 
-import random
 from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
-import torch
+
+from ..util.random_state import (
+    get_random_state,
+    keeping_random_state,
+    seed_generators,
+    set_random_state,
+)
 
 
 class GlobalRandomState:
@@ -19,25 +24,12 @@ class GlobalRandomState:
     @contextmanager
     def active(self) -> Generator[None]:
         """Use and advance this state inside the `with` block, then restore the caller's state."""
-        outer = _get_state()
-        if self._state is None:
-            torch.default_generator.manual_seed(self._seeds[0])
-            np.random.seed(self._seeds[1])
-            random.seed(self._seeds[2])
-        else:
-            _set_state(self._state)
-        try:
-            yield
-        finally:
-            self._state = _get_state()
-            _set_state(outer)
-
-
-def _get_state() -> tuple[Any, ...]:
-    return torch.get_rng_state(), np.random.get_state(), random.getstate()
-
-
-def _set_state(state: tuple[Any, ...]) -> None:
-    torch.set_rng_state(state[0])
-    np.random.set_state(state[1])
-    random.setstate(state[2])
+        with keeping_random_state():
+            if self._state is None:
+                seed_generators(*self._seeds)
+            else:
+                set_random_state(self._state)
+            try:
+                yield
+            finally:
+                self._state = get_random_state()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import random
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -13,6 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
+
+from ...util.random_state import keeping_random_state, seed_generators
 
 Fingerprint = list[list[float]]
 """The dataset's length, and a number for each part of a few samples. Random parts are NaN."""
@@ -73,18 +74,12 @@ class _Probe(Dataset[Fingerprint]):
 
     def _load(self, index: int) -> list[float]:
         """Summarize one sample. Random augmentations get the same seed on all ranks."""
-        python, numpy, generator = random.getstate(), np.random.get_state(), torch.get_rng_state()
-        random.seed(0)
-        np.random.seed(0)
-        torch.default_generator.manual_seed(0)
-        try:
-            return [*_numbers(self._dataset[index])]
-        except Exception:  # It may be unreadable, or the dataset may take other kinds of index.
-            return []
-        finally:
-            random.setstate(python)
-            np.random.set_state(numpy)
-            torch.set_rng_state(generator)
+        with keeping_random_state():
+            seed_generators(0, 0, 0)
+            try:
+                return [*_numbers(self._dataset[index])]
+            except Exception:  # It may be unreadable, or the dataset may take other kinds of index.
+                return []
 
 
 def _length(dataset: Any) -> list[float]:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import itertools
-import random
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import numpy as np
-import torch
 from torch.utils.data import DataLoader
 
+from ...util.random_state import global_random_state
 from .agreement import Agreement, Post
 from .cursor import Cursor
 from .datasets import fingerprint
@@ -83,9 +81,9 @@ class Epoch(Iterator[list[Any]]):
     def _read(self, number: int) -> list[Any] | None:
         """Return the sampler's batch of this number, or None if the epoch is shorter."""
         while self._drawn + len(self._ahead) <= number:
-            before = _random_state() if self._name is not None else None
+            before = global_random_state() if self._name is not None else None
             batch = next(self._batches, None)
-            if before is not None and before != _random_state():
+            if before is not None and before != global_random_state():
                 # Reading ahead would reorder the script's random draws.
                 self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
             if batch is None:
@@ -191,9 +189,3 @@ class Epoch(Iterator[list[Any]]):
             if len(set(sizes)) > 1:
                 self._agreement.has_divided = True
                 self._divided[number] = indices, Split(sizes[rank], sizes, speeds)
-
-
-def _random_state() -> tuple[object, ...]:
-    _, key, position, *_ = np.random.get_state()
-    tensor = torch.get_rng_state().numpy()
-    return random.getstate(), np.asarray(key).tobytes(), position, tensor.tobytes()

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import copy
 import json
-import random
 import zlib
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Self
 from weakref import WeakKeyDictionary
 
-import numpy as np
-import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from ...runtime.rendezvous.rendezvous import Rendezvous
 from ...util.private_names import require
+from ...util.random_state import keeping_random_state
 from ...util.torch_private import KEPT_ITERATOR, PREFETCH
 
 SHAREABLE = "a plain DataLoader with a DistributedSampler"
@@ -67,17 +65,6 @@ class Shards:
 
 def checksum(batches: list[Any]) -> int:
     return zlib.crc32(repr(batches).encode())
-
-
-@contextmanager
-def keeping_random_state() -> Generator[None]:
-    states = random.getstate(), np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=[]):
-            yield
-    finally:
-        random.setstate(states[0])
-        np.random.set_state(states[1])
 
 
 def is_stream(loader: DataLoader[Any]) -> bool:

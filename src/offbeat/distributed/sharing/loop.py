@@ -18,8 +18,7 @@ from ...util.callers import is_called_from, user_line
 from ...util.patches import definers, wrap
 from ..collective_calls import CollectiveCall, observe_collectives
 from .job import SharingJob, require_shareable
-from .schedule import CannotShare as CannotShare
-from .schedule import JobSchedule, applying, current_settings
+from .schedule import CannotShare, JobSchedule, applying, current_settings
 from .store import JobStore
 
 T = TypeVar("T")

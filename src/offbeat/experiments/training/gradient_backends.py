@@ -30,8 +30,9 @@ from ...tensors.parameters import (
 )
 from ...tensors.vectors import LARGE
 from ...util.errors import RunError
+from ...util.random_state import global_random_state
 from ...util.torch_private import Convolution
-from .thread_checks import global_generator_forbidden, global_random_state, is_compiled
+from .thread_checks import global_generator_forbidden, is_compiled
 from .thread_kernels import kernels_available, thread_kernels
 
 Loss = Callable[[Tensor, Tensor], Tensor]

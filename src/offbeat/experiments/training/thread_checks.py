@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import pickle
-import random
 import sys
 from collections.abc import Generator
 from contextlib import contextmanager
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -55,10 +52,6 @@ def is_compiled(module: nn.Module) -> bool:
     return any(
         uncompiled(layer) is not layer or COMPILED_CALL.of(layer) for layer in module.modules()
     )
-
-
-def global_random_state() -> tuple[object, ...]:
-    return torch.get_rng_state().tolist(), pickle.dumps(np.random.get_state()), random.getstate()
 
 
 @contextmanager

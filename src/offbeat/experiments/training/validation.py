@@ -16,11 +16,11 @@ from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.checks import require_separate, require_shapes
 from ...tensors.parameters import trained_parameters
 from ...util.errors import place_of
+from ...util.random_state import global_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
 from .loading import BatchLoader
 from .side_effects import ValueReads, differentiated, python_numbers, written_parameters
-from .thread_checks import global_random_state
 
 
 def require_device(device: str) -> None:

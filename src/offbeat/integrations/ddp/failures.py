@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 
 from ...distributed.at_exit import is_preempted
 from ...distributed.model.trained_parameters import EMBEDDED
-from ...distributed.sharing.loop import CannotShare
+from ...distributed.sharing.schedule import CannotShare
 from ...distributed.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
 from ...util.errors import Diverged, RunError, place_of

@@ -1,0 +1,41 @@
+"""The state of the global CPU generators of PyTorch, NumPy and `random`."""
+
+import random
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+
+def get_random_state() -> tuple[Any, ...]:
+    return torch.get_rng_state(), np.random.get_state(), random.getstate()
+
+
+def set_random_state(state: tuple[Any, ...]) -> None:
+    torch.set_rng_state(state[0])
+    np.random.set_state(state[1])
+    random.setstate(state[2])
+
+
+def seed_generators(torch_seed: int, numpy_seed: int, python_seed: int) -> None:
+    torch.default_generator.manual_seed(torch_seed)
+    np.random.seed(numpy_seed)
+    random.seed(python_seed)
+
+
+@contextmanager
+def keeping_random_state() -> Generator[None]:
+    """Restore the generators at the end of the `with` block."""
+    state = get_random_state()
+    try:
+        yield
+    finally:
+        set_random_state(state)
+
+
+def global_random_state() -> tuple[object, ...]:
+    """Return the three states, PyTorch's first, in a form that `==` can compare."""
+    tensor, (_, key, *position), python = get_random_state()
+    return tensor.numpy().tobytes(), (key.tobytes(), *position), python
