@@ -480,14 +480,14 @@ def test_hosts_and_replays_select_the_algorithm_by_machine_placement(machines, c
             host.add(node)
             host.begin(time.monotonic_ns())
         for _ in range(steps):
-            asked = [host.serve_request(timeout=10.0) for host in hosts]
+            asked = [host.serve_request(timeout=60.0) for host in hosts]
             for host, (task, request) in zip(hosts, asked, strict=True):
                 job = setup.job(host.index, request)
                 evaluator.answer(job)
                 host.fulfil(task, request, job.vector, job.loss, 0)
         for host in hosts:
             with host.changed:
-                assert host.changed.wait_for(lambda host=host: host.parked, timeout=10.0)
+                assert host.changed.wait_for(lambda host=host: host.parked, timeout=60.0)
         sent = [host.records.sent for host in hosts]
     assert sent == [{(0, 1): chunks * steps}, {(1, 0): chunks * steps}]
     assert torch.equal(nodes[0].parameters, nodes[1].parameters)
@@ -498,4 +498,4 @@ def test_hosts_and_replays_select_the_algorithm_by_machine_placement(machines, c
 def meet(hosts):
     addresses = {host.index: host.transport.address for host in hosts}
     with ThreadPoolExecutor() as threads:
-        list(threads.map(lambda host: host.connect(addresses, timeout=10.0), hosts))
+        list(threads.map(lambda host: host.connect(addresses, timeout=60.0), hosts))

@@ -5,7 +5,6 @@ import functools
 import math
 import os
 import shutil
-import time
 from pathlib import Path
 
 import pytest
@@ -26,6 +25,7 @@ from offbeat.report.tables import footnotes
 from offbeat.schedule import Steps
 from offbeat.studies import run_study
 from offbeat.sweep import grid, sweep
+from tests.support.hosts import wait_until
 
 BASE = Experiment(
     method=AsyncSGD(),
@@ -237,8 +237,7 @@ class VisibleGPUs(tasks.Task):
 
     def finish(self, outcome, folder):
         (self.started / self.name).touch()
-        while len(list(self.started.iterdir())) < 2:
-            time.sleep(0.01)
+        wait_until(lambda: len(list(self.started.iterdir())) >= 2)
         return os.environ.get("CUDA_VISIBLE_DEVICES")
 
 

@@ -3,8 +3,9 @@
 import os
 import signal
 import threading
-import time
+from concurrent.futures import wait
 from multiprocessing.connection import Connection
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -34,6 +35,7 @@ from offbeat.hogwild.kernels.ring import ring_of
 from offbeat.hogwild.schemes import dealt, orders
 from offbeat.hogwild.training import go_through, no_watch, shared_by_threads
 from offbeat.system.forks import start_fork_server
+from tests.support.hosts import wait_until
 
 SMALL = {"rows": 5000, "features": 5000, "nonzeros": 30}
 CONVEX = [
@@ -401,11 +403,17 @@ def train_until_interrupted(pipe: Connection) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     problem = SparseSVM(rows=3000, nonzeros=5)
+
+    def wait_for_threads(jobs):
+        wait_until(lambda: all(job.running() for job in jobs))
+        pipe.send("ready")
+        return wait(jobs)
+
     for scheme in LOCKS:
         train(problem, Settings(scheme=scheme, epochs=1))
-        pipe.send("ready")
         try:
-            train(problem, Settings(scheme=scheme, delay=0.04))
+            with patch("offbeat.hogwild.threads.wait", wait_for_threads):
+                train(problem, Settings(scheme=scheme, delay=0.04))
         except KeyboardInterrupt:
             pipe.send("ended")
 
@@ -420,7 +428,6 @@ def test_ctrl_c_ends_all_threads():
     try:
         for scheme in LOCKS:
             assert ours.recv() == "ready", scheme
-            time.sleep(0.3)
             os.kill(child.pid, signal.SIGINT)
             # The interrupt ends training long before the epoch would finish.
             assert ours.poll(30), scheme

@@ -336,6 +336,7 @@ def test_scripts_that_cannot_be_balanced_train_unchanged_and_print_the_reason(tm
 def with_methods(out):
     connect()
     weights, seen = train(loader_of())
+    timeout = agreement.TIMEOUT
 
     def in_own_loop(method, pause=False, **options):
         model, loader, found = network(), loader_of(), Seen()
@@ -348,8 +349,12 @@ def with_methods(out):
                 own = torch.autograd.grad(F.mse_loss(model(batch["x"]), batch["y"]), model[2].bias)
                 assert isinstance(method, AllReduceSGD) or own[0].equal(model[2].bias.grad)
                 optimizer.step()
+                if pause and len(found) == 12:
+                    dist.barrier()
+                    agreement.TIMEOUT = 1.0  # Only during the pause, when it must expire.
                 if pause and len(found) == (12, 30)[dist.get_rank() == 0]:
                     dist.barrier()  # Rank 0 cannot get here if it waits for rank 1's indices.
+                    agreement.TIMEOUT = timeout
             with pytest.raises(ValueError, match="other settings before"):
                 optimizer.balance(loader)
         assert_same_steps(found, seen)
@@ -359,9 +364,7 @@ def with_methods(out):
     torch.testing.assert_close(in_own_loop(AllReduceSGD()), weights)
     torch.testing.assert_close(in_own_loop(AllReduceSGD(), ranks_per_worker=2), weights)
     in_own_loop(DiLoCo(local_steps=5))
-    timeout, agreement.TIMEOUT = agreement.TIMEOUT, 1.0
     in_own_loop(LocalSGD(local_steps=40), pause=True)
-    agreement.TIMEOUT = timeout
     sgd = torch.optim.SGD((model := network()).parameters(), 0.02)
     with distribute(model, sgd, method=ADPSGD(), timeout=120) as optimizer:
         with pytest.raises(ValueError, match=r"ADPSGD cannot balance .* optimizer.share\(\)"):

@@ -1,6 +1,5 @@
 """The final model accounts for messages that are in flight when training ends."""
 
-import time
 from dataclasses import dataclass, replace
 
 import pytest
@@ -18,6 +17,7 @@ from offbeat.methods.sgp import PushSum
 from offbeat.runtime.engine.causes import Kind
 from offbeat.runtime.recording.journal import read_journal
 from offbeat.testing import Quadratic, random_cluster, small_experiment
+from tests.support.hosts import wait_until
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 from tests.support.runtime import distribute, replay_loop, run_processes, saved_snapshots
 
@@ -116,8 +116,8 @@ def train_with_overlap(out):
     with distribute(model, sgd, method=LATE, record=out / "record", timeout=60) as optimizer:
         for step in range(1, 10):
             # Rank 0 finishes first, which must not affect the last steps of rank 1.
-            while (rank, step) == (1, 8) and 0 not in optimizer.node.departed:
-                time.sleep(0.005)
+            if (rank, step) == (1, 8):
+                wait_until(lambda: 0 in optimizer.node.departed)
             model(STARTS[rank]).sum().backward()
             optimizer.step()
             optimizer.zero_grad()

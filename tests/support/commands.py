@@ -9,7 +9,6 @@ import os
 import runpy
 import signal
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -19,6 +18,7 @@ from pathlib import Path
 from offbeat.cli import main
 from offbeat.system import forks
 from offbeat.system.cores import count_open_files, count_threads
+from tests.support.hosts import wait_until
 from tests.support.namespaces import NetworkHost
 
 
@@ -62,9 +62,8 @@ class Command:
 
     def come_to(self, pattern: str) -> None:
         """Wait until a file matches `pattern` in the working directory. Fail on an earlier exit."""
-        while not list(self._folder.glob(pattern)):
-            assert self.code is None, self.finish()
-            time.sleep(0.01)
+        wait_until(lambda: any(self._folder.glob(pattern)) or self.code is not None, 240)
+        assert self.code is None or any(self._folder.glob(pattern)), self.finish()
 
     def read_until(self, wanted: str) -> list[str]:
         """Return the next lines of output, up to and including `wanted`."""

@@ -14,7 +14,7 @@ from offbeat.transport.wire.handshake import dial
 
 SECRET = b"the run's secret"
 PATIENCE = 30.0
-"""The timeout in seconds for every wait in a test."""
+"""The timeout in seconds for every wait on a transport."""
 STRIPED = "three streams"
 
 
@@ -124,12 +124,13 @@ def settle(*transports: Transport) -> None:
             assert done.wait(PATIENCE)
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    """Poll for a state that no callback reports."""
-    deadline = time.monotonic() + PATIENCE
+def wait_until(condition: Callable[[], object], timeout: float = 100.0) -> None:
+    """Poll for a state that no callback reports. The timeout allows for starting processes."""
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+        waited = time.monotonic() - began
+        assert waited < timeout, f"the condition is still false after {timeout:g} s"
+        time.sleep(min(0.02, 0.001 + waited / 10))
 
 
 class Clock:

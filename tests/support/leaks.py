@@ -70,7 +70,7 @@ class Resources:
             folders=frozenset(map(str, folders_of(os.getpid()))),
         )
 
-    def leaks(self, timeout: float = 2.0) -> list[str]:
+    def leaks(self, timeout: float = 20.0) -> list[str]:
         """Describe the resources acquired since this snapshot and not released.
 
         Args:

@@ -2,10 +2,10 @@
 
 import math
 import sys
-import time
 
 import torch.distributed as dist
 
+from tests.support.hosts import wait_until
 from tests.support.runtime import JobStore
 
 
@@ -25,10 +25,12 @@ class Pace:
         """Spend the time of one batch, and wait until the other ranks have got that far."""
         self.now += self.costs[self.rank]
         self.store.set(self.keys[self.rank], str(self.now))
-        deadline = time.monotonic() + 60
-        while min(map(float, self.store.multi_get(self.keys))) < self.now or self._is_behind():
-            assert time.monotonic() < deadline, "a rank waits for another"
-            time.sleep(0.001)
+        wait_until(self._may_continue, 60)
+
+    def _may_continue(self):
+        return (
+            min(map(float, self.store.multi_get(self.keys))) >= self.now and not self._is_behind()
+        )
 
     def _is_behind(self):
         earlier = self.keys[: self.rank]

@@ -4,7 +4,7 @@ Names are imported on first use, because the processes that tests start import t
 """
 
 _NAMES = {
-    "runtime.host": ["process_groups", "records"],
+    "runtime.host": ["host", "process_groups", "records"],
     "runtime.host.devices": ["own_device"],
     "runtime.host.host": ["Host"],
     "runtime.host.records": ["Records"],
@@ -36,7 +36,7 @@ _NAMES = {
     "distributed.monitoring.status": ["Status"],
     "distributed.options": ["Options"],
     "distributed.output": ["Output", "Recorder", "read_output"],
-    "distributed.protocol": ["absences", "snapshot_vote", "transfer", "wait"],
+    "distributed.protocol": ["absences", "departures", "snapshot_vote", "transfer", "wait"],
     "distributed.protocol.channel": ["RankGone"],
     "distributed.protocol.control_messages": ["Copy", "Counts", "Left", "Paused"],
     "distributed.protocol.departures": ["Departures"],
@@ -77,6 +77,7 @@ _NAMES = {
     "experiments.processes.coordination.checkpointing": ["Checkpointer", "MAX_PAUSES"],
     "experiments.processes.coordination.coordinator": ["Coordinator", "HEARTBEAT_TIMEOUT"],
     "experiments.processes.coordination.evaluations": ["Evaluations", "saved_snapshots"],
+    "experiments.processes.coordination.faults": ["inject_due_faults"],
     "experiments.processes.coordination.member": ["Member", "are_quiescent"],
     "experiments.processes.coordination.membership": ["Members"],
     "experiments.processes.coordination.processes": ["run_processes"],

@@ -35,7 +35,7 @@ def begun(tmp_path):
         everyone = [host, *meet]
         addresses = {h.index: h.transport.address for h in everyone}
         with ThreadPoolExecutor() as threads:
-            list(threads.map(lambda h: h.connect(addresses, timeout=10.0), everyone))
+            list(threads.map(lambda h: h.connect(addresses, timeout=60.0), everyone))
         node = Node(
             rank=rank,
             workers=range(hosts),

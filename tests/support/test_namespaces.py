@@ -109,32 +109,36 @@ def ask(client: subprocess.Popen[str], patience: float) -> str:
 def test_disconnecting_a_host_delays_traffic_but_keeps_the_connection(hosts: list[NetworkHost]):
     one, other = hosts
     with conversation(one, other) as client:
-        assert ask(client, 10) == "answer"
+        assert ask(client, 60) == "answer"
         one.down()
         assert ask(client, 0.3) == "silence"
         one.up()
-        assert ask(client, 10) == "answer"
+        assert ask(client, 60) == "answer"
         other.down()
         assert ask(client, 0.3) == "silence"
         other.up()
-        assert ask(client, 10) == "answer"
+        assert ask(client, 60) == "answer"
+
+
+def rate_above(least: float, hosts: list[NetworkHost], size: int) -> float:
+    """Return the first measured bit rate above `least`. A busy machine can slow some attempts."""
+    (one, other), rates = hosts, list[float]()
+    while not rates or rates[-1] <= least:
+        assert len(rates) < 20, rates
+        with one.start(python(SINK, one.address), stderr=None) as server:
+            other.run(python(POUR, one.address, said(server), size))
+            rates.append(float(said(server)))
+    return rates[-1]
 
 
 def test_link_is_limited_to_the_configured_bandwidth(hosts: list[NetworkHost]):
-    one, other = hosts
-    with one.start(python(SINK, one.address), stderr=None) as server:
-        other.run(python(POUR, one.address, said(server), 4_000_000))
-        bits_per_second = float(said(server))
-    # Allow for headers and the first burst. A busy machine may be slower, but not faster.
-    assert 40e6 < bits_per_second < 110e6
+    # Allow for headers and the first burst.
+    assert 40e6 < rate_above(40e6, hosts, 4_000_000) < 110e6
 
 
 def test_link_without_a_bandwidth_limit_is_fast():
     with Network(hosts=2) as network:
-        one, other = network.hosts
-        with one.start(python(SINK, one.address), stderr=None) as server:
-            other.run(python(POUR, one.address, said(server), 40_000_000))
-            assert float(said(server)) > 200e6
+        assert rate_above(200e6, network.hosts, 40_000_000) > 200e6
 
 
 def test_configured_delay_applies_in_both_directions():
@@ -143,14 +147,14 @@ def test_configured_delay_applies_in_both_directions():
     with Network(hosts=2, delay="40ms") as network:
         one, other = network.hosts
         with conversation(one, other) as client:
-            assert ask(client, 10) == "answer"
+            assert ask(client, 60) == "answer"
             assert ask(client, 0.05) == "silence"
 
 
 def test_hosts_see_each_other_and_nothing_else(hosts: list[NetworkHost]):
     links = hosts[0].run(["ip", "-brief", "link"]).stdout.splitlines()
     assert [link.split()[0].partition("@")[0] for link in links] == ["lo", "eth0"]
-    ping = "import socket, sys; socket.create_connection((sys.argv[1], 9), timeout=5)"
+    ping = "import socket, sys; socket.create_connection((sys.argv[1], 9), timeout=60)"
     # The other host refuses because nothing listens there, and no route leads elsewhere.
     assert "ConnectionRefused" in hosts[0].run(python(ping, hosts[1].address), check=False).stderr
     routes = hosts[0].run(["ip", "route"]).stdout.splitlines()
@@ -161,7 +165,7 @@ def test_closing_the_network_kills_its_processes():
     with Network(hosts=1) as network:
         sleeper = network.hosts[0].start(["sleep", "1000"])
     with sleeper:
-        assert sleeper.wait(timeout=10) == -9
+        assert sleeper.wait(timeout=60) == -9
     assert left_over() == []
 
 

@@ -11,7 +11,6 @@ import os
 import shutil
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -27,6 +26,7 @@ from offbeat.sweep import Row, grid, pivot, stable_rates, sweep
 from offbeat.sweep.pivot import markdown
 from offbeat.sweep.stable import chance_of
 from tests.support.commands import Command
+from tests.support.hosts import wait_until
 
 BASE = Experiment(
     method=AsyncSGD(),
@@ -217,24 +217,6 @@ def children_of(pid):
     return found - {pid}
 
 
-def are_gone(pids):
-    """Return whether all of these processes exit within 30 seconds."""
-    until = time.monotonic() + 30
-    while time.monotonic() < until:
-        if not any(Path(f"/proc/{pid}").exists() for pid in pids):
-            return True
-        time.sleep(0.02)
-    return False
-
-
-def wait_for(condition, process):
-    until = time.monotonic() + 120
-    while not condition():
-        assert process.code is None
-        assert time.monotonic() < until
-        time.sleep(0.02)
-
-
 SIX = ["--budget.samples", "12800", "--method", "AsyncSGD", "--cluster.workers", "4"]
 SIX += ["--over", "seed=0,1,2", "--over", "optimizer.lr=0.01,0.02", "--out"]
 
@@ -251,7 +233,8 @@ def whole(tmp_path_factory: pytest.TempPathFactory) -> list[bytes]:
 def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, whole):
     process = Command("sweep", *SIX, "out", "--jobs", "2")
     done = functools.partial(lambda: list(Path("out/cells").glob("[!.]*/cell.json")))
-    wait_for(lambda: len(done()) >= 2, process)
+    wait_until(lambda: len(done()) >= 2 or process.code is not None)
+    assert process.code is None
     below = children_of(process.pid)
     assert len(below) >= 2
     if how == signal.SIGKILL:
@@ -259,7 +242,7 @@ def test_a_killed_or_interrupted_sweep_resumes_and_gives_the_same_table(how, who
     else:
         process.send(how)
     code, _, told = process.finish(60)
-    assert are_gone(below)
+    wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in below))
     kept = {path: path.stat().st_mtime_ns for path in done()}
     assert 2 <= len(kept) < 6
     if how == signal.SIGINT:

@@ -7,7 +7,6 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 from multiprocessing import forkserver, reduction
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -22,6 +21,7 @@ from offbeat.system import forks
 from offbeat.system.forks import MISSING_GUARD_MESSAGE, start_fork_server
 from offbeat.system.interrupts import interrupted_by_sigterm
 from offbeat.testing import small_experiment
+from tests.support.hosts import wait_until
 from tests.support.runtime import run_processes
 
 SERVED = """
@@ -125,10 +125,7 @@ def assert_forked(folder: Path) -> None:
     """Assert that the child inherited the script's state, and that the server cleaned up."""
     forked, total, server = (folder / "said").read_text().split()
     assert (forked, total) == ("True", "1000000.0")
-    deadline = time.monotonic() + 10
-    while Path(f"/proc/{server}").exists():
-        assert time.monotonic() < deadline, "the server outlives who forked it"
-        time.sleep(0.01)
+    wait_until(lambda: not Path(f"/proc/{server}").exists())
     assert not Path((folder / "listener").read_text()).parent.exists()
 
 

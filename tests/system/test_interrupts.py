@@ -17,6 +17,7 @@ from offbeat.experiments.runs import load_run
 from offbeat.experiments.training.checkpoint import latest_checkpoint
 from offbeat.system.interrupts import interrupted_by_sigterm, set_sigterm_callback
 from tests.support.commands import Command
+from tests.support.hosts import wait_until
 
 
 def to_it_alone(job: Command) -> None:
@@ -71,7 +72,7 @@ def test_run_that_ignores_sighup_completes_after_its_terminal_closes(tmp_path: P
         while b"elapsed" not in shown:  # The progress bar, not the summary at the end.
             shown += os.read(ours, 1000)
         os.close(ours)
-        assert job.wait(60) == 1, "its last lines could not be written"
+        assert job.wait(240) == 1, "its last lines could not be written"
     assert load_run(tmp_path / "run").stop == "samples"
 
 
@@ -86,11 +87,31 @@ def test_run_terminated_before_it_starts_leaves_no_files(port: int, tmp_path: Pa
     assert not list(tmp_path.iterdir())
 
 
+PROBLEM = """
+import os, pathlib, torch
+from offbeat.problems import LeastSquares
+
+class Marking(LeastSquares):
+    def loss(self, outputs, targets):
+        if torch.is_grad_enabled():
+            pathlib.Path(__file__).with_name(f"training-{os.getpid()}").touch()
+        return super().loss(outputs, targets)
+"""
+
+
+def training(folder: Path, processes: int, *arguments: str) -> Command:
+    """Start a long command in `folder / "work"`, and wait until that many processes train."""
+    (folder / "marking.py").write_text(PROBLEM)
+    (folder / "work").mkdir()
+    options = ["--problem", f"{folder}/marking.py:Marking", "--budget.samples", "1000000"]
+    job = Command(*arguments, *options, "--out", "out", cwd=folder / "work")
+    wait_until(lambda: len(list(folder.glob("training-*"))) >= processes or job.code is not None)
+    assert job.code is None, job.finish()
+    return job
+
+
 def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
-    options = ["--method", "SGD", "--over", "seed=0,1,2", "--budget.samples", "1000000"]
-    job = Command("sweep", *options, "--jobs", "2", "--out", "out", cwd=tmp_path)
-    job.come_to("out/sweep.yaml")
-    time.sleep(1)  # Let its processes start. A cell takes half a minute.
+    job = training(tmp_path, 2, "sweep", "--method", "SGD", "--over", "seed=0,1,2", "--jobs", "2")
     job.send(signal.SIGTERM)
     code, _, errors = job.finish()
     assert code == 130
@@ -99,12 +120,10 @@ def test_terminated_sweep_reports_how_many_cells_are_done(tmp_path: Path):
 
 
 def test_comparison_interrupted_before_any_result_leaves_no_files(tmp_path: Path):
-    job = Command("compare", "SGD", "--budget.samples", "1000000", "--out", "out", cwd=tmp_path)
-    job.come_to("out")
-    time.sleep(1)
+    job = training(tmp_path, 1, "compare", "SGD")
     job.send(signal.SIGINT)
     assert job.finish() == (130, "", "offbeat: interrupted\n")
-    assert not list(tmp_path.iterdir())
+    assert not list((tmp_path / "work").iterdir())
 
 
 def test_first_sigterm_raises_or_runs_the_callback_and_later_ones_are_ignored():

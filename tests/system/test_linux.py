@@ -24,7 +24,7 @@ def test_pidfd_kills_a_process_and_detects_that_it_has_exited():
     with subprocess.Popen(["sleep", "60"]) as process:
         descriptor = linux.pidfd_open(process.pid)
         linux.pidfd_send_signal(descriptor, signal.SIGKILL)
-        assert process.wait(10) == -signal.SIGKILL
+        assert process.wait() == -signal.SIGKILL
     with pytest.raises(ProcessLookupError):
         linux.pidfd_send_signal(descriptor, signal.SIGKILL)
     os.close(descriptor)

@@ -20,9 +20,10 @@ import offbeat
 from offbeat.methods import DPSGD, AllReduceSGD
 from offbeat.system import signals
 from offbeat.system.signals import DeferredSignals
+from offbeat.transport.reactor import Reactor
 from tests.support.hosts import wait_until
 from tests.support.loop_ranks import rank_and_size, run_ranks
-from tests.support.runtime import Host, Router
+from tests.support.runtime import Host, Router, host, stepping
 
 
 class Alarm(Exception):
@@ -216,16 +217,30 @@ def test_frequent_signals_do_not_change_the_trained_weights(tmp_path: Path):
         assert torch.equal(quiet, showered)
 
 
+def signal_during_the_next_wait(number: signal.Signals) -> None:
+    """Signal this process shortly after its main thread next blocks in the transport's loop."""
+    wait = Reactor._wait
+
+    def waiting(self, *arguments):
+        if threading.current_thread() is threading.main_thread():
+            Reactor._wait = wait
+            threading.Timer(0.1, os.kill, (os.getpid(), number)).start()
+        return wait(self, *arguments)
+
+    Reactor._wait = waiting
+
+
 def interrupted(out: Path) -> None:
     """Rank 0 is interrupted while it waits for rank 1, which starts only after that."""
     rank, _ = rank_and_size()
 
     def begun() -> None:
         if rank == 0:
-            threading.Timer(1.0, os.kill, (os.getpid(), signal.SIGINT)).start()
+            signal_during_the_next_wait(signal.SIGINT)
         else:
             wait_until((out / "interrupted").exists)
 
+    stepping.NOTICE = 3600.0  # Only the signal can end the wait.
     try:
         train(AllReduceSGD(), steps=3, begun=begun)
     except KeyboardInterrupt:
@@ -278,20 +293,21 @@ def stuffed(out: Path) -> None:
     def give_up(number, frame):
         raise Alarm
 
-    if rank == 0:
-        Host._is_full = lambda self: True
-        signal.signal(signal.SIGALRM, give_up)
-        signal.setitimer(signal.ITIMER_REAL, 3.0)
-    began = time.monotonic()
+    def begun() -> None:
+        if rank == 0:
+            Host._is_full = lambda self: True
+            signal.signal(signal.SIGALRM, give_up)
+            signal_during_the_next_wait(signal.SIGALRM)
+
+    host.OUTBOX_TIMEOUT = stepping.NOTICE = 3600.0  # Only the signal can end the wait.
     try:
-        train(AllReduceSGD(), steps=3)
+        train(AllReduceSGD(), steps=3, begun=begun)
     except Alarm:
-        print(f"Alarm after {time.monotonic() - began:.1f} s", flush=True)
+        print("Alarm out of step()", flush=True)
 
 
 def test_signal_ends_the_wait_on_a_full_outbox(tmp_path: Path):
     first, second = run_ranks(stuffed, 2, tmp_path)
     assert first.returncode == 0, first.output
-    assert "Alarm after" in first.output
-    assert float(first.output.split("Alarm after ")[1].split()[0]) < 10.0
+    assert "Alarm out of step()" in first.output
     assert second.returncode == 1

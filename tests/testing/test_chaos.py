@@ -43,7 +43,7 @@ from offbeat.testing.kills import (
 )
 from tests.support.commands import Command
 from tests.support.leaks import Resources
-from tests.support.real_runs import ARITHMETIC_VARIANTS
+from tests.support.real_runs import ARITHMETIC_VARIANTS, is_stopped
 from tests.support.runtime import run_processes
 
 SURVIVORS = [
@@ -387,10 +387,6 @@ def test_checks_report_each_defect_of_a_paused_run(whole: KilledRun):
     assert dataclasses.replace(paused, run=gone).wrong() == gone.notes
 
 
-def is_stopped(pid: int) -> bool:
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-
-
 def test_pauser_stops_only_processes_started_after_it():
     earlier, later = (subprocess.Popen(["sleep", "60"]) for _ in range(2))
     try:
@@ -399,8 +395,8 @@ def test_pauser_stops_only_processes_started_after_it():
         with Pauser("0") as pauser:
             later = subprocess.Popen(["sleep", "60"])
             stopped = Counter[str]()
-            deadline = time.monotonic() + 30
-            while pauser.count < 8 and time.monotonic() < deadline:
+            deadline = time.monotonic() + 50
+            while (pauser.count < 8 or not stopped["later"]) and time.monotonic() < deadline:
                 stopped["earlier"] += is_stopped(earlier.pid)
                 stopped["later"] += is_stopped(later.pid)
         assert pauser.count >= 8
@@ -430,7 +426,7 @@ def test_torchrun_restarts_a_killed_rank_and_the_result_is_bitwise_identical(
     run = load_run(tmp_path / "run")
     undisturbed = run_processes(dataclasses.replace(run.experiment, inject=False))
     assert torch.equal(run.vector, undisturbed.vector)
-    assert before.leaks(timeout=5.0) == []
+    assert before.leaks() == []
 
 
 def test_wrong_origin_checks_which_checkpoint_a_run_resumed_from():

@@ -7,7 +7,6 @@ import random
 import resource
 import socket
 import struct
-import time
 from pathlib import Path
 
 import pytest
@@ -145,7 +144,7 @@ def test_legitimate_peer_connects_while_stalled_handshakes_fill_the_limit(
 ) -> None:
     monkeypatch.setattr(acceptor, "MAX_HANDSHAKES", 5)
     monkeypatch.setattr(acceptor, "EVICTION_SECONDS", 0.1)
-    began = time.monotonic()
+    monkeypatch.setattr(acceptor, "HANDSHAKE_SECONDS", 3600.0)  # Only evictions make room.
     with contextlib.ExitStack() as stack:
         strangers = [stack.enter_context(raw_socket(run[0])) for _ in range(20)]
         for sock in strangers[:15]:
@@ -153,7 +152,6 @@ def test_legitimate_peer_connects_while_stalled_handshakes_fill_the_limit(
             assert_refused(sock)
         member(run[0], 9).close()
         run[0].wait(lambda: run[0].lost() == [(9, False)])
-    assert time.monotonic() - began < acceptor.HANDSHAKE_SECONDS
     assert "5 handshakes are already in progress" in caplog.text
 
 

@@ -321,7 +321,7 @@ def test_loss_of_a_peer_is_detected_while_reading_from_it_is_paused(
     full: list[Host], monkeypatch: pytest.MonkeyPatch
 ):
     """Unread data precedes the end of the connection."""
-    monkeypatch.setattr(egress, "MAX_WAIT", 0.5)
+    monkeypatch.setattr(egress, "MAX_WAIT", 10 * PATIENCE)
     target, _, other = full
     mesh = target.transport._mesh
     with member(target) as slow:
@@ -331,17 +331,21 @@ def test_loss_of_a_peer_is_detected_while_reading_from_it_is_paused(
         other.transport.send(0, bytes(40_000_000))
         wait_until(lambda: mesh.peers[2].stream.paused)
         other.transport.abort()
+        monkeypatch.setattr(egress, "MAX_WAIT", 0.5)
         target.wait(lambda: target.events == [("lost", 2, False)])
 
 
-def test_frames_of_a_closing_peer_arrive_while_another_peer_has_the_turn(full: list[Host]):
+def test_frames_of_a_closing_peer_arrive_while_another_peer_has_the_turn(
+    full: list[Host], monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(egress, "MAX_WAIT", 10 * PATIENCE)
     target, _, other = full
     with member(target) as slow:
         slow.sendall(header(Kind.DATA, 7, len(FRAME)) + FRAME[: 2 * MIN_SCHEDULED_BYTES])
         wait_until(lambda: bool(target.transport._mesh._ingress._writing))
         for _ in range(8):
             other.transport.send(0, FRAME)
-        assert other.transport.close()
+        assert other.transport.close(PATIENCE)
         target.wait(lambda: target.events == [("frame", 2, FRAME)] * 8 + [("lost", 2, True)])
 
 

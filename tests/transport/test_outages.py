@@ -12,6 +12,7 @@ import pytest
 
 from offbeat.experiments.runs import load_run
 from tests.support.commands import Command
+from tests.support.hosts import wait_until
 from tests.support.machines import Machines
 from tests.support.namespaces import Network, NetworkHost, left_over, skip_reason
 from tests.support.outage_job import STEPS
@@ -74,24 +75,21 @@ def test_training_loop_survives_a_link_outage(hosts: list[NetworkHost]):
 def test_run_command_works_with_ranks_on_separate_machines(
     hosts: list[NetworkHost], tmp_path: Path
 ):
-    command = ["run", "--method", "AllReduceSGD", "--workers", "2", "--patience", "20"]
+    command = ["run", "--method", "AllReduceSGD", "--workers", "2", "--patience", "120"]
     command += ["--problem", "LeastSquares", "--budget.samples", "640", "--out", "run"]
     started = [
         Command(*command, host=host, env=ranked(rank, hosts), cwd=tmp_path)
         for rank, host in enumerate(hosts)
     ]
-    ended = [rank.finish(100) for rank in started]
+    ended = [rank.finish() for rank in started]
     assert [code for code, _, _ in ended] == [0, 0], ended
 
 
 def wait_for_traffic(host: NetworkHost, size: int) -> None:
     """Wait until the host has received `size` more bytes, which shows that training has begun."""
     command = ["cat", "/sys/class/net/eth0/statistics/rx_bytes"]
-    deadline = time.monotonic() + 120
     least = int(host.run(command).stdout) + size
-    while int(host.run(command).stdout) < least:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: int(host.run(command).stdout) >= least)
 
 
 def test_multi_machine_run_survives_a_link_outage(

@@ -12,9 +12,7 @@ from offbeat.transport import reactor as module
 from offbeat.transport.reactor import Reactor
 from offbeat.transport.shm import queues
 from offbeat.transport.shm.queues import WAKE, QueueFile
-
-PATIENCE = 30.0
-"""The timeout for each wait in these tests, in seconds."""
+from tests.support.hosts import PATIENCE, wait_until
 
 
 class Served:
@@ -107,7 +105,7 @@ def test_reactor_thread_resumes_if_the_serve_condition_raises(served: Served) ->
 def test_request_after_events_wakes_a_sleeping_loop(served: Served) -> None:
     for _ in range(20):
         served.thread_of_call()
-        time.sleep(0.01)  # Let the loop fall asleep.
+        wait_until(lambda: served.reactor._asleep)
         served.after.clear()
         served.reactor.request_after_events()
         assert served.after.wait(PATIENCE)
@@ -167,11 +165,12 @@ def test_stand_by_defers_events_until_the_caller_runs_the_loop(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = served.thread_of_call()
+    served.reactor._left = -1000.0  # The monotonic clock may have started only recently.
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     served.reactor.stand_by()
     # The reactor thread may already be blocked, waiting for the next event.
     served.reactor.call_soon(lambda: None)
-    time.sleep(0.05)
+    wait_until(lambda: served.reactor._left > 0)
     assert_left_to_the_caller(served, own)
 
 
@@ -237,16 +236,6 @@ class Reader:
         return woken
 
 
-def falls_asleep(reader: Reader) -> bool:
-    """Return whether the thread that runs the loop eventually sleeps between frames."""
-    deadline = time.monotonic() + PATIENCE
-    while not reader.has_to_be_woken():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.001)
-    return True
-
-
 @needs_queues
 @pytest.mark.parametrize("spins", [True, False])
 def test_serve_spins_before_sleeping_only_if_enabled(monkeypatch, spins: bool) -> None:
@@ -259,7 +248,7 @@ def test_serve_spins_before_sleeping_only_if_enabled(monkeypatch, spins: bool) -
         if spins:
             assert not any(reader.has_to_be_woken() for _ in range(100))
             monkeypatch.setattr(module, "SPIN_SECONDS", 0.0)
-        assert falls_asleep(reader)
+        wait_until(reader.has_to_be_woken)
     finally:
         over.set()
         served.reactor.waker.wake()
@@ -272,7 +261,7 @@ def test_serve_spins_before_sleeping_only_if_enabled(monkeypatch, spins: bool) -
 def test_reactor_thread_never_spins(monkeypatch) -> None:
     monkeypatch.setattr(module, "SPIN_SECONDS", 10 * PATIENCE)
     served = Served(spins=True)
-    assert falls_asleep(Reader(served))
+    wait_until(Reader(served).has_to_be_woken)
     served.reactor.stop()
 
 
@@ -297,17 +286,19 @@ def test_on_idle_runs_after_ready_work_and_before_waiting(
     # Keep the reactor thread idle for the rest of the test.
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     assert served.reactor.serve(lambda: True)
-    served.reactor._on_idle = lambda: done.append("idle")
+
+    def on_idle() -> None:
+        done.append("idle")
+        served.reactor.call_soon(lambda: done.append("third"))
+
+    served.reactor._on_idle = on_idle
     for name in ("first", "second"):
         served.reactor.call_soon(lambda name=name: done.append(name))
     served.reactor.request_after_events()
     served.reactor.serve(lambda: "second" in done)
     assert done == ["first", "second"]
     assert served.after.is_set()
-    timer = threading.Timer(0.05, served.reactor.call_soon, [lambda: done.append("third")])
-    timer.start()
     served.reactor.serve(lambda: "third" in done)
-    timer.join()
     assert done[2:] == ["idle", "third"]
 
 

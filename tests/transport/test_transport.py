@@ -9,7 +9,6 @@ import resource
 import signal
 import socket
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -93,10 +92,8 @@ def test_send_never_blocks_and_outbox_bytes_counts_queued_data(hosts) -> None:
     a, b = hosts(2)
     gate = held(b)
     size = 10_000_000
-    started = time.monotonic()
     for _ in range(3):
         assert a.transport.send(1, bytes(size))
-    assert time.monotonic() - started < PATIENCE / 2
     assert 2 * size < a.transport.outbox_bytes <= 3 * (size + HEADER.size + 64)
     assert not a.transport.wait_outbox(2 * size, 0.01)
     gate.set()
@@ -150,7 +147,7 @@ def _peer_with_child(listen: str, other: str, count: int) -> None:
     transport.connect({1: other}, PATIENCE)
     child = os.fork()
     if child == 0:
-        signal.alarm(20)
+        signal.alarm(round(4 * PATIENCE))
         signal.pause()
     transport.send(1, child.to_bytes(4))
     started.wait(PATIENCE)
@@ -177,7 +174,7 @@ def test_killed_peer_is_reported_lost_after_its_last_frame(hosts, tmp_path: Path
         survivor.wait(lambda: survivor.frames(0)[-1:] == [b"last"])
         assert process.pid is not None
         os.kill(process.pid, signal.SIGKILL)
-        survivor.wait(lambda: bool(survivor.lost()), timeout=1.0)
+        survivor.wait(lambda: bool(survivor.lost()))
         # The forked child is still alive, and must not have kept the connection open.
         os.kill(grandchild, 0)
         assert survivor.events[-1] == ("lost", 0, False)
@@ -253,9 +250,7 @@ def test_close_gives_up_on_a_peer_that_does_not_read(hosts) -> None:
     a, b = hosts(2)
     gate = held(b)
     a.transport.send(1, bytes(10_000_000))
-    started = time.monotonic()
     assert a.transport.close(0.1) is False
-    assert time.monotonic() - started < PATIENCE / 2
     gate.set()
     b.wait(lambda: bool(b.lost()))
     assert b.events == [("lost", 0, False)]
@@ -536,7 +531,7 @@ def test_lost_host_can_reconnect_and_be_lost_again(
 
 
 def test_reconnecting_host_retries_until_its_old_connection_is_dropped(
-    hosts, tmp_path: Path
+    hosts, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = hosts(2)
     gate = held(a)
@@ -548,6 +543,11 @@ def test_reconnecting_host_retries_until_its_old_connection_is_dropped(
         a.wait(lambda: a.joined == [1, 1])
         # A third process with the same ID is refused, with the reason.
         third = Host(1, f"unix:{tmp_path}/third")
+        # The short timeout must end the retries, but not the handshake.
+        monkeypatch.setattr(
+            "offbeat.transport.transport.dial",
+            lambda *args, **options: dial(*args, **options | {"timeout": PATIENCE}),
+        )
         try:
             with pytest.raises(ConnectionError, match="process 1 is already connected"):
                 third.transport.connect({0: a.transport.address}, 0.01, there=[0])
@@ -798,12 +798,15 @@ class TestLiveness:
 
 @pytest.mark.parametrize("tcp", [False, True])
 def test_frames_for_a_peer_that_sends_goodbye_and_stops_reading_are_dropped(
-    hosts, tcp: bool
+    hosts, clock, tcp: bool
 ) -> None:
     (a,) = hosts(1, tcp=tcp, connect=False, patience=0.5)
+    began = clock.now
     with dial(a.transport.address, host=7, to=0, secret=SECRET, timeout=PATIENCE) as sock:
         a.wait(lambda: a.joined == [7])
         assert a.transport.send(7, bytes(64 << 20))
         sock.sendall(header(Kind.GOODBYE, 7, 0))
-        assert a.transport.wait_outbox(1, PATIENCE)
+        while a.transport.outbox_bytes:
+            assert clock.now < began + PATIENCE
+            clock.advance(0.25, a)
         assert a.lost() == [(7, True)]

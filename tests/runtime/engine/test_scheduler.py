@@ -1,5 +1,4 @@
 import asyncio
-import time
 import types
 from dataclasses import dataclass
 
@@ -166,13 +165,11 @@ def test_sleep_takes_virtual_time_only(script):
     woken = []
 
     async def worker(node):
-        await node.sleep(50.0 * node.rank)
+        await node.sleep(900.0 * node.rank)  # In real time, this would exceed the test's timeout.
         woken.append(node.now)
 
-    began = time.perf_counter()
     assert script(worker).result.error is None
-    assert woken == [0, 50]
-    assert time.perf_counter() - began < 10
+    assert woken == [0, 900]
 
 
 def test_started_tasks_run_concurrently_and_return_their_results(script):

@@ -2,23 +2,26 @@
 
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
 from offbeat.methods import SGD
+from tests.support import runtime
+from tests.support.hosts import PATIENCE, Clock, wait_until
 from tests.support.started_host import begun
 
 __all__ = ["begun"]
 
 
 def withdraw_at_the_end_of_a_wait(host):
-    """Exhaust the budget just as a request ends the first wait. Return each wait's start time."""
+    """Exhaust the budget just as a request ends the first wait. Return a list of the waits."""
     waits, serve = [], host.transport.serve
     (held,) = host.requests
     host.requests.clear()
 
     def withdrawing(until):
-        waits.append(time.monotonic())
+        waits.append(until)
         if len(waits) > 1:
             return serve(until)
         host.requests.append(held)
@@ -35,23 +38,28 @@ def test_a_withdrawn_request_does_not_end_the_wait_for_the_next(begun):
     waits, given = withdraw_at_the_end_of_a_wait(host), []
     thread = threading.Thread(target=lambda: given.append(host.serve_request()))
     thread.start()
-    deadline = time.monotonic() + 10
-    while len(waits) < 2 and not given and time.monotonic() < deadline:
-        time.sleep(0.001)
+    wait_until(lambda: len(waits) >= 2 or given)
     # The host keeps waiting: it needs no gradient, but peers may still send it messages.
     assert len(waits) == 2
     assert not given
     host.finish()
-    thread.join(10)
+    thread.join(PATIENCE)
     assert given == [None]
 
 
-def test_serve_request_times_out_after_its_request_is_withdrawn(begun):
+def test_serve_request_times_out_after_its_request_is_withdrawn(begun, monkeypatch):
     host, _, _ = begun(SGD())
     waits = withdraw_at_the_end_of_a_wait(host)
-    assert host.serve_request(timeout=0.05) is None
+    clock = Clock()
+    monkeypatch.setattr(runtime.host, "time", Mock(wraps=time, monotonic=clock.monotonic))
+
+    def tick():
+        if len(waits) > 1:  # Time passes only during the second wait.
+            clock.now += 1
+
+    assert host.serve_request(timeout=5, until=tick) is None
     assert len(waits) == 2
-    assert 0.04 < time.monotonic() - waits[0] < 5
+    assert 5 < clock.now < 10
 
 
 @pytest.mark.parametrize(("cores", "keeps_awake"), [(1, False), (2, True)])

@@ -141,7 +141,7 @@ def test_modifying_a_vector_after_sending_it_ends_the_run(begun, clones):
     receiver, _, _ = begun(method, rank=1, hosts=2)
     sender, _, failures = begun(method, rank=0, hosts=2, meet=[receiver])
     if clones:
-        assert sender.serve_request(timeout=10.0) is not None
+        assert sender.serve_request(timeout=60.0) is not None
         assert not failures
     else:
         assert len(failures) == 1

@@ -17,6 +17,7 @@ from torch._C._distributed_c10d import HashStore
 from offbeat.methods import METHODS
 from offbeat.util import notices
 from offbeat.util.errors import RunError
+from tests.support.hosts import wait_until
 from tests.support.loop_job import main, network, optimizer_of
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 from tests.support.runtime import (
@@ -125,8 +126,7 @@ def come_late(out: Path) -> None:
     notices.NOTICE = 0.1
     if rank == 1:
         printed = out / "output-0.txt"
-        while not (printed.exists() and "the ranks of the job" in printed.read_text()):
-            time.sleep(0.01)
+        wait_until(lambda: printed.exists() and "the ranks of the job" in printed.read_text())
     Rendezvous.of_job(60).exchange("word", str(rank))
 
 

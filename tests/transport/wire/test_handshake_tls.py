@@ -144,8 +144,9 @@ def test_foreign_or_missing_certificates_are_refused(
     pair, certificates, dialer: str | None, acceptor: str | None
 ) -> None:
     hosts = pair(*(name and certificates(name) for name in (dialer, acceptor)))
+    timeout = 1.0 if dialer is None else PATIENCE  # A dialer without TLS gets no response.
     with pytest.raises(ConnectionError, match=r"^process 0 cannot connect to process 1 at") as told:
-        hosts[0].transport.connect({1: hosts[1].transport.address}, 1.0)
+        hosts[0].transport.connect({1: hosts[1].transport.address}, timeout)
     if dialer is not None:
         assert "TLS failed (are both certificates signed by the same CA?)" in str(told.value)
     with pytest.raises(ValueError, match="not connected"):

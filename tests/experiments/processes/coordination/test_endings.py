@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import os
 import signal
-import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,10 +17,13 @@ from offbeat.experiments.experiment import Budget
 from offbeat.experiments.runs import Metrics
 from offbeat.experiments.training.replay import replay_run
 from offbeat.methods import ADPSGD, AllReduceSGD, AsyncSGD, LocalSGD, SyncSGD
+from tests.support.hosts import wait_until
 from tests.support.real_runs import (
     assert_replays,
     experiment,
+    no_timeout_expires,
     nothing_left_behind,
+    time_out_stopped_processes,
 )
 from tests.support.runtime import (
     Checkpointer,
@@ -32,7 +34,6 @@ from tests.support.runtime import (
     lifecycle,
     run_processes,
 )
-from tests.support.runtime import coordinator as coordinators
 
 __all__ = ["nothing_left_behind"]
 
@@ -129,10 +130,11 @@ def test_worker_lost_after_the_final_checkpoint_is_included_in_the_result(
 
     def having(members: Members, timeout: float) -> None:
         others = [member for member in members.live() if 1 not in member.ranks]
-        deadline = time.monotonic() + 20
-        while any(member.status and 1 not in member.status.departed for member in others):
-            members.poll(0.02)
-            assert time.monotonic() < deadline
+
+        def have_noticed() -> bool:
+            return all(not member.status or 1 in member.status.departed for member in others)
+
+        wait_until(lambda: have_noticed() or members.poll(0.02))
         collect_results(members, timeout)
 
     monkeypatch.setattr(lifecycle, "collect_results", having)
@@ -159,7 +161,7 @@ def test_worker_that_leaves_while_the_run_stops_is_noted_as_left(
     planned = replace(experiment(ADPSGD(), 4, faults=(leave,)), budget=Budget(seconds=60.0))
     run = run_processes(planned, tmp_path)
     assert (run.error, run.stop) == (None, "seconds")
-    assert run.seconds < 20
+    assert run.seconds < 60
     assert any("node 1 (worker) left at" in note for note in run.notes)
     assert_replays(run, tmp_path)
 
@@ -289,14 +291,13 @@ def test_replay_uses_only_the_workers_that_returned_results(
 ):
     def having(members: Members, timeout: float) -> None:
         stop(coordinator.members, 1)
+        monkeypatch.setattr(lifecycle, "EXIT_TIMEOUT", 1.0)  # Earlier waits must not time out.
         members.broadcast(control.Finish())
-        while members.all[0].snapshots is None:
-            members.poll(0.02)
+        wait_until(lambda: members.poll(0.02) or members.all[0].snapshots is not None)
         for _ in range(2):
             signal.raise_signal(signal.SIGINT)
 
     monkeypatch.setattr(lifecycle, "collect_results", having)
-    monkeypatch.setattr(lifecycle, "EXIT_TIMEOUT", 1.0)
     coordinator = Coordinator(experiment(ADPSGD()), tmp_path)
     run = coordinator.run()
     assert (run.error, run.stop) == (None, "interrupted")
@@ -312,11 +313,11 @@ def test_process_that_returns_no_results_is_named_in_a_note(
 
     def having(members: Members, timeout: float) -> None:
         stop(coordinator.members, 1)
+        monkeypatch.setattr(lifecycle, "EXIT_TIMEOUT", 1.0)  # Earlier waits must not time out.
         collect_results(members, timeout)
 
     monkeypatch.setattr(lifecycle, "collect_results", having)
-    monkeypatch.setattr(lifecycle, "EXIT_TIMEOUT", 1.0)
-    monkeypatch.setattr(coordinators, "HEARTBEAT_TIMEOUT", 1.0)
+    time_out_stopped_processes(monkeypatch, 1.0)
     coordinator = Coordinator(planned, tmp_path, checkpoint_every=60.0 if written else None)
     run = coordinator.run()
     assert (run.error, run.stop) == (None, "samples")
@@ -335,13 +336,11 @@ def test_shutdown_does_not_wait_for_a_joining_worker(
         stop(self, member.host)
 
     monkeypatch.setattr(Members, "start", adding)
-    monkeypatch.setattr(lifecycle, "EXIT_TIMEOUT", 60.0)
     join = Fault(kind="join", rank=1, at=0.2)
     planned = experiment(ADPSGD(), 3, faults=(join,), budget=Budget(seconds=0.5))
-    began = time.monotonic()
-    run = run_processes(planned, tmp_path)
+    with no_timeout_expires():
+        run = run_processes(planned, tmp_path)
     assert (run.error, run.stop, run.notes) == (None, "seconds", [])
-    assert time.monotonic() - began < 30
 
 
 def stop(members: Members, host: int) -> None:

@@ -16,6 +16,7 @@ from offbeat.methods import ADPSGD, AllReduceSGD, BackupSyncSGD
 from offbeat.runtime.engine.status import Status
 from offbeat.testing import small_experiment
 from offbeat.util.errors import RunError
+from tests.support.hosts import Clock
 from tests.support.runtime import (
     HEARTBEAT_TIMEOUT,
     MAX_PAUSES,
@@ -104,13 +105,15 @@ def test_a_pause_of_the_coordinator_does_not_count_as_silence(monkeypatch: pytes
     assert members.silent(30) == members.all
 
 
-def test_results_are_awaited_while_they_are_being_received():
-    members, began = mocked(ADPSGD()).members, time.monotonic()
+def test_results_are_awaited_while_they_are_being_received(monkeypatch: pytest.MonkeyPatch):
+    members, clock = mocked(ADPSGD()).members, Clock(began := time.monotonic())
+    for module in (lifecycle, membership):
+        monkeypatch.setattr(module, "time", clock)
     slow, hung = members.all
 
     def receive(timeout: float) -> list[Any]:
-        time.sleep(0.005)
-        if time.monotonic() - began > 0.1:
+        clock.now += 0.005
+        if clock.now - began > 0.1:
             slow.snapshots = []
         return []
 

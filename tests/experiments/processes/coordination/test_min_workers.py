@@ -21,12 +21,11 @@ from offbeat.runtime.recording.verdicts import incarnations
 from offbeat.testing.chaos import FaultInjector
 from offbeat.testing.kills import run_killed
 from tests.support.elastic_runs import ElasticRun, commits
-from tests.support.real_runs import assert_replays, experiment
+from tests.support.real_runs import assert_replays, experiment, time_out_stopped_processes
 from tests.support.runtime import (
     Agent,
     AgentSettings,
     RendezvousSettings,
-    coordinator,
     elastic,
     run_processes,
 )
@@ -140,7 +139,7 @@ def test_survivors_finish_without_a_worker_and_damaged_verdicts_are_reported(tmp
 
 
 def test_a_frozen_worker_is_replaced(tmp_path, monkeypatch):
-    monkeypatch.setattr(coordinator, "HEARTBEAT_TIMEOUT", 2.0)
+    time_out_stopped_processes(monkeypatch, 2.0)
     (tmp_path / "SIGSTOP").touch()
     run = run_processes(planned(Faulty(min_workers=3, folder=str(tmp_path))), tmp_path)
     assert "node 1 sent no heartbeat for 2 s" in run.notes

@@ -44,7 +44,15 @@ from offbeat.tensors.checks import require_same_layout
 from offbeat.util.errors import RunError
 from tests.support.commands import Command
 from tests.support.leaks import folders_of
-from tests.support.real_runs import ARITHMETIC_VARIANTS, assert_replays, experiment, parents
+from tests.support.real_runs import (
+    ARITHMETIC_VARIANTS,
+    assert_replays,
+    experiment,
+    inject_faults_at_the_start,
+    no_timeout_expires,
+    parents,
+    time_out_stopped_processes,
+)
 from tests.support.real_runs import nothing_left_behind as nothing_left_behind
 from tests.support.runtime import Members, coordinator, lifecycle, run_processes
 
@@ -93,14 +101,12 @@ def test_the_others_finish_when_a_worker_is_killed(method: Method, tmp_path: Pat
 
 
 def test_a_killed_server_ends_every_process_and_is_named(tmp_path: Path):
-    run_processes(experiment(SGD(), 1, samples=16))  # A warm-up, so that startup is not timed.
-    began = time.monotonic()
     crash = Fault(kind="crash", rank=2, at=0.05)
-    run = run_processes(experiment(AsyncSGD(), samples=160_000, faults=(crash,)), tmp_path)
+    with no_timeout_expires():
+        run = run_processes(experiment(AsyncSGD(), samples=160_000, faults=(crash,)), tmp_path)
     assert run.error is not None
     assert "server 2 is gone" in run.error
     assert run.stop == "error"
-    assert time.monotonic() - began < 10
     assert_speaks_of_one_model(run)
     with pytest.raises(JournalError, match="ended without a model"):
         replay_run(run.experiment, tmp_path / "journals")
@@ -134,10 +140,12 @@ def test_the_others_continue_when_a_worker_leaves(tmp_path: Path):
     assert_replays(run, tmp_path)
 
 
-def test_a_slowed_worker_computes_less():
+def test_a_slowed_worker_computes_less(monkeypatch: pytest.MonkeyPatch):
+    inject_faults_at_the_start(monkeypatch)
     slow = Fault(kind="slow", rank=1, at=0.0, factor=20.0)
     run = run_processes(experiment(AsyncSGD(), samples=8000, faults=(slow,)))
     computed = [int((run.trace.gradients["node"] == rank).sum()) for rank in (0, 1)]
+    assert (run.error, run.notes) == (None, [])
     assert computed[0] > 1.5 * computed[1]
 
 
@@ -359,7 +367,7 @@ def assert_stopped_worker_is_named() -> None:
             os.kill(stopped[0], signal.SIGSTOP)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(coordinator, "HEARTBEAT_TIMEOUT", 1.5)
+        time_out_stopped_processes(patch, 1.5)
         run = run_processes(unhurried(60, LocalSGD()), progress=strike)
     assert run.error is not None
     assert re.match(r"node [01] sent no heartbeat for \d+ s; other nodes: node", run.error)
@@ -377,7 +385,7 @@ def test_silent_worker_is_killed_if_the_run_can_continue_without_it(
             stopped.append(workers_of_this()[-1])
             os.kill(stopped[0], signal.SIGSTOP)
 
-    monkeypatch.setattr(coordinator, "HEARTBEAT_TIMEOUT", 1.5)
+    time_out_stopped_processes(monkeypatch, 1.5)
     run = run_processes(unhurried(5), tmp_path, strike, checkpoint_every=60.0)
     assert (run.error, run.stop) == (None, "seconds")
     assert "sent no heartbeat for 2 s" in run.notes[0]
@@ -398,7 +406,7 @@ def test_two_workers_that_hang_in_succession_are_both_replaced(
             os.kill(stopped[0], signal.SIGSTOP)
             threading.Timer(0.5, os.kill, (stopped[1], signal.SIGSTOP)).start()
 
-    monkeypatch.setattr(coordinator, "HEARTBEAT_TIMEOUT", 1.5)
+    time_out_stopped_processes(monkeypatch, 1.5)
     run = run_processes(unhurried(8, LocalSGD()), tmp_path, strike, checkpoint_every=60.0)
     assert (run.error, run.stop) == (None, "seconds")
     assert sum("sent no heartbeat" in note for note in run.notes) == 2
@@ -419,7 +427,7 @@ def test_a_silent_process_is_named_and_killed_even_without_its_fork_server():
     """`multiprocessing` then reports that the process has exited, and does not kill it."""
     process = forks.start_fork_server().Process(target=kill_own_server)
     process.start()
-    process.join(60)
+    process.join(240)
     assert process.exitcode == 0
 
 
@@ -445,10 +453,8 @@ def test_collection_after_an_interrupt_does_not_wait_for_a_failed_process():
     first, second = begun.members.all
     first.error, second.snapshots = "node 0: something is wrong", []
     begun.state.stop = "interrupted"
-    began = time.monotonic()
-    with begun.members.open():
+    with no_timeout_expires(), begun.members.open():
         begun._collect()
-    assert time.monotonic() - began < 5
 
 
 def test_run_from_a_daemonic_process_reports_that_it_cannot_start_workers(monkeypatch):

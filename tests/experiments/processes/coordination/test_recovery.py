@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import os
 import signal
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -35,9 +34,11 @@ from offbeat.methods import (
     SyncSGD,
 )
 from tests.support.commands import Command
+from tests.support.hosts import wait_until
 from tests.support.real_runs import (
     assert_replays,
     experiment,
+    no_timeout_expires,
     nothing_left_behind,
 )
 from tests.support.runtime import (
@@ -68,14 +69,15 @@ def test_training_continues_while_a_checkpoint_is_written_slowly(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
     def save_slowly(*args: Any) -> Path:
-        time.sleep(2)
+        # The write ends only when the workers have used the whole budget.
+        wait_until(lambda: coordinator.members.tokens.spent)
         return save_checkpoint(*args)
 
     monkeypatch.setattr(checkpointing, "save_checkpoint", save_slowly)
     planned = experiment(AsyncSGD(), samples=100 * 16, inject=True)
     cluster = replace(planned.cluster, compute=Constant(seconds=0.01))
-    run = run_processes(replace(planned, cluster=cluster), tmp_path, checkpoint_every=0.1)
-    assert run.trace.gradients["end_ns"].max() / 1e9 < 1.8
+    coordinator = Coordinator(replace(planned, cluster=cluster), tmp_path, checkpoint_every=0.1)
+    assert coordinator.run().error is None
     checkpoint, _ = latest_checkpoint(tmp_path)
     assert checkpoint.samples == 1600
 
@@ -140,9 +142,10 @@ def test_run_that_reaches_its_time_limit_saves_a_final_checkpoint(method: Method
 @pytest.mark.parametrize("at", [0.2, 0.5])
 def test_join_near_the_time_limit_does_not_prolong_the_run(at: float, tmp_path: Path):
     planned = experiment(ADPSGD(), 3, faults=(Fault(kind="join", rank=1, at=at),))
-    run = run_processes(replace(planned, budget=Budget(seconds=0.6)), tmp_path, checkpoint_every=9)
+    planned = replace(planned, budget=Budget(seconds=0.6))
+    with no_timeout_expires():
+        run = run_processes(planned, tmp_path, checkpoint_every=600.0)
     assert run.stop == "seconds"
-    assert run.seconds < 10
     checkpoint, _ = latest_checkpoint(tmp_path)
     assert checkpoint.samples == run.metrics[-1].samples
 
@@ -350,7 +353,7 @@ def test_killed_worker_rejoins_at_a_scheduled_join(tmp_path: Path):
 def rendezvous(slots: int) -> RendezvousSettings:
     """Return settings for this machine alone. Its processes then prefetch budget tokens."""
     return RendezvousSettings(
-        listen="tcp:127.0.0.1:0", slots=slots, secret=b"0123456789abcdef", timeout=20.0
+        listen="tcp:127.0.0.1:0", slots=slots, secret=b"0123456789abcdef", timeout=120.0
     )
 
 

@@ -8,6 +8,7 @@ import queue
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -46,7 +47,7 @@ from offbeat.util.errors import RunError
 from tests.support.certificates import authority, member
 from tests.support.commands import Command
 from tests.support.directories import contents
-from tests.support.hosts import Host, held
+from tests.support.hosts import Host, held, wait_until
 from tests.support.leaks import folders_of
 from tests.support.real_runs import (
     ARITHMETIC_VARIANTS,
@@ -60,6 +61,7 @@ from tests.support.runtime import (
     AgentSettings,
     Assignment,
     ControlChannel,
+    Coordinator,
     LeasedTokens,
     Member,
     RemoteMachines,
@@ -167,15 +169,16 @@ def test_socket_names_of_new_processes_cannot_be_guessed_from_their_parent(monke
         agent.result(timeout=60)
 
 
-def judge_slowly(row: Metrics) -> None:
-    time.sleep(2 if row.samples < 1600 else 0)
-
-
 def test_no_machine_waits_while_the_coordinator_evaluates(tmp_path: Path):
     reached: queue.SimpleQueue[str] = queue.SimpleQueue()
     planned = experiment(ADPSGD(), samples=100 * 16, evaluate_every=50 * 16, inject=True)
     cluster = replace(planned.cluster, compute=Constant(seconds=0.01))
     planned = replace(planned, cluster=cluster)
+
+    def evaluate_slowly(row: Metrics) -> None:
+        """Block the coordinator until the workers have been granted the whole budget."""
+        if row.samples < 1600:
+            wait_until(lambda: coordinator.members.tokens.spent)
 
     def run_agent() -> None:
         joining = AgentSettings(
@@ -188,9 +191,10 @@ def test_no_machine_waits_while_the_coordinator_evaluates(tmp_path: Path):
     )
     with ThreadPoolExecutor(1) as pool:
         agent = pool.submit(run_agent)
-        run = run_processes(planned, None, judge_slowly, rendezvous=rendezvous)
+        coordinator = Coordinator(planned, None, evaluate_slowly, rendezvous=rendezvous)
+        run = coordinator.run()
         agent.result(timeout=60)
-    assert run.trace.gradients["end_ns"].max() / 1e9 < 1.8
+    assert (run.error, run.metrics[-1].samples) == (None, 1600)
 
 
 def test_two_machines_complete_a_run_that_replays(port: int, tmp_path: Path):
@@ -249,9 +253,8 @@ def test_torchrun_restart_resumes_although_only_one_agent_counts_it(port: int, t
     # One worker alone needs eight seconds, mostly asleep.
     agent += ["--inject", "--cluster.compute", "Constant(seconds=0.02)"]
     agents = [Command(*agent, script=TORCHRUN, cwd=tmp_path) for _ in "01"]
-    while not list(tmp_path.glob("run/checkpoints/[0-9]*")):
-        assert all(agent.code is None for agent in agents)
-        time.sleep(0.02)
+    agents[0].come_to("run/checkpoints/[0-9]*")
+    assert all(agent.code is None for agent in agents)
     # The method continues without that worker, until its torchrun agent restarts all ranks.
     for child in Path(f"/proc/{agents[1].pid}/task").glob("*/children"):
         for pid in child.read_text().split():
@@ -514,13 +517,13 @@ def test_interrupted_agent_does_not_wait_for_a_silent_coordinator(monkeypatch):
     monkeypatch.setattr(Agent, "_join", interrupted)
     monkeypatch.setattr(agent, "LEAVING_TIMEOUT", 0.2)
     joining = AgentSettings(
-        coordinator=coordinator.transport.address, slots=1, secret=SECRET.encode(), timeout=5.0
+        coordinator=coordinator.transport.address, slots=1, secret=SECRET.encode()
     )
     began = time.monotonic()
     try:
         with pytest.raises(KeyboardInterrupt):
             Agent(experiment(ADPSGD()), joining).run()
-        assert time.monotonic() - began < 5.0
+        assert time.monotonic() - began < agent.LIVENESS_TIMEOUT
     finally:
         for gate in gates:
             gate.set()
@@ -633,28 +636,47 @@ def test_a_host_file_starts_a_run_and_resumes_it_on_machines_without_its_files(t
     assert "resumed from run/checkpoints/1600" in output
 
 
+PATIENT_COMMAND = """
+import pathlib, sys
+from offbeat.cli import main
+from offbeat.cli.machines import nodes_file
+from tests.support.runtime import RemoteMachines
+
+def marking(*arguments, is_waiting=RemoteMachines.is_waiting):
+    pathlib.Path("waiting").touch()
+    return is_waiting(*arguments)
+
+if __name__ == "__main__":
+    nodes_file.EXIT_TIMEOUT = 120.0
+    RemoteMachines.is_waiting = marking
+    sys.exit(main())
+"""
+"""`offbeat`, but it marks when it waits for machines, and gives slow shells time to exit."""
+
+
 def test_interrupt_during_rendezvous_stops_the_waiting_machines(tmp_path: Path):
-    """They are stopped concurrently, not one after the other."""
+    """They are stopped concurrently: the first shell exits only after the others have."""
     (tmp_path / "machines").write_text("localhost\n127.0.0.1\n127.0.0.2\n")
+    (script := tmp_path / "patient.py").write_text(PATIENT_COMMAND)
     shell = tmp_path / "shell"
-    shell.write_text(
-        "#!/bin/sh\nif [ $1 = localhost ]; then echo $$ > up; exec sleep 60; fi\n"
-        'echo $$ > up-$1; exec sh -c "$(echo "$2" | sed \'s/--join [^ ]*/--join 127.0.0.1:1/\')"\n'
-    )
-    shell.chmod(0o755)
     options = ["--method", "AsyncSGD", *SMALL, "--nodes", "machines", "--rsh", str(shell)]
-    job = started(*options, "--out", "run", cwd=tmp_path, secret=None)
-    for sign in ("up", "up-127.0.0.1", "up-127.0.0.2"):
-        job.come_to(sign)
-    time.sleep(1.0)  # The agents are importing torch, and no coordinator answers them.
-    began = time.monotonic()
-    job.send(signal.SIGINT)
-    code, _, errors = job.finish()
+    with socket.socket() as closed:  # The agents are sent here, where no coordinator answers.
+        closed.bind(("127.0.0.1", 0))
+        join = f"--join 127.0.0.1:{closed.getsockname()[1]}"
+        shell.write_text(
+            "#!/bin/sh\nif [ $1 = localhost ]\n"
+            "then until [ -e ended-127.0.0.1 ] && [ -e ended-127.0.0.2 ]; do sleep 0.1; done\n"
+            f'else sh -c "$(echo "$2" | sed \'s/--join [^ ]*/{join}/\')"\n'
+            "fi\ntouch ended-$1\n"
+        )
+        shell.chmod(0o755)
+        job = Command("run", *options, "--out", "run", cwd=tmp_path, script=script)
+        job.come_to("waiting")
+        job.send(signal.SIGINT)
+        code, _, errors = job.finish()
     assert code == 130, errors
-    seconds = time.monotonic() - began
-    assert seconds < nodes_file.EXIT_TIMEOUT + 5
-    if seconds < nodes_file.EXIT_TIMEOUT:  # Otherwise they were killed during slow imports.
-        assert errors.count("ended during startup") == 2
+    assert errors.count("ended during startup") == 2
+    assert (tmp_path / "ended-localhost").exists(), "it was killed"
 
 
 @pytest.mark.parametrize(
@@ -781,14 +803,19 @@ def test_children_of_the_remote_shell_do_not_outlive_the_run(tmp_path: Path, mon
     Path("shell").write_text("#!/bin/sh\nsleep 600 &\necho $! > started\nwait\n")
     Path("shell").chmod(0o755)
     monkeypatch.setattr(nodes_file, "EXIT_TIMEOUT", 0.2)
-    options = ["--nodes", "machines", "--rsh", "./shell", "--patience", "1"]
+    start_shell = nodes_file._start_shell
+
+    def start_and_wait(*arguments: str) -> subprocess.Popen[bytes]:
+        shell = start_shell(*arguments)
+        wait_until(lambda: Path("started").exists() and Path("started").read_text())
+        return shell
+
+    monkeypatch.setattr(nodes_file, "_start_shell", start_and_wait)
+    options = ["--nodes", "machines", "--rsh", "./shell", "--patience", "0.1"]
     assert main(["run", "--method", "AsyncSGD", *SMALL, *options, "--out", "out"]) == 1
     state = Path("/proc", Path("started").read_text().strip(), "stat")
-    deadline = time.monotonic() + 30  # It was killed a moment ago.
     with suppress(FileNotFoundError, ProcessLookupError):
-        while " Z " not in state.read_text():
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: " Z " in state.read_text())  # It was killed a moment ago.
 
 
 @pytest.mark.parametrize("how", ["join", "coordinate", "first rank", "second rank"])

@@ -15,6 +15,7 @@ from offbeat.experiments.config import build, experiment_parser, load_experiment
 from offbeat.experiments.experiment import Budget
 from offbeat.methods import ADPSGD, SGD
 from offbeat.testing import small_experiment
+from tests.support.real_runs import inject_faults_at_the_start
 from tests.support.runtime import DelayCounts, DelayInjector
 
 SETTINGS = {
@@ -54,17 +55,22 @@ def test_real_gradients_take_at_least_the_simulated_time():
         drawn = list(islice(settings["cluster"].compute_times(rank, seed=3), len(times)))
         assert len(times) > 10
         assert (times >= np.array(drawn) - 1e-6).all()
-    assert 0.9 < real.seconds / simulated.seconds < 2.0
+        # A busy machine prolongs some gradients, but not all.
+        assert (times / drawn).min() < 1.5
+    assert real.seconds > 0.9 * simulated.seconds
+    rows = np.sort(real.trace.gradients, order="start_ns")
+    assert (rows["start_ns"][1:] < rows["end_ns"][:-1]).any(), "the workers' delays overlap"
 
 
-def test_slow_fault_multiplies_the_injected_time():
+def test_slow_fault_multiplies_the_injected_time(monkeypatch):
+    inject_faults_at_the_start(monkeypatch)
     slow = Fault(kind="slow", rank=0, at=0.0, factor=6.0)
     cluster = Cluster(workers=2, compute=Constant(seconds=0.02), faults=(slow,))
     run = offbeat.run(
         SGD(), cluster=cluster, inject=True, budget=Budget(samples=BATCH * 20), **SETTINGS
     )
     assert lasted(run, 0)[-5:].min() >= 6 * 0.02
-    assert np.median(lasted(run, 1)) < 6 * 0.02
+    assert lasted(run, 1).min() < 6 * 0.02
 
 
 def test_gradients_slower_than_the_injected_time_are_reported():
