@@ -25,6 +25,7 @@ from offbeat.experiments.runs import Metrics, Run
 from offbeat.methods import SGD
 from offbeat.system.forks import start_fork_server
 from offbeat.testing import simulated, small_experiment
+from tests.support.hosts import wait_until
 from tests.support.leaks import adopt_orphans
 
 FOLDER = Path(__file__).parents[2] / "benchmarks"
@@ -246,10 +247,7 @@ def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
     finally:
         process.kill()
         process.join()
-    deadline = time.monotonic() + 10
-    while any(Path(f"/proc/{number}").exists() for number in stopped):
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(lambda: not any(Path(f"/proc/{number}").exists() for number in stopped))
     shutil.rmtree(folder)  # A killed benchmark leaves its directory behind.
 
 

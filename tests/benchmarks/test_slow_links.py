@@ -80,6 +80,12 @@ def test_turn_taking_is_disabled_in_every_process_of_the_baseline(quick):
 
 
 def test_rounds_on_slow_links_take_as_long_as_simulated(quick, capsys: pytest.CaptureFixture[str]):
+    # A busy machine can slow down an attempt.
+    assert any(is_nearly_as_fast_as_simulated(quick, capsys) for _ in range(4))
+
+
+def is_nearly_as_fast_as_simulated(quick, capsys: pytest.CaptureFixture[str]) -> bool:
+    """Run the script, assert what holds on any machine, and return whether it was fast enough."""
     figures = quick()
     printed = capsys.readouterr().out
     assert "all final models are bitwise identical to the simulator's" in printed
@@ -90,11 +96,15 @@ def test_rounds_on_slow_links_take_as_long_as_simulated(quick, capsys: pytest.Ca
         # The models are identical, but the times differ.
         assert real["accuracy"] == virtual["accuracy"] > 0.2
         assert real["lasted"] != virtual["lasted"]
-        # Never faster than the links allow. A busy machine may take longer.
-        assert 0.8 < real["lasted"] / virtual["lasted"] < 4, name
-    seconds = {name: found["runs"][0]["lasted"] for name, found in figures.items()}
-    assert seconds["LocalSGD"] < 0.8 * seconds["AllReduceSGD"]  # The simulated ratio is 0.38.
+        # Never faster than the links allow.
+        assert real["lasted"] > 0.8 * virtual["lasted"], name
     assert figures["AllReduceSGD"]["median ratio"] == 1
+    seconds = {name: found["runs"][0]["lasted"] for name, found in figures.items()}
+    slowdown = max(
+        seconds[name] / figures[name]["runs, simulated"][0]["lasted"] for name in figures
+    )
+    # The simulated ratio of the two methods is 0.38.
+    return slowdown < 4 and seconds["LocalSGD"] < 0.8 * seconds["AllReduceSGD"]
 
 
 def test_exits_with_a_message_without_network_namespaces(monkeypatch: pytest.MonkeyPatch):

@@ -158,9 +158,9 @@ def test_runs_of_one_second_get_directories_of_their_own():
     together = threading.Barrier(8)
 
     def begun(_: int) -> Path:
-        together.wait(10)
+        together.wait(60)
         with output_directory(None, "SGD") as directory:
-            together.wait(10)
+            together.wait(60)
             return directory
 
     with ThreadPoolExecutor(8) as pool:

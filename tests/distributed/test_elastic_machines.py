@@ -3,7 +3,6 @@
 import copy
 import os
 import signal
-import time
 
 import pytest
 import torch
@@ -14,6 +13,7 @@ import offbeat
 from offbeat.collectives.elastic import Request
 from offbeat.methods import DiLoCo, StreamingDiLoCo
 from offbeat.system.forks import start_fork_server
+from tests.support.hosts import wait_until
 from tests.support.loop_cases import (
     adamw,
     assert_close,
@@ -29,13 +29,6 @@ from tests.support.runtime import Access, Delivery, Entry, MembershipState, serv
 
 FAULT, RETURN, STEPS = 4, 7, 14
 SECRET = "0123456789abcdef"
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 100
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def script(out, port, worker, name, is_sharded):

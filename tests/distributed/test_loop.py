@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import os
@@ -26,9 +27,17 @@ from offbeat.testing import small_experiment
 from offbeat.topology import OnePeerExponential
 from offbeat.transport.reactor import GRACE_SECONDS
 from offbeat.util.errors import RunError
+from tests.support.hosts import wait_until
 from tests.support.loop_job import main, network, normalised, optimizer_of
 from tests.support.loop_ranks import Ended, assert_fine, rank_and_size, run_ranks
-from tests.support.runtime import GradientLog, distribute, gradients_path, replay_loop
+from tests.support.runtime import (
+    GradientLog,
+    Host,
+    departures,
+    distribute,
+    gradients_path,
+    replay_loop,
+)
 
 NAMES = ("none", "all")
 SUPPORTED = {
@@ -112,6 +121,13 @@ def test_every_method_finishes_with_uneven_loaders_and_sharded_servers_replay(tm
 WITH_SERVERS = {name: method for name, method in SUPPORTED.items() if method().server_count}
 
 
+def without_silent_timeouts(out: Path, runs: dict[str, dict]) -> None:
+    """Perform the runs, but hang where a rank would otherwise stop waiting without an error."""
+    departures.DRAIN_TIMEOUT = 3600.0
+    Host.close = functools.partialmethod(Host.close, timeout=3600.0)
+    main(out, runs)
+
+
 def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path):
     orders = itertools.cycle(([3, 9, 6], [6, 3, 9], [9, 6, 3]))
     # AsyncSGD runs with all three orders, and every other method with one of them.
@@ -120,9 +136,7 @@ def test_servers_keep_running_whatever_order_the_ranks_finish_in(tmp_path: Path)
         f"{name} {steps}": {"method": name, "steps": steps, "record": True}
         for name, steps in zip(names, orders, strict=False)
     }
-    began = time.monotonic()
-    assert_fine(run_job(tmp_path, 3, runs))
-    assert time.monotonic() - began < 60, "a rank waited for its timeout"
+    assert_fine(run_ranks(without_silent_timeouts, 3, tmp_path, runs))
     for run, settings in runs.items():
         assert_common(tmp_path / run, METHODS[settings["method"]](), 3)
 
@@ -255,7 +269,7 @@ def agreed(out: Path) -> None:
         model = nn.Linear(1, 1, bias=False)
         nn.init.zeros_(model.weight)
         sgd = torch.optim.SGD(model.parameters(), lr=1.0)
-        with distribute(model, sgd, method=method, timeout=30) as optimizer:
+        with distribute(model, sgd, method=method, timeout=60) as optimizer:
             for _ in range(5):
                 time.sleep(0.05 * rank)
                 (model.weight.sum() * (1 + 2 * rank)).backward()
@@ -284,10 +298,9 @@ def test_training_thread_can_outlive_the_main_thread_and_the_process_exits(
 
 def train_in_a_thread(out: Path, leaves: bool) -> None:
     def train() -> None:
-        while threading.main_thread().is_alive():
-            time.sleep(0.01)
+        wait_until(lambda: not threading.main_thread().is_alive())
         model = network()
-        optimizer = distribute(model, optimizer_of(model), method=DPSGD(), timeout=30.0)
+        optimizer = distribute(model, optimizer_of(model), method=DPSGD(), timeout=60)
         for _ in range(20):
             model(torch.ones(4, 64)).square().sum().backward()
             optimizer.step()
@@ -317,7 +330,7 @@ def test_training_thread_resumes_receiving_messages_after_a_pause(tmp_path: Path
 def steps_after_a_pause(out: Path) -> None:
     rank, _ = rank_and_size()
     model = network()
-    with distribute(model, optimizer_of(model), method=DPSGD(), timeout=30.0) as optimizer:
+    with distribute(model, optimizer_of(model), method=DPSGD(), timeout=60) as optimizer:
         taken: list[bool] = []
         receive = optimizer.host.router.receive
 

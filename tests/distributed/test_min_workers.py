@@ -5,7 +5,6 @@ import os
 import re
 import signal
 import subprocess
-import time
 import types
 from pathlib import Path
 from unittest import mock
@@ -26,6 +25,7 @@ from offbeat.system.forks import start_fork_server
 from offbeat.util.errors import RunError
 from tests.support.elastic_runs import commits
 from tests.support.examples import run
+from tests.support.hosts import wait_until
 from tests.support.loop_ranks import _rank, rank_and_size, run_ranks
 from tests.support.namespaces import Network, skip_reason
 from tests.support.runtime import (
@@ -42,13 +42,6 @@ from tests.support.runtime import (
 
 STEPS, FAULT, RETURN = 32, 6, 13
 EXAMPLES = Path(__file__).parents[2] / "examples"
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 100
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def build():

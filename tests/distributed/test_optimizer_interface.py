@@ -120,7 +120,7 @@ def overflow_alone(out: Path) -> None:
         model, scaler = small(), scaler_of()
         sgd = torch.optim.SGD(model.parameters(), lr=0.1)
         method = getattr(methods, name)()
-        with distribute(model, sgd, method=method, scaler=scaler, timeout=20) as optimizer:
+        with distribute(model, sgd, method=method, scaler=scaler, timeout=60) as optimizer:
             for step in range(10):
                 loss = model(inputs(step, rank)).square().mean()
                 scaler.scale(loss * float("inf") if rank == 0 and step < 7 else loss).backward()

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import io
-import time
 from unittest import mock
 
 import pytest
@@ -17,6 +16,7 @@ from offbeat.collectives import bucketed
 from offbeat.methods.sgp import Share
 from offbeat.util.errors import RunError
 from tests.support import ddp_parity as parity
+from tests.support.hosts import wait_until
 from tests.support.loop_cases import (
     Cases,
     adamw,
@@ -63,13 +63,6 @@ def started_tasks():
 
     with mock.patch.object(reducer, "start_mean", record):
         yield tasks
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 50
-    while not condition():
-        assert time.monotonic() < deadline, "no progress in the background"
-        time.sleep(0.005)
 
 
 def in_backward(layer, action):

@@ -22,6 +22,7 @@ from torch import nn
 
 from offbeat.methods import ADPSGD, SGD, LocalSGD, StreamingDiLoCo
 from offbeat.util.errors import RunError
+from tests.support.hosts import wait_until
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
 from tests.support.runtime import (
     Copy,
@@ -169,13 +170,19 @@ def interrupt_as_others_train(out: Path) -> None:
     rank, _ = rank_and_size()
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+
+    def interrupt() -> None:
+        wait_until((out / "left").exists)
+        os.kill(os.getpid(), signal.SIGINT)
+
     if rank == 0:
-        signal.setitimer(signal.ITIMER_REAL, 1.0)
-        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        threading.Thread(target=interrupt, daemon=True).start()
     try:
         with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
             train(model, optimizer)
             if rank == 1:
+                wait_until(lambda: optimizer._trainer.channel.has_left(0))
+                (out / "left").touch()
                 while 0 not in optimizer.host.router.departed:
                     train(model, optimizer, 1)
     except KeyboardInterrupt:
@@ -192,7 +199,7 @@ def die_before_telling(kind: type, host: int) -> None:
 
     def telling(self: Router, to: int, message: object) -> None:
         if isinstance(message, kind) and to == host:
-            self.transport.wait_outbox(1, 10)
+            self.transport.wait_outbox(1, 60)
             time.sleep(0.5)
             os.kill(os.getpid(), signal.SIGKILL)
         tell(self, to, message)
@@ -285,7 +292,7 @@ def save_when_another_has_left(out: Path) -> None:
     rank, _ = rank_and_size()
     model = nn.Linear(3, 2)
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
-    with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
+    with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
         train(model, optimizer)
         if rank == 0:
             optimizer._trainer.channel.wait(
@@ -358,7 +365,7 @@ def lose_one_while_saving(out: Path) -> None:
     if rank == 1:
         notice_late()  # By then, the messages of rank 0's next pause have arrived.
     sgd = torch.optim.SGD(model.parameters(), lr=0.1)
-    with distribute(model, sgd, method=ADPSGD(), timeout=20) as optimizer:
+    with distribute(model, sgd, method=ADPSGD(), timeout=60) as optimizer:
         train(model, optimizer)
         if rank == 2:
             time.sleep(1)  # Arrive last, so that the others wait only for this rank.

@@ -6,7 +6,6 @@ import copy
 import os
 import pickle
 import re
-import time
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
@@ -22,6 +21,7 @@ from offbeat.core.node import Node
 from offbeat.methods import SGD
 from offbeat.methods.gathering import Gathered, GatheringSGD
 from offbeat.util.errors import RunError
+from tests.support.hosts import wait_until
 from tests.support.loop_job import flat
 from tests.support.loop_methods import IN_LOOPS, model_of
 from tests.support.loop_ranks import assert_fine, rank_and_size, run_ranks
@@ -168,8 +168,9 @@ def out_of_step(out: Path, kind: type[Method]) -> None:
         # The job survives the error, and can load parts of the same checkpoint.
         optimizer.load_state_dict(late)
         steps(model, optimizer, scheduler, rank, 0, 1)
+        (out / f"stepped-{rank}").touch()
         if rank == 1:
-            time.sleep(0.3)
+            wait_until(lambda: len(list(out.glob("stepped-*"))) == 3)
             os._exit(0)
         channel = optimizer._trainer.channel
         channel.wait(lambda: 1 not in channel.others or None, "rank 1 to exit")
