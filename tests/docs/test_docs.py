@@ -56,6 +56,8 @@ def test_links_and_anchors_resolve(page: str):
 def test_the_index_lists_every_page():
     for page in PAGES:
         in_studies = f"({page.removeprefix('studies/')})" in PAGES["studies/README.md"]
+        folder, _, name = page.rpartition("/")
+        in_studies |= f"({name})" in PAGES.get(f"{folder}/README.md", "")
         assert page == "README.md" or in_studies or f"({page})" in PAGES["README.md"]
 
 
