@@ -8,7 +8,8 @@ import posixpath
 import re
 from pathlib import Path
 
-from . import reference
+from .api import add_api
+from .commands import add_commands
 from .methods.page import add_methods
 from .paths import DOCS, ROOT
 
@@ -98,11 +99,23 @@ def navigation(contents: str, generated: dict[str, list[str]]) -> str:
         title, *lines = section.splitlines()
         sections[title] = [line for line in lines if line.startswith("- [")]
     for title, lines in generated.items():
-        sections[title] = [*sections.get(title, []), *lines]
+        sections[title][1:1] = lines  # Directly after the section's index page.
     return UNSEARCHED + "".join(
         f"- {title}\n" + "".join(f"    {line}\n" for line in lines)
         for title, lines in sections.items()
     )
+
+
+def study_navigation() -> list[str]:
+    """Return the navigation items of the studies and of their pages of tables."""
+    studies = sorted(set((DOCS / "studies").glob("*.md")) - {DOCS / "studies/README.md"})
+    items = [f"- [{path.stem}]({site_name(path)})" for path in studies]
+    items.append("- Tables and figures")
+    for index in sorted(DOCS.glob("studies/results/*/README.md")):
+        names = re.findall(r"\]\(([\w-]+)\.md\)", index.read_text("utf-8"))
+        items += [f"    - {index.parent.name}", f"        - [Overview]({site_name(index)})"]
+        items += [f"        - [{n}]({site_name(index.with_name(f'{n}.md'))})" for n in names]
+    return items
 
 
 def collect() -> dict[str, str | bytes]:
@@ -112,11 +125,10 @@ def collect() -> dict[str, str | bytes]:
         add(path, files)
     pages = {name: text for name, text in files.items() if isinstance(text, str)}
     pages["index.md"] = FULL_WIDTH + pages["index.md"]
-    studies = sorted(set((DOCS / "studies").glob("*.md")) - {DOCS / "studies/README.md"})
     generated = {
-        "Studies": [f"- [{path.stem}]({site_name(path)})" for path in studies],
+        "Studies": study_navigation(),
         "Methods": add_methods(pages),
-        "API": reference.add_api(pages),
-        "Commands": reference.add_commands(pages),
+        "API": add_api(pages),
+        "Commands": add_commands(pages),
     }
     return files | pages | {"SUMMARY.md": navigation(pages["contents.md"], generated)}

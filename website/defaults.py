@@ -1,0 +1,47 @@
+"""A Griffe extension that shows default values in the API reference as a user would write them."""
+
+import ast
+import re
+
+import griffe
+
+WITH_UNITS = {"latency": "100us", "bandwidth": "1Gbit/s", "bucket_size": "25MiB"}
+"""The defaults of `Cluster` that are easier to read with a unit."""
+REWRITES = {
+    r"dict\[.*\]\(\)": "{}",
+    r"list\[.*\]\(\)": "[]",
+    r"Default\((\d+)\)": r"\1",
+}
+
+
+def readable(default: str | griffe.Expr, package: griffe.Module) -> str | griffe.Expr:
+    """Replace a typed empty container by its literal, and a named constant by its value."""
+    for pattern, replacement in REWRITES.items():
+        if match := re.fullmatch(pattern, str(default)):
+            return match.expand(replacement)
+    if isinstance(default, griffe.ExprName) and default.name.isupper():
+        try:
+            value = package.modules_collection[default.canonical_path].value
+            return repr(ast.literal_eval(str(value)))
+        except (AttributeError, KeyError, ValueError, griffe.AliasResolutionError):
+            pass  # The constant is computed, or belongs to another library.
+    return default
+
+
+class ReadableDefaults(griffe.Extension):
+    """Must come after the `dataclasses` extension, which creates their `__init__` methods."""
+
+    def on_package(self, *, pkg: griffe.Module, **_: object) -> None:
+        pending: list[griffe.Object] = [pkg]
+        while pending:
+            found = pending.pop()
+            pending += [member for member in found.members.values() if not member.is_alias]
+            if found.docstring:  # Markdown does not need reStructuredText's "::" before code.
+                found.docstring.value = found.docstring.value.replace("::\n", ":\n")
+            if not isinstance(found, griffe.Function):
+                continue
+            for parameter in found.parameters:
+                if found.path.endswith(".Cluster.__init__") and parameter.name in WITH_UNITS:
+                    parameter.default = repr(WITH_UNITS[parameter.name])
+                elif parameter.default is not None:
+                    parameter.default = readable(parameter.default, pkg)
