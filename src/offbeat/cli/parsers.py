@@ -9,8 +9,9 @@ from typing import Any
 
 import torch
 import yaml
-from jsonargparse import ArgumentParser, DefaultHelpFormatter, Namespace
+from jsonargparse import ArgumentParser, Namespace
 
+from ..experiments.parsing.argparse_private import Formatter
 from ..experiments.parsing.options import parse_values, read_options
 from ..optim import Delayed
 from ..problems import PROBLEMS, Problem
@@ -25,20 +26,18 @@ DEFAULT = "default: %(default)s"
 CLOSING = {"(": ")", "[": "]", "{": "}"}
 
 
-class HelpFormatter(DefaultHelpFormatter):
+class HelpFormatter(Formatter):
     """Opens with examples, and omits empty defaults and classes that cannot be selected."""
 
-    def _format_usage(self, *args: Any, **kwargs: Any) -> str:
-        command = self._prog.removeprefix("offbeat ")
-        if command in COMMANDS:
-            return introduction(command)
-        return super()._format_usage(*args, **kwargs)
+    def usage(self, prog: str) -> str | None:
+        command = prog.removeprefix("offbeat ")
+        return introduction(command) if command in COMMANDS else None
 
-    def _get_help_string(self, action: argparse.Action) -> str:
-        command = COMMANDS.get(self._prog.removeprefix("offbeat "))
+    def option_help(self, prog: str, action: argparse.Action, default: str) -> str:
+        command = COMMANDS.get(prog.removeprefix("offbeat "))
         if action.dest == "help" and command and command.common:
             return "Show the common options (-h) or all options (--help) and exit."
-        text = super()._get_help_string(action)
+        text = default
         if action.default is None or action.default == []:
             text = text.replace(f", {DEFAULT}", "").replace(f" ({DEFAULT})", "")
         begin, known, listed = text.rpartition(KNOWN)

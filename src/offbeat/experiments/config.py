@@ -27,6 +27,7 @@ from ..problems import Problem, Supervised
 from ..util.notices import say
 from ..util.userfile import forget_edited, import_path, imported_in, is_reference, reference_to
 from .experiment import DEFAULT_SAMPLES, Experiment, OptimizerClass
+from .parsing.argparse_private import actions_of, options_of
 from .parsing.assignments import CLASSES, Assignment, applied, create, expanded, instantiate
 from .parsing.classes import SettingError
 from .parsing.command_options import COMMAND_DEFAULTS, FIELDS, expand_configs
@@ -88,7 +89,7 @@ def experiment_parser(
         "--workers", type=int | None, help="Number of workers; short for --cluster.workers."
     )
     parser.add_class_arguments(Experiment, None, skip=set(skip))
-    for action in parser._actions:
+    for action in actions_of(parser):
         # `parse` gives them their defaults.
         if action.dest in DEFAULTS:
             action.required = False
@@ -146,10 +147,10 @@ def resolve(
     config = {key: value for key, value in config.items() if key not in ignored}
     settings: Config = applied(options, Experiment, old=validated(config, Experiment, ""))
     prints = "print_config" in dict(own)
-    for action in parser._actions if prints else ():
+    for action in actions_of(parser) if prints else ():
         action.required = False
     for key in FIELDS:
-        is_optional = prints or f"--{key}" not in parser._option_string_actions
+        is_optional = prints or f"--{key}" not in options_of(parser)
         if is_optional and isinstance(settings.get(key), Missing):
             del settings[key]
     require_complete(settings)

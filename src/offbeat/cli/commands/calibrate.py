@@ -19,6 +19,7 @@ from ...cluster.units import parse_seconds
 from ...compression import Compressor
 from ...experiments.config import DEFAULTS, build, experiment_parser, parse
 from ...experiments.experiment import Budget
+from ...experiments.parsing.argparse_private import actions_of
 from ...experiments.parsing.command_options import COMMAND_DEFAULTS, FIELDS
 from ...experiments.runs import load_run
 from ...methods import AllReduceSGD
@@ -84,14 +85,12 @@ def is_launched_rank() -> bool:
 def _parser() -> ArgumentParser:
     parser = experiment_parser("offbeat calibrate", formatter_class=HelpFormatter, skip=SKIPPED)
     parser.description = "Under torchrun, srun or mpirun, each rank is one worker."
-    for action in parser._actions:
+    for action in actions_of(parser):
         if action.dest.startswith(HIDDEN):
             action.help = argparse.SUPPRESS
-    parser._action_groups = [
-        group
-        for group in parser._action_groups
-        if not any(action.dest.startswith(HIDDEN) for action in group._group_actions)
-    ]
+    for name, group in (parser.groups or {}).items():
+        if name.startswith(HIDDEN):
+            group.description = None  # The help omits a group that has nothing to show.
     add = parser.add_argument
     add("run", nargs="?", metavar="DIR", help="Fit to this real run instead of measuring.")
     add("--out", type=str, default="cluster.yaml", help="Cluster file to write.")

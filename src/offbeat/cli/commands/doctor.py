@@ -30,11 +30,12 @@ EXTENSIONS = (
 )
 PRIVATE_NAMES = {
     "accelerate": "offbeat.integrations.accelerate",
+    "jsonargparse": "offbeat.experiments.parsing.argparse_private",
     "lightning": "offbeat.integrations.lightning",
     "ray": "offbeat.grid.ray_cluster",
     "transformers": "offbeat.integrations.transformers",
 }
-"""The module that declares the private names of each optional library."""
+"""The module that declares the private names of each library other than PyTorch."""
 LIMIT = 180
 """Seconds after which a check prints the stacks of all threads and ends."""
 Report = Callable[[str, str], None]

@@ -27,6 +27,7 @@ from ...distributed.options import require_offloadable, require_patience
 from ...distributed.output import LOGS, Output, parse_metrics
 from ...distributed.sharing.job import require_shareable
 from ...experiments.locks import require_unclaimed
+from ...experiments.parsing.argparse_private import options_of
 from ...experiments.scripts import require_recordable
 from ...integrations import ddp
 from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED, Settings
@@ -136,7 +137,7 @@ def launch(options: Sequence[str]) -> int:
     parsed, unknown = _with_own_options(parser).parse_known_args(options)
     if unknown:
         option = unknown[0].partition("=")[0]
-        known = {name.replace("_", "-") for name in parser._option_string_actions}
+        known = {name.replace("_", "-") for name in options_of(parser)}
         hint = nearest(option, sorted(known), "; see `offbeat launch --help`")
         raise UsageError(f"unknown option {option}{hint}")
     script, arguments = parsed.training_script, parsed.training_script_args

@@ -24,6 +24,7 @@ from ...problems import PROBLEMS, Problem
 from ...topology import TOPOLOGIES, Topology
 from ...util.call_syntax import nearest
 from ...util.userfile import is_named
+from .argparse_private import actions_of, type_hint
 
 REQUIRED = inspect.Parameter.empty
 
@@ -104,10 +105,10 @@ def parameters_of(factory: Any, skip: int = 0) -> dict[str, Parameter]:
         is_class = isinstance(factory, type)
         add: Any = parser.add_class_arguments if is_class else parser.add_function_arguments
         added = add(factory, fail_untyped=False, skip={skip} if skip else None)
-        for action in parser._actions:
+        for action in actions_of(parser):
             name = action.dest.partition(".")[0]
             if action.dest in added and (own := found.get(name, Parameter(Any, None))).hint is Any:
-                hint = getattr(action, "_typehint", Any) if name == action.dest else Any
+                hint = type_hint(action, Any) if name == action.dest else Any
                 found[name] = own._replace(hint=hint)
     return found
 

@@ -11,6 +11,7 @@ from typing import Any
 from jsonargparse import ArgumentParser
 
 from ..experiment import Experiment
+from .argparse_private import actions_of
 from .classes import SettingError
 from .config_file import Config, inline, with_settings
 from .options import similar_options
@@ -41,7 +42,7 @@ def expand_configs(
     """
     actions = {
         action.dest: action
-        for action in parser._actions
+        for action in actions_of(parser)
         if action.option_strings and action.dest not in ("help", "config", "print_config")
     }
     values: Config = {}

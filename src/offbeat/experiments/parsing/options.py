@@ -13,12 +13,14 @@ from torch.optim import SGD
 
 from ...methods import METHODS
 from ...util.call_syntax import nearest
+from .argparse_private import actions_of, options_of, type_hint
 from .assignments import Assignment, expanded
 from .classes import SettingError, parameters_of, selectable_base
 from .config_file import Config
 from .validation import validated
 
 _OPTION = re.compile(r"--?[^\W\d][^\s=]*(=|$)")
+_APPEND = type(argparse.ArgumentParser().add_argument("--any", action="append"))
 
 
 def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignment]:
@@ -39,7 +41,7 @@ def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignmen
         else:
             positional.append(word)
     positional += words[end + 1 :]
-    for action in parser._get_positional_actions():
+    for action in (each for each in actions_of(parser) if not each.option_strings):
         if action.nargs == "*":
             found.append((action.dest, positional))
             positional = []
@@ -58,7 +60,7 @@ def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignmen
 def _read_option(parser: ArgumentParser, word: str, waiting: deque[str]) -> Assignment:
     """Return the name and value of one option, taking its words from `waiting`."""
     option, equals, text = word.partition("=")
-    action = parser._option_string_actions.get(option)
+    action = options_of(parser).get(option)
     if action is None and not _has_parent(parser, option):
         raise SettingError(_unknown_option(parser, option))
     name = action.dest if action else option[2:]
@@ -83,8 +85,8 @@ def _read_option(parser: ArgumentParser, word: str, waiting: deque[str]) -> Assi
 def _has_parent(parser: ArgumentParser, option: str) -> bool:
     """Whether an option is part of another, as `--method.servers` is. Its class validates it."""
     return any(
-        option.startswith(f"{parent}.") and hasattr(action, "_typehint")
-        for parent, action in parser._option_string_actions.items()
+        option.startswith(f"{parent}.") and type_hint(action) is not None
+        for parent, action in options_of(parser).items()
     )
 
 
@@ -92,7 +94,7 @@ def _print_class_help(parser: ArgumentParser, name: str, text: str, given: Confi
     """Handle an option such as `--method.help LocalSGD`, and exit."""
     setting = name.removesuffix(".help")
     chosen = expanded(setting, text)
-    hint = _hint_of(parser._option_string_actions.get(f"--{setting}"))
+    hint = _hint_of(options_of(parser).get(f"--{setting}"))
     if chosen and selectable_base(hint):
         chosen = validated(chosen, hint, setting)["class_path"]
     owners = [f"--{k}={expanded(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")]
@@ -110,10 +112,10 @@ def parse_values(
 
     Unless `complete`, it omits the parser's defaults. `--print_config` prints it and exits.
     """
-    actions = {action.dest: action for action in parser._actions}
+    actions = {action.dest: action for action in actions_of(parser)}
     values = dict(settings or {})
     # These are set afterwards, because jsonargparse would read their lists as one value.
-    repeatable = {k: a.default for k, a in actions.items() if isinstance(a, argparse._AppendAction)}
+    repeatable = {k: a.default for k, a in actions.items() if isinstance(a, _APPEND)}
     for name, text in options:
         if name in repeatable:
             repeatable[name] = [*(repeatable[name] or ()), text]
@@ -137,7 +139,7 @@ def parse_values(
 def _hint_of(action: argparse.Action | None) -> Any:
     if action is None:
         return Any
-    hint: Any = getattr(action, "_typehint", bool if action.nargs == 0 else Any)
+    hint: Any = type_hint(action, bool if action.nargs == 0 else Any)
     if action.choices:
         hint = cast(Any, Literal)[tuple(action.choices)]
     return list[hint] if action.nargs in ("*", "+") else hint
@@ -156,7 +158,7 @@ def value_of(option: str, options: Sequence[str]) -> str | None:
 
 def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> str:
     """Suggest the options that the user may have meant, as the end of a sentence."""
-    names = [text[2:] for text in parser._option_string_actions if not text.endswith("help")]
+    names = [text[2:] for text in options_of(parser) if not text.endswith("help")]
     if "optimizer" in names:
         # The parser has no options for the settings of a class.
         names += [f"optimizer.{name}" for name in parameters_of(SGD, 1)]
@@ -168,7 +170,7 @@ def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> s
 
 
 def _unknown_option(parser: ArgumentParser, option: str) -> str:
-    if option in METHODS and "--method" in parser._option_string_actions:
+    if option in METHODS and "--method" in options_of(parser):
         return f"{option} is not an option; did you mean --method {option}?"
     if not option.startswith("-"):
         return f"{option!r} is not an option; `{parser.prog} --help` lists them"
