@@ -10,9 +10,10 @@ import yaml
 from offbeat.cli import main
 from offbeat.cli.machines import nodes_file
 from offbeat.cli.machines import options as machine_options
-from offbeat.cli.training import add_checkpoint_options, training_parser, with_config_options
+from offbeat.cli.training import add_checkpoint_options, training_parser
 from offbeat.experiments.config import load_experiment
 from offbeat.experiments.config_diff import settings
+from offbeat.experiments.parsing.command_options import read_arguments
 from offbeat.textio.csv_output import read_rows
 
 SIMULATE = "simulate --method AsyncSGD --config c.yaml"
@@ -151,6 +152,8 @@ def test_launched_machines_receive_tls_but_not_the_coordinators_options(tmp_path
     parser = training_parser("run")
     machine_options.add_options(parser)
     add_checkpoint_options(parser)
-    options = with_config_options(parser, ["--config", str(path)])
-    forwarded = nodes_file._without_coordinator_options(options)
-    assert forwarded == ["--tls=certificates", "--config", "{seed: 3}"]
+    (plain := tmp_path / "plain.yaml").write_text("threads: 1")
+    options = ["--config", str(path), "--config", str(plain), "--plots", "--workers", "2"]
+    forwarded = nodes_file._remote_options(read_arguments(parser, options))
+    files = ["--config={seed: 3}", f"--config={plain}"]
+    assert forwarded == [*files, "--tls=certificates", "--workers=2"]

@@ -559,7 +559,7 @@ def test_chance_accuracy_is_the_frequency_of_the_most_common_class():
         ),
         (["--over", "optimizer.lr=0.1", "--stable", "optimizer.lr"], "has no accuracy"),
         (["--over", "seed=0,1", "--jobs", "0"], "--jobs is 0"),
-        (["--over", "seed=0,1", "--jobs", "x"], "--jobs"),
+        (["--over", "seed=0,1", "--jobs", "x"], "jobs must be an integer, not 'x'"),
         (["--over", "seed=0,1", "--margin", "2"], "--margin is 2"),
         (["--over", "seed=0,1", "--nonsense", "2"], "unknown option --nonsense"),
     ],

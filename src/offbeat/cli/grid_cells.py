@@ -9,9 +9,10 @@ from typing import Any
 
 from jsonargparse import ArgumentParser
 
-from ..experiments.config import Arguments, build, resolve
+from ..experiments.config import build, resolve
 from ..experiments.experiment import Experiment
 from ..experiments.parsing.assignments import with_overrides
+from ..experiments.parsing.command_options import Arguments
 from ..methods.names import with_class_names
 from ..sweep.cells import Cell, cell_name, check_cells, check_over
 from ..sweep.results import SEED
@@ -53,7 +54,6 @@ def cells_of(
     **given: Any,
 ) -> list[Cell]:
     """An experiment for each combination, of the options and the values in it."""
-    files, options = arguments
     cells: list[Cell] = []
     # Parsing a cell is slower than simulating a replica. The optimizer and the seed do not depend
     # on other settings, so each is parsed once. Replicas also need to share one problem object.
@@ -67,11 +67,10 @@ def cells_of(
             for wanted in ("other", "optimizer", SEED)
         ]
         if new := [key for key in keys if key not in known]:
-            parsed = resolve(
-                parser, Arguments(files, with_overrides(options, values)), ignored=ignored
-            )
+            options = with_overrides(arguments.options, values)
+            parsed = resolve(parser, Arguments(arguments.files, options), ignored=ignored)
             known |= dict.fromkeys(new, build(parser, parsed, **given))
-            _require_no_conflict(values, dict(options), option)
+            _require_no_conflict(values, dict(arguments.options), option)
         base, tuned, seeded = (known[key] for key in keys)
         experiment = dataclasses.replace(base, optimizer=tuned.optimizer, seed=seeded.seed)
         cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))

@@ -11,10 +11,10 @@ from typing import Any, Literal
 
 from jsonargparse import ArgumentParser, Namespace
 
-from ..experiments.config import DEFAULTS, build, experiment_parser, parse
+from ..experiments.config import DEFAULTS, build, experiment_parser, resolve
 from ..experiments.experiment import Experiment
-from ..experiments.parsing.command_options import expand_configs
-from ..experiments.parsing.options import value_of
+from ..experiments.parsing.command_options import Arguments
+from ..experiments.parsing.config_file import read_settings
 from ..experiments.progress import with_progress
 from ..experiments.runs import Metrics, Run
 from ..experiments.saved import announce_imports
@@ -70,9 +70,9 @@ def checkpoint_interval(given: float | None, resumed: Checkpoint | None) -> floa
     return resumed.every if given is None and resumed is not None else given
 
 
-def directory_to_resume(options: Sequence[str]) -> Path | None:
+def directory_to_resume(arguments: Arguments) -> Path | None:
     """Return the directory that `--resume` names, if any."""
-    named, out = value_of("--resume", options), value_of("--out", options)
+    named, out = arguments.value("resume"), arguments.value("out")
     if named is None:
         return None
     if out is not None:
@@ -82,30 +82,24 @@ def directory_to_resume(options: Sequence[str]) -> Path | None:
     return Path(named)
 
 
-def saved_options(checkpoint: Checkpoint | None) -> list[str]:
-    """Return the options that load a checkpoint's experiment, and name the code that it imports."""
+def with_saved_settings(checkpoint: Checkpoint | None, arguments: Arguments) -> Arguments:
+    """Add a checkpoint's experiment as the first config file, and name the code that it imports."""
     if checkpoint is None or checkpoint.path is None:
-        return []
+        return arguments
     path = checkpoint.path / "experiment.yaml"
     with usage_errors():
         announce_imports(path, dict(checkpoint.experiment))
-    return ["--config", str(path)]
-
-
-def with_config_options(
-    parser: ArgumentParser, options: Sequence[str], ignored: Sequence[str] = ()
-) -> list[str]:
-    """Return `options` with those that config files set, for commands that inspect them."""
-    with usage_errors():
-        return expand_configs(parser, options, ignored)
+        files = [read_settings(path), *arguments.files]
+    # Its path is omitted, because the machines of --nodes do not have the checkpoint.
+    return Arguments(files, arguments.options, [None, *arguments.paths])
 
 
 def parse_experiment(
-    parser: ArgumentParser, options: Sequence[str], defaults: dict[str, Any] = DEFAULTS
+    parser: ArgumentParser, arguments: Arguments, defaults: dict[str, Any] = DEFAULTS
 ) -> tuple[Namespace, Experiment]:
     """Return the parsed options and the experiment they describe."""
     with usage_errors():
-        parsed = parse(parser, options, defaults)
+        parsed = resolve(parser, arguments, defaults)
         return parsed, build(parser, parsed)
 
 

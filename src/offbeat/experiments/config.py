@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from jsonargparse import ArgumentParser, DefaultHelpFormatter, Namespace
 
@@ -30,17 +30,15 @@ from .experiment import DEFAULT_SAMPLES, Experiment, OptimizerClass
 from .parsing.argparse_private import actions_of, options_of
 from .parsing.assignments import CLASSES, Assignment, applied, create, expanded, instantiate
 from .parsing.classes import SettingError
-from .parsing.command_options import COMMAND_DEFAULTS, FIELDS, expand_configs
-from .parsing.config_file import (
-    Config,
-    class_name,
-    configs_in,
-    has_data_version_1,
-    inline,
-    merged,
-    read_user_settings,
+from .parsing.command_options import (
+    COMMAND_DEFAULTS,
+    FIELDS,
+    Arguments,
+    read_arguments,
+    take_options,
 )
-from .parsing.options import parse_values, read_options
+from .parsing.config_file import Config, class_name, has_data_version_1, merged, read_user_settings
+from .parsing.options import parse_values
 from .parsing.validation import Missing, require_complete, validated
 from .serialization import Unwritable, in_order, key_of, scalar
 
@@ -49,19 +47,6 @@ DEFAULTS: Config = {
     "optimizer": {"class_path": "torch.optim.SGD", "init_args": {"lr": 0.1}},
 }
 _LIMITS = ("samples", "epochs", "seconds")
-
-
-class Arguments(NamedTuple):
-    """The settings of each config file, and the options that override them, in order."""
-
-    files: Sequence[Config] = ()
-    options: Sequence[Assignment] = ()
-
-    @property
-    def given(self) -> set[str]:
-        """The first components of the names that the files and options set."""
-        names = [*(name for file in self.files for name in file), *dict(self.options)]
-        return {name.partition(".")[0] for name in names}
 
 
 def experiment_parser(
@@ -114,14 +99,6 @@ def parse(
     """
     arguments = read_arguments(parser, options, ignored)
     return resolve(parser, arguments, defaults, ignored, complete=complete)
-
-
-def read_arguments(
-    parser: ArgumentParser, options: Sequence[str], ignored: Sequence[str] = ()
-) -> Arguments:
-    """Read a command line and its config files, which may also set the keys in `ignored`."""
-    files, rest = configs_in(expand_configs(parser, options, ignored))
-    return Arguments(files, read_options(parser, rest))
 
 
 def resolve(
@@ -254,7 +231,8 @@ def experiment_of(settings: Config, path: Path | str) -> Experiment:
     """Build the experiment whose settings were read from `path`, importing the code it names."""
     parser = experiment_parser("offbeat")
     try:
-        return build(parser, parse(parser, ["--config", inline(settings)]))
+        take_options(parser, dict(settings), "config text")  # Only to reject unknown keys.
+        return build(parser, resolve(parser, Arguments([settings])))
     except SettingError as error:
         reason = str(error)
         if class_name(settings.get("problem")) == Supervised.__name__:

@@ -17,10 +17,10 @@ from ...calibration import Calibration, fit_run
 from ...cluster import Cluster
 from ...cluster.units import parse_seconds
 from ...compression import Compressor
-from ...experiments.config import DEFAULTS, build, experiment_parser, parse
+from ...experiments.config import DEFAULTS, build, experiment_parser, resolve
 from ...experiments.experiment import Budget
 from ...experiments.parsing.argparse_private import actions_of
-from ...experiments.parsing.command_options import COMMAND_DEFAULTS, FIELDS
+from ...experiments.parsing.command_options import COMMAND_DEFAULTS, FIELDS, read_arguments
 from ...experiments.runs import load_run
 from ...methods import AllReduceSGD
 from ...runtime.rendezvous.launchers import current_launcher, local_rank
@@ -53,14 +53,14 @@ def calibrate(options: Sequence[str]) -> int:
     # A training config is accepted as it is, but its `out` is the run's directory.
     ignored = [*SKIPPED, *COMMAND_DEFAULTS]
     with usage_errors():
-        parsed = parse(parser, options, DEFAULTS | {"cluster": {"workers": 2}}, ignored)
-    given = [option.partition("=")[0] for option in options if option.startswith("--")]
-    given = ["--workers" if option == "--cluster.workers" else option for option in given]
-    for option in given:
-        if parsed.run is not None and option not in ("--out", "--overwrite", "--"):
-            raise UsageError(f"{option} does not apply to a saved run; remove it or {parsed.run}")
-        if option[2:].startswith(HIDDEN):
-            raise UsageError(f"{option} does not apply to calibration; use --workers and --seconds")
+        arguments = read_arguments(parser, options, ignored)
+        parsed = resolve(parser, arguments, DEFAULTS | {"cluster": {"workers": 2}}, ignored)
+    given = ["workers" if name == "cluster.workers" else name for name, _ in arguments.options]
+    for name in ["config"] * len(arguments.files) + given:
+        if parsed.run is not None and name not in ("run", "out", "overwrite"):
+            raise UsageError(f"--{name} does not apply to a saved run; remove it or {parsed.run}")
+        if name.startswith(HIDDEN):
+            raise UsageError(f"--{name} does not apply to calibration; use --workers and --seconds")
     try:
         result = _measure(parser, parsed, given) if parsed.run is None else _fit(parsed)
     except RunError as error:
@@ -154,7 +154,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
 
     if launched:
         rank = torchrun.join_job(options.timeout)
-        if "--workers" in given and cluster.workers != rank.size:
+        if "workers" in given and cluster.workers != rank.size:
             raise UsageError(
                 f"--workers is {cluster.workers}, but the launcher started {rank.size} ranks; "
                 "remove --workers"

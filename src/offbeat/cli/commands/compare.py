@@ -22,8 +22,9 @@ from ...compare.settings import check_varied, current
 from ...compare.target import DEFAULT_TARGET
 from ...compare.tasks import run_label
 from ...core.method import Method
-from ...experiments.config import Arguments, build, experiment_parser, read_arguments, resolve
+from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.parsing.classes import optimizers_as_methods
+from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.parsing.config_file import Config, merged
 from ...methods import ADPSGD, METHODS
 from ...report.tables import comparison_tables, footnotes, write_csv
@@ -221,7 +222,7 @@ def _compare_methods(
     for each in [cell.experiment for cell in cells] or [experiment]:
         check_experiment(each, parsed.backend)
     for name, modes in _TUNING.items():
-        if name in dict(arguments.options) and parsed.tune not in modes:
+        if arguments.sets(name) and parsed.tune not in modes:
             say(f"--{name} has no effect with --tune {parsed.tune}; it needs --tune {modes[0]}")
     over = dict(_tuned_setting(text, methods.values()) for text in parsed.over)
     grid = math.prod(map(len, over.values()))

@@ -14,10 +14,10 @@ from rich.markup import escape
 from ... import planning
 from ...cluster import Cluster
 from ...compare import HALF_DECADES
-from ...experiments.config import Arguments, build, experiment_parser, read_arguments, resolve
+from ...experiments.config import build, experiment_parser, resolve
 from ...experiments.experiment import Experiment
 from ...experiments.parsing.assignments import instantiate
-from ...experiments.parsing.command_options import FIELDS
+from ...experiments.parsing.command_options import FIELDS, read_arguments
 from ...experiments.parsing.config_file import Config, merged
 from ...methods import ADPSGD
 from ...report.columns import Column, fitted
@@ -47,12 +47,12 @@ def plan(options: Sequence[str]) -> int:
     parser = _parser()
     unused = [name for name in FIELDS if name not in _USED]
     with usage_errors():
-        files, chosen = read_arguments(parser, options, _METHODS)
-        chosen = [("workers" if name == "machines" else name, value) for name, value in chosen]
-        arguments = Arguments(files, chosen)
+        arguments = read_arguments(parser, options, _METHODS)
+        renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
+        arguments = replace(arguments, options=renamed)
         parsed = resolve(parser, arguments, ignored=(*_METHODS, *unused))
         explicit = resolve(parser, arguments, ignored=(*_METHODS, *unused), complete=False)
-    settings: Config = functools.reduce(merged, files, {})
+    settings: Config = functools.reduce(merged, arguments.files, {})
     if ignored := [name for name in unused if name in settings and name not in _METHODS]:
         say(f"`offbeat plan` does not use {', '.join(ignored)} from the config file")
     given = arguments.given

@@ -10,6 +10,7 @@ from jsonargparse import Namespace
 
 from ...experiments.config import DEFAULTS
 from ...experiments.experiment import Experiment
+from ...experiments.parsing.command_options import read_arguments
 from ...experiments.processes.coordination.processes import require_fits_one_machine
 from ...experiments.training.validation import require_device
 from ...runtime.host.devices import own_device
@@ -33,7 +34,6 @@ from ..training import (
     summarize,
     train_and_save,
     training_parser,
-    with_config_options,
 )
 
 
@@ -42,8 +42,10 @@ def run(options: Sequence[str]) -> int:
     parser = training_parser("run")
     machine_options.add_options(parser)
     add_checkpoint_options(parser)
-    resumed, options = resuming.resumption(with_config_options(parser, options))
-    parsed, experiment = parse_experiment(parser, options, DEFAULTS | {"cluster": {"workers": 2}})
+    with usage_errors():
+        arguments = read_arguments(parser, options)
+    resumed, arguments = resuming.resumption(arguments)
+    parsed, experiment = parse_experiment(parser, arguments, DEFAULTS | {"cluster": {"workers": 2}})
     with usage_errors():
         require_device(own_device(experiment.device, local_rank()))
         if parsed.nodes is None and not machine_options.awaits_agents(parsed):
@@ -60,7 +62,7 @@ def run(options: Sequence[str]) -> int:
     if is_alone() and parsed.nodes is None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
     try:
-        with machine_options.machines(parsed, experiment, options, checkpointing) as execute:
+        with machine_options.machines(parsed, experiment, arguments, checkpointing) as execute:
             return _coordinate(parsed, experiment, execute, resumed)
     except NotCoordinator as done:
         return done.code

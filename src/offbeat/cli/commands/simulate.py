@@ -9,25 +9,24 @@ from functools import partial
 
 from jsonargparse import ArgumentParser
 
-from ...experiments.parsing.config_file import configs_in
+from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.simulator.checkpoints import Checkpointing
 from ...experiments.simulator.default_rate import with_fitted_rate
 from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
 from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
 from ..directories import claimed, claimed_output, existing_directory
-from ..errors import UsageError, one_line
+from ..errors import UsageError, one_line, usage_errors
 from ..training import (
     add_checkpoint_options,
     checked,
     checkpoint_interval,
     directory_to_resume,
     parse_experiment,
-    saved_options,
     summarize,
     train_and_save,
     training_parser,
-    with_config_options,
+    with_saved_settings,
 )
 
 
@@ -35,11 +34,12 @@ def simulate(options: Sequence[str]) -> int:
     """Run `offbeat simulate` and return its exit code."""
     parser = training_parser("simulate")
     add_checkpoint_options(parser)
-    options = with_config_options(parser, options)
-    if (directory := directory_to_resume(options)) is not None:
+    with usage_errors():
+        arguments = read_arguments(parser, options)
+    if (directory := directory_to_resume(arguments)) is not None:
         with existing_directory(directory), claimed(directory):
             if (run := finished_run(directory)) is not None:
-                if any(option.startswith("--budget") for option in options):
+                if arguments.sets("budget"):
                     raise UsageError(
                         f"the run in {directory} already ended, and a simulation's budget cannot "
                         "be changed; start a new run"
@@ -47,18 +47,18 @@ def simulate(options: Sequence[str]) -> int:
                 failure = f" with an error: {one_line(run.error)}" if run.error else ""
                 say(f"the run in {directory} already ended{failure}")
                 return int(run.error is not None)
-            return _simulate(parser, options, Checkpointing.resuming(directory))
-    return _simulate(parser, options, None)
+            return _simulate(parser, arguments, Checkpointing.resuming(directory))
+    return _simulate(parser, arguments, None)
 
 
-def _simulate(parser: ArgumentParser, options: Sequence[str], resumed: Checkpointing | None) -> int:
+def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointing | None) -> int:
     saved = None if resumed is None else resumed.resumed
-    parsed, experiment = parse_experiment(parser, [*saved_options(saved), *options])
+    parsed, experiment = parse_experiment(parser, with_saved_settings(saved, arguments))
     every = checkpoint_interval(parsed.checkpoint, saved)
     if saved is not None:
         saved.require_same(experiment)
     checked(experiment)
-    if saved is None and not _sets_rate(options):
+    if saved is None and not _sets_rate(arguments):
         experiment = with_fitted_rate(experiment)
     with ExitStack() as stack:
         if resumed is not None:
@@ -80,9 +80,7 @@ def _simulate(parser: ArgumentParser, options: Sequence[str], resumed: Checkpoin
     return code
 
 
-def _sets_rate(options: Sequence[str]) -> bool:
+def _sets_rate(arguments: Arguments) -> bool:
     """Return whether the user chose the optimizer or its learning rate."""
-    files, rest = configs_in(options)
-    names = {option.partition("=")[0].replace(".init_args", "") for option in rest}
-    chosen = {"--optimizer", "--optimizer.class_path", "--optimizer.lr"}
-    return bool(names & chosen) or any("optimizer" in settings for settings in files)
+    chosen = map(arguments.value, ("optimizer", "optimizer.class_path", "optimizer.lr"))
+    return any(chosen) or any("optimizer" in settings for settings in arguments.files)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import argparse
 import dataclasses
 from collections.abc import Generator, Sequence
 from pathlib import Path
-from typing import Any
 
-from ...experiments.config import experiment_parser, read_arguments
+from jsonargparse import ArgumentParser, Namespace
+
+from ...experiments.config import experiment_parser
+from ...experiments.parsing.argparse_private import actions_of
+from ...experiments.parsing.command_options import Arguments, read_arguments
+from ...experiments.parsing.options import parse_values
 from ...grid.early_stopping import is_stopped
 from ...report.columns import Column, fitted
 from ...sweep import Cell, Row, Rows, pivot, run_cells, stable_rates
@@ -30,8 +33,8 @@ from ..grid_options import (
 )
 from ..main import INTERRUPTED
 from ..output import console
-from ..parsers import HelpFormatter, own_options
-from ..training import prepare_jobs, with_config_options
+from ..parsers import HelpFormatter, command_parser
+from ..training import prepare_jobs
 
 Table = tuple[str, list[Column], list[Column]]
 """A title, the columns that say what the rows are, and those that say what came of them."""
@@ -44,14 +47,10 @@ def sweep(options: Sequence[str]) -> int:
     """Run `offbeat sweep` and return its exit code."""
     parser = experiment_parser("offbeat sweep", formatter_class=HelpFormatter)
     _add_own(parser)
-    if "--help" in options or "-h" in options:
-        parser.parse_args(["--help"])
-    own, rest = _own(with_config_options(parser, options))
     with usage_errors():
+        own, rest = _own(read_arguments(parser, options))
         over, plain = listed_values("--over", own.over), experiment_parser("offbeat sweep")
-        cells = as_started(
-            cells_of("--over", over, plain, read_arguments(plain, rest)), Path(own.out)
-        )
+        cells = as_started(cells_of("--over", over, plain, rest), Path(own.out))
     execution = execution_arguments(own, cells[0].experiment.device)
     if own.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
@@ -77,7 +76,7 @@ def sweep(options: Sequence[str]) -> int:
     return 0
 
 
-def _add_own(parser: Any) -> None:
+def _add_own(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--over",
         type=str,
@@ -106,9 +105,11 @@ def _add_own(parser: Any) -> None:
     )
 
 
-def _own(options: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
-    """The sweep's own options, and those of the experiment."""
-    own, rest = own_options(_add_own, options)
+def _own(arguments: Arguments) -> tuple[Namespace, Arguments]:
+    """Return the sweep's own options, and the arguments of its experiments."""
+    _add_own(parser := command_parser("sweep"))
+    rest = arguments.without(*(action.dest for action in actions_of(parser)))
+    own = parse_values(parser, [each for each in arguments.options if each not in rest.options])
     if own.out is None and not own.over:
         raise UsageError(
             "a sweep requires settings to vary and an output directory: add --over FIELD=VALUES "
@@ -130,7 +131,7 @@ def _check_all(cells: Sequence[Cell], backend: str) -> None:
         check_experiment(cell.experiment, backend)
 
 
-def _tables(cells: Sequence[Cell], own: argparse.Namespace, rows: Sequence[Row]) -> list[Table]:
+def _tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> list[Table]:
     experiment, measure = cells[0].experiment, measure_of(rows)
     seeds = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
     title = f"{experiment.evaluate_on} {measure}{', %' if measure == 'accuracy' else ''}"
@@ -155,9 +156,7 @@ def _tables(cells: Sequence[Cell], own: argparse.Namespace, rows: Sequence[Row])
     return tables
 
 
-def _stable_tables(
-    cells: Sequence[Cell], own: argparse.Namespace, rows: Sequence[Row]
-) -> Generator[Table]:
+def _stable_tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> Generator[Table]:
     """One for all problems of the same chance level."""
     chances = {cell.name: chance_of(cell.experiment) for cell in cells}
     for chance in dict.fromkeys(chances.values()):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import secrets
@@ -16,14 +15,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
 
 from jsonargparse import Namespace
 
 from ...experiments.experiment import Experiment
+from ...experiments.parsing.command_options import Arguments, option_text
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
 from ...experiments.training.experiment_setup import ExperimentSetup
-from ...textio import yaml12
 from ...textio.text import DataError, read_lines
 from ...transport.wire.addresses import address_towards
 from ...util.errors import RunError
@@ -33,6 +31,7 @@ from .joining import LIFELINE, endpoint, tcp_address
 
 EXIT_TIMEOUT = 10.0
 """How long the remote shells have to exit after the run before they are killed."""
+_NOT_FORWARDED = ("nodes", "rsh", "join", "out", "log", "plots", "checkpoint", "resume")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +44,7 @@ class Machine:
 
 @contextmanager
 def launch_hosts(
-    parsed: Namespace, experiment: Experiment, options: Sequence[str]
+    parsed: Namespace, experiment: Experiment, arguments: Arguments
 ) -> Generator[RendezvousSettings]:
     """Start this command on every machine in the host file, with this process as coordinator."""
     hosts = read_machines(Path(parsed.nodes))
@@ -66,9 +65,7 @@ def launch_hosts(
         if parsed.join is None
         else endpoint(parsed.join)
     )
-    same = _without_coordinator_options(options)
-    if parsed.resume is not None:
-        same = _with_settings(same)
+    same = _remote_options(arguments)
     shells: list[tuple[Machine, subprocess.Popen[bytes]]] = []
 
     def start(address: str) -> None:
@@ -206,28 +203,9 @@ def _address_towards(name: str) -> str:
         ) from None
 
 
-def _with_settings(options: Sequence[str]) -> list[str]:
-    """Replace the path of the first config file, which is a checkpoint's, with its contents.
-
-    The other machines do not have the checkpoint.
-    """
-    assert options[0] == "--config"
-    settings: Any = yaml12.load(Path(options[1]).read_text(encoding="utf-8"))
-    # Use one-line flow style, whose braces mark an inline config. JSON is unsuitable because YAML
-    # cannot read its infinity.
-    text = yaml12.dump(settings, default_flow_style=True, width=math.inf)
-    return ["--config", text, *options[2:]]
-
-
-def _without_coordinator_options(options: Sequence[str]) -> list[str]:
-    """Remove the coordinator-only options and their values."""
-    kept: list[str] = []
-    waiting = iter(options)
-    for option in waiting:
-        name = option.partition("=")[0]
-        if name in ("--nodes", "--rsh", "--join", "--out", "--log", "--checkpoint", "--resume"):
-            if "=" not in option:
-                next(waiting, None)
-        elif name != "--plots":
-            kept.append(option)
-    return kept
+def _remote_options(arguments: Arguments) -> list[str]:
+    """Return the options that give another machine the same experiment."""
+    files = zip(arguments.paths, arguments.files, strict=True)
+    options = [("config", path or settings) for path, settings in files]
+    options += arguments.without(*_NOT_FORWARDED).options
+    return [f"--{name}={option_text(value)}" for name, value in options]

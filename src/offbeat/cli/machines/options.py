@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
 
 from jsonargparse import ArgumentParser, Namespace
 
 from ...experiments.experiment import Experiment
+from ...experiments.parsing.command_options import Arguments
 from ...runtime.rendezvous import torchrun
 from ...util.errors import RunError
 from ..errors import UsageError, one_line
@@ -68,7 +69,7 @@ def awaits_agents(parsed: Namespace) -> bool:
 def machines(
     parsed: Namespace,
     experiment: Experiment,
-    options: Sequence[str],
+    arguments: Arguments,
     checkpointing: CheckpointSettings,
 ) -> Generator[Execute]:
     """Yield the function that executes the run, on one machine or several.
@@ -96,9 +97,10 @@ def machines(
     if parsed.take_part and parsed.join is None:
         raise UsageError("--take-part requires --join HOST:PORT, the coordinator's address")
     if parsed.tls is None and (folder := os.environ.get("OFFBEAT_TLS")):
-        parsed.tls, options = folder, [*options, f"--tls={folder}"]
+        parsed.tls = folder
+        arguments = replace(arguments, options=[*arguments.options, ("tls", folder)])
     if parsed.nodes is not None:
-        with launch_hosts(parsed, experiment, options) as rendezvous:
+        with launch_hosts(parsed, experiment, arguments) as rendezvous:
             yield checkpointing.executor(rendezvous)
     elif parsed.join is not None:
         with join(parsed, experiment, checkpointing) as execute:

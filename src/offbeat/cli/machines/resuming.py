@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...encoding import EncodingError
 from ...experiments.experiment import Experiment
-from ...experiments.parsing.options import value_of
+from ...experiments.parsing.command_options import Arguments
 from ...experiments.processes.coordination.processes import run_processes
 from ...experiments.processes.coordination.remote_machines import RendezvousSettings
 from ...experiments.runs import Run, load_run
@@ -25,7 +25,7 @@ from ...runtime.engine.node_state import CaptureError, read_state
 from ...runtime.rendezvous import torchrun
 from ..directories import is_empty
 from ..errors import UsageError, one_line
-from ..training import Execute, directory_to_resume, saved_options
+from ..training import Execute, directory_to_resume, with_saved_settings
 
 _MARK = "torchrun-job"
 """A marker file that stays in the run directory while a job is running and after it fails."""
@@ -192,26 +192,27 @@ def _samples_exhausted(checkpoint: Checkpoint, experiment: Experiment) -> bool:
         return False  # The error is reported when the checkpoint is resumed.
 
 
-def resumption(options: Sequence[str]) -> tuple[Resumption, list[str]]:
-    """Return the checkpoint to resume from, and the options with its experiment as defaults.
+def resumption(arguments: Arguments) -> tuple[Resumption, Arguments]:
+    """Return the checkpoint to resume from, and the arguments with its experiment as defaults.
 
     Restarted ranks resume from the latest checkpoint in `--out`, if there is one.
 
     Raises:
         UsageError: if the `--resume` directory has no checkpoint.
     """
-    directory = directory_to_resume(options)
+    directory = directory_to_resume(arguments)
     if directory is None:
-        begun = restart_directory(value_of("--out", options))
+        begun = restart_directory(arguments.value("out"))
         if begun is None or not checkpoints(Path(begun)):
-            return Resumption(), list(options)
-        return _latest(Path(begun)), list(options)
+            return Resumption(), arguments
+        return _latest(Path(begun)), arguments
     found = _latest(directory)
     # Samples and epochs measure the same limit, so either replaces the saved one.
-    limits = ("--budget.samples", "--budget.epochs")
-    omitted = [name for name in limits if value_of(name, options) in (None, "null")]
-    cleared = [*omitted, "null"] if len(omitted) == 1 else []
-    return found, [*saved_options(found.checkpoint), *cleared, *options]
+    limits = ("budget.samples", "budget.epochs")
+    omitted = [name for name in limits if arguments.value(name) in (None, "null")]
+    if len(omitted) == 1:
+        arguments = replace(arguments, options=[(omitted[0], "null"), *arguments.options])
+    return found, with_saved_settings(found.checkpoint, arguments)
 
 
 def _latest(directory: Path) -> Resumption:

@@ -1,20 +1,23 @@
-"""Turn the keys of a config file that are not experiment settings into command-line options."""
+"""Read a command line and its config files into `Arguments`, which the command passes on."""
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
+import math
 import os
 from collections.abc import Sequence
 from typing import Any
 
 from jsonargparse import ArgumentParser
 
+from ...textio import yaml12
 from ..experiment import Experiment
 from .argparse_private import actions_of
+from .assignments import Assignment
 from .classes import SettingError
-from .config_file import Config, inline, with_settings
-from .options import similar_options
+from .config_file import Config, read_config_option
+from .options import read_options, similar_options
 
 FIELDS = tuple(field.name for field in dataclasses.fields(Experiment))
 
@@ -29,68 +32,109 @@ COMMAND_DEFAULTS: Config = {
 """What `offbeat run --print_config` prints for unused options. Any command accepts these values."""
 
 
-def expand_configs(
-    parser: ArgumentParser, options: Sequence[str], ignored: Sequence[str] = ()
-) -> list[str]:
-    """Return equivalent options whose config files contain only experiment settings.
+@dataclasses.dataclass(frozen=True)
+class Arguments:
+    """The experiment settings of each config file, and the options that override them, in order.
 
-    `checkpoint: 60` becomes `--checkpoint=60`, unless the command line or a later file sets it.
-    Keys in `ignored` are left for the caller.
+    A command's own option in a file, such as `checkpoint: 60`, is one of the `options`.
+    """
+
+    files: Sequence[Config] = ()
+    options: Sequence[Assignment] = ()
+    paths: Sequence[str | None] = ()
+    """The path of each file, or None if reading it again would not give the same settings."""
+
+    @property
+    def given(self) -> set[str]:
+        """The first components of the names that the files and options set."""
+        names = [*(name for file in self.files for name in file), *dict(self.options)]
+        return {name.partition(".")[0] for name in names}
+
+    def value(self, name: str) -> Any:
+        """Return the last value of an option, not yet validated, or None if it is not given."""
+        return {key.replace(".init_args", ""): value for key, value in self.options}.get(name)
+
+    def sets(self, name: str) -> bool:
+        """Return whether an option sets `name`, or a part of it such as `name.samples`."""
+        return any(f"{key}.".startswith(f"{name}.") for key, _ in self.options)
+
+    def without(self, *names: str) -> Arguments:
+        """Return a copy without these options."""
+        return dataclasses.replace(self, options=[o for o in self.options if o[0] not in names])
+
+
+def read_arguments(
+    parser: ArgumentParser, words: Sequence[str], ignored: Sequence[str] = ()
+) -> Arguments:
+    """Read a command line and its config files, which may also set the keys in `ignored`.
 
     Raises:
-        ValueError: If a file has a key that is not an option of this command.
+        ValueError: If a file cannot be read, or an option is unknown or lacks its value.
+    """
+    typed = Arguments(options=read_options(parser, words))
+    files, paths, own = list[Config](), list[str | None](), dict[argparse.Action, Any]()
+    for text in (text for name, text in typed.options if name == "config"):
+        source, settings = read_config_option(text)
+        taken = take_options(parser, settings, source, ignored)
+        own |= taken
+        files.append(settings)
+        # A pipe can be read only once.
+        paths.append(text if os.path.isfile(text) and not taken else None)
+    unset = (action for action in own if not typed.sets(action.dest))
+    options = [(action.dest, value) for action in unset for value in _values(action, own[action])]
+    return Arguments(files, [*options, *typed.options], paths).without("config")
+
+
+def take_options(
+    parser: ArgumentParser, settings: Config, source: str, ignored: Sequence[str] = ()
+) -> dict[argparse.Action, Any]:
+    """Remove the command's own options from a file's settings, and return their values.
+
+    Raises:
+        SettingError: If a key is neither a setting, an option nor in `ignored`.
     """
     actions = {
         action.dest: action
         for action in actions_of(parser)
         if action.option_strings and action.dest not in ("help", "config", "print_config")
     }
-    values: Config = {}
-    result: list[str] = []
-    for text, settings in with_settings(options):
-        if settings is None:
-            result.append(text)
-            continue
-        own = [key for key in settings if key not in (*FIELDS, "workers", *ignored)]
-        for key in own:
-            value = settings.pop(key)
-            if key in actions:
-                values[key] = value
-            elif key not in COMMAND_DEFAULTS or value not in (None, COMMAND_DEFAULTS[key]):
-                source = "config text" if text.startswith("{") else f"config file {text}"
-                hint = similar_options(parser, key, prefix="")
-                hint = "; remove it, or use `offbeat run`" if key in COMMAND_DEFAULTS else hint
-                raise SettingError(f"{source}: `{parser.prog}` has no option {key}{hint}")
-        # A pipe can be read only once.
-        result += ["--config", text if os.path.isfile(text) and not own else inline(settings)]
-    given = {option.partition("=")[0] for option in options}
-    unset = [key for key in values if given.isdisjoint(actions[key].option_strings)]
-    return [*(word for key in unset for word in _words(actions[key], values[key])), *result]
+    taken: dict[argparse.Action, Any] = {}
+    for key in [key for key in settings if key not in (*FIELDS, "workers", *ignored)]:
+        value = settings.pop(key)
+        if key in actions:
+            taken[actions[key]] = value
+        elif key not in COMMAND_DEFAULTS or value not in (None, COMMAND_DEFAULTS[key]):
+            hint = similar_options(parser, key, prefix="")
+            hint = "; remove it, or use `offbeat run`" if key in COMMAND_DEFAULTS else hint
+            raise SettingError(f"{source}: `{parser.prog}` has no option {key}{hint}")
+    return taken
 
 
-def _words(action: argparse.Action, value: Any) -> list[str]:
-    option = action.option_strings[0]
+def _values(action: argparse.Action, value: Any) -> list[Any]:
+    """Return the values that `read_options` would give for an option that a file sets."""
     if value is None:
         return []
     if action.nargs == 0:
         if not isinstance(value, bool):
             raise ValueError(f"{action.dest} must be true or false, not {value!r}")
-        return [option] if value else []
+        return [True] if value else []
     if isinstance(action.default, list):  # The option is repeatable.
         if isinstance(value, dict):
-            value = [f"{key}={_text(item)}" for key, item in value.items()]
-        items = value if isinstance(value, list) else [value]
-        return [f"{option}={_text(item)}" for item in items]
+            return [f"{key}={option_text(item)}" for key, item in value.items()]
+        return [option_text(item) for item in (value if isinstance(value, list) else [value])]
     if isinstance(value, bool | dict) and not isinstance(action.default, bool):
-        raise ValueError(f"{action.dest} cannot be {_text(value)}; see {option} in --help")
-    return [f"{option}={_text(value)}"]
+        option = action.option_strings[0]
+        raise ValueError(f"{action.dest} cannot be {option_text(value)}; see {option} in --help")
+    return [option_text(value)]
 
 
-def _text(value: Any) -> str:
+def option_text(value: Any) -> str:
+    """Return a value as it is typed on a command line, such as `0,1` or `{workers: 2}`."""
     if isinstance(value, list):
-        return ",".join(f"[{_text(v)}]" if isinstance(v, list) else _text(v) for v in value)
+        items = (f"[{option_text(v)}]" if isinstance(v, list) else option_text(v) for v in value)
+        return ",".join(items)
     if isinstance(value, dict):
-        return inline(value)
+        return yaml12.dump(value, default_flow_style=True, width=math.inf).strip()
     return (
         "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
     )

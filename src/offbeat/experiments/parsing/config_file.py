@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import functools
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -46,31 +45,11 @@ def read_user_settings(path: Path) -> Config:
     return settings
 
 
-def inline(settings: Config) -> str:
-    """Return settings as one line in braces, which `--config` accepts in place of a path."""
-    return yaml12.dump(settings, default_flow_style=True, width=math.inf).strip()
-
-
-def with_settings(options: Sequence[str]) -> Iterator[tuple[str, Config | None]]:
-    """Yield (path, settings) for each `--config` and (option, None) for anything else."""
-    waiting = iter(options)
-    for option in waiting:
-        key, equals, value = option.partition("=")
-        if key != "--config":
-            yield option, None
-        elif not (path := value if equals else next(waiting, None)):
-            raise ValueError("--config needs the path of a YAML file")
-        elif path.startswith("{"):
-            yield path, _parse(path, "config text")
-        else:
-            yield path, read_user_settings(Path(path))
-
-
-def configs_in(options: Sequence[str]) -> tuple[list[Config], list[str]]:
-    """Return the settings of each `--config`, and the other options."""
-    found = list(with_settings(options))
-    files = [settings for _, settings in found if settings is not None]
-    return files, [option for option, settings in found if settings is None]
+def read_config_option(text: str) -> tuple[str, Config]:
+    """Read `--config`, a path or a mapping in braces. Return its name for errors, and settings."""
+    if text.startswith("{"):
+        return "config text", _parse(text, "config text")
+    return f"config file {text}", read_user_settings(Path(text))
 
 
 def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:

@@ -64,6 +64,11 @@ def _read_option(parser: ArgumentParser, word: str, waiting: deque[str]) -> Assi
     if action is None and not _has_parent(parser, option):
         raise SettingError(_unknown_option(parser, option))
     name = action.dest if action else option[2:]
+    if name == "config":
+        path = text if equals or not waiting else waiting.popleft()
+        if not path or path.startswith("--"):
+            raise SettingError("--config needs the path of a YAML file")
+        return name, path
     if action and action.nargs == "+":
         texts = [text] if equals else []
         while not equals and waiting and not _OPTION.match(waiting[0]):
@@ -143,17 +148,6 @@ def _hint_of(action: argparse.Action | None) -> Any:
     if action.choices:
         hint = cast(Any, Literal)[tuple(action.choices)]
     return list[hint] if action.nargs in ("*", "+") else hint
-
-
-def value_of(option: str, options: Sequence[str]) -> str | None:
-    """Return the last value of an option, without parsing the others."""
-    found = None
-    for k, text in enumerate(options):
-        if text.startswith(f"{option}="):
-            found = text.partition("=")[2]
-        elif text == option and k + 1 < len(options):
-            found = options[k + 1]
-    return found
 
 
 def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> str:

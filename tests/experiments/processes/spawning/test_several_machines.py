@@ -25,14 +25,13 @@ from typing import cast
 import numpy as np
 import pytest
 import torch
-import yaml
 
 from offbeat.cli import main
 from offbeat.cli.machines import nodes_file
 from offbeat.cli.machines.resuming import marked, restart_directory
 from offbeat.cluster import Constant, Fault
 from offbeat.core.trace import Trace
-from offbeat.experiments.config import build, experiment_parser, parse
+from offbeat.experiments.config import Arguments, build, experiment_parser, parse
 from offbeat.experiments.experiment import Experiment
 from offbeat.experiments.runs import Metrics, load_run, versions
 from offbeat.experiments.serialization import to_config
@@ -593,7 +592,7 @@ def test_machines_are_told_an_address_that_all_can_reach(names, found, monkeypat
     assert nodes_file._address_for(names) == found
 
 
-def test_settings_round_trip_through_the_remote_command_line(tmp_path: Path):
+def test_settings_round_trip_through_the_remote_command_line():
     """This includes faults, whose end time is infinite."""
     parser = experiment_parser("offbeat")
     options = [
@@ -611,8 +610,7 @@ def test_settings_round_trip_through_the_remote_command_line(tmp_path: Path):
         "1e-5",
     ]
     config = to_config(build(parser, parse(parser, options)))
-    (tmp_path / "experiment.yaml").write_text(yaml.safe_dump(config))
-    sent = nodes_file._with_settings(["--config", str(tmp_path / "experiment.yaml")])
+    sent = nodes_file._remote_options(Arguments([config], paths=[None]))
     assert to_config(build(parser, parse(parser, sent))) == config
 
 
