@@ -93,6 +93,8 @@ def test_keys_take_effect(call, line, text, expected):
         (RUN, "resume: nowhere", "--resume nowhere: no such directory"),
         (CLUSTER, "workers: 2\nslow:\n\t0: 4.0", "c.yaml, line 3 is not valid YAML"),
         (CLUSTER, "cluster: {}\nseed: 1", "pass the file with --config"),
+        ("compare --config examples/digits.yaml", "", "exist; the examples are in offbeat's repo"),
+        ("launch --method DiLoCo ./examples/digits_ddp.py", "", "repository, not in the wheel"),
         ("sweep --config c.yaml", "log: wandb", "`offbeat sweep` has no option log"),
         ("compare --config c.yaml", "evaluate_on: validation", "remove evaluate_on"),
         ("compare . --config c.yaml", "seed: 1", "--seed does not apply to saved runs"),

@@ -82,7 +82,7 @@ COMMANDS = {
         },
     ),
     "launch": CommandHelp(
-        summary="Run an unchanged DDP script with any method (Linux only).",
+        summary="Run an unchanged DDP script with another method (Linux only).",
         synopsis="--method METHOD [OPTIONS] SCRIPT [ARGS]",
         examples=(
             "--nproc-per-node 2 --method 'DiLoCo(local_steps=100)' train.py",

@@ -28,6 +28,7 @@ from ...distributed.output import LOGS, Output, parse_metrics
 from ...distributed.sharing.job import require_shareable
 from ...experiments.locks import require_unclaimed
 from ...experiments.parsing.argparse_private import options_of
+from ...experiments.parsing.config_file import examples_hint
 from ...experiments.scripts import require_recordable
 from ...integrations import ddp
 from ...integrations.ddp.environment import HAS_LAUNCHER, INTERRUPTED, Settings
@@ -150,7 +151,7 @@ def launch(options: Sequence[str]) -> int:
         if not (any(Path().glob(f"{package}*")) or importlib.util.find_spec(package)):
             raise UsageError(f"module {script} does not exist")
     elif not os.path.exists(script):
-        raise UsageError(f"script {script} does not exist")
+        raise UsageError(f"script {script} does not exist{examples_hint(Path(script))}")
     credentials.export(**{name: getattr(parsed, name) for name in credentials.HELP})
     settings = dataclasses.replace(settings, keeps_ddp=_keeps_ddp(settings))
     settings.export([path for path in sys.path if path not in known_paths])

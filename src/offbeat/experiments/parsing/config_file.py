@@ -34,7 +34,15 @@ def read_settings(path: Path) -> Config:
     """
     if (own := path / "experiment.yaml").exists():
         raise ValueError(f"config file {path} is a directory; did you mean {own}?")
+    if (hint := examples_hint(path)) and not path.exists():
+        raise ValueError(f"config file {path} does not exist{hint}")
     return _parse(read_text(path, "config file"), f"config file {path}")
+
+
+def examples_hint(missing: Path) -> str:
+    """Return the end of the error message for a missing file, if it is under `examples/`."""
+    is_example = missing.parts[:1] == ("examples",)
+    return "; the examples are in offbeat's repository, not in the wheel" * is_example
 
 
 def read_user_settings(path: Path) -> Config:

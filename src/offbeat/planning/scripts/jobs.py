@@ -94,7 +94,11 @@ class Jobs:
             raise ValueError(f"--script {self.command!r} cannot be split: {error}") from None
         if words and words[0].endswith(".py") and not os.path.isfile(words[0]):
             is_example = Path(words[0]).parent == Path("examples")
-            hint = "the examples are in offbeat's repository" if is_example else "check its path"
+            hint = (
+                "the examples are in offbeat's repository, not in the wheel"
+                if is_example
+                else "check its path"
+            )
             raise ValueError(f"--script: file not found: {words[0]}; {hint}")
         if not words or not (words[0] == "-m" or os.path.isfile(words[0])):
             raise ValueError(
