@@ -58,6 +58,7 @@ def test_help_opens_with_the_summary_and_examples(name, capsys):
     usage, summary, examples, following, *rest = capsys.readouterr().out.split("\n\n")
     if name not in (*REQUIRED, "launch", "study"):  # These also take options that are unlisted.
         assert all(option.split()[0] in "".join(rest) for option in COMMANDS[name].common)
+    assert "<function" not in "".join(rest)
     assert usage.startswith(f"usage: offbeat {name}")
     assert summary == COMMANDS[name].summary
     assert examples.startswith(f"Examples:\n  offbeat {name}")

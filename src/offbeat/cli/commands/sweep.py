@@ -90,12 +90,10 @@ def _add_own(parser: ArgumentParser) -> None:
     )
     add_execution_options(parser)
     parser.add_argument("--light", action="store_true", help="Do not save traces.")
-    parser.add_argument("--rows", type=field_name, help="Swept field to use for the table's rows.")
+    parser.add_argument("--rows", type=str, help="Swept field to use for the table's rows.")
+    parser.add_argument("--columns", type=str, help="Swept field to use for the table's columns.")
     parser.add_argument(
-        "--columns", type=field_name, help="Swept field to use for the table's columns."
-    )
-    parser.add_argument(
-        "--stable", type=field_name, help="Report the largest stable value of this swept field."
+        "--stable", type=str, help="Report the largest stable value of this swept field."
     )
     parser.add_argument(
         "--margin",
@@ -110,6 +108,8 @@ def _own(arguments: Arguments) -> tuple[Namespace, Arguments]:
     _add_own(parser := command_parser("sweep"))
     rest = arguments.without(*(action.dest for action in actions_of(parser)))
     own = parse_values(parser, [each for each in arguments.options if each not in rest.options])
+    for name in ("rows", "columns", "stable"):
+        own[name] = own[name] and field_name(own[name])
     if own.out is None and not own.over:
         raise UsageError(
             "a sweep requires settings to vary and an output directory: add --over FIELD=VALUES "
