@@ -75,7 +75,7 @@ def experiment_parser(
     )
     parser.add_class_arguments(Experiment, None, skip=set(skip))
     for action in actions_of(parser):
-        # `parse` gives them their defaults.
+        # `resolve` supplies these defaults.
         if action.dest in DEFAULTS:
             action.required = False
         if action.dest == "cluster":
@@ -109,7 +109,7 @@ def resolve(
     *,
     complete: bool = True,
 ) -> Namespace:
-    """Like `parse`, for arguments that were already read."""
+    """Like `parse`, but for arguments that were already read."""
     options: list[Assignment] = []
     own: list[Assignment] = []
     for name, value in arguments.options:
@@ -194,7 +194,7 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
         raise ValueError(f"problem: {made}, which is not a Problem")
     path = problem.class_path if isinstance(problem, Namespace) else None
     if path is None or not isinstance(pkgutil.resolve_name(path), type):
-        # Made by a function, or by the file itself: its fields do not say how to make it again.
+        # A function or a module created this problem, so its fields cannot recreate it.
         object.__setattr__(values["problem"], "made_by", _written(problem))
     return Experiment(**values)
 
@@ -253,7 +253,7 @@ def read_config(path: Path) -> Config:
 
 
 def _optimizer(parsed: Namespace) -> OptimizerClass:
-    """A plain partial: jsonargparse's own can be neither pickled nor written."""
+    """Return the optimizer as a plain partial, as jsonargparse's cannot be pickled or saved."""
     made = pkgutil.resolve_name(parsed.class_path)
     settings = parsed.get("init_args") or Namespace()
     defaults = {n: p.default for n, p in inspect.signature(made).parameters.items()}
@@ -266,13 +266,13 @@ def _optimizer(parsed: Namespace) -> OptimizerClass:
 
 
 def _written(parsed: Any) -> Any:
-    """What a config file says of something that was parsed.
+    """Convert a parsed value back into plain data for a config file.
 
-    Settings that no file can say are left out: they are there by default, for whatever an option
-    said was a text.
+    Settings that a file cannot express are omitted. They must be defaults, because any value that
+    came from an option was text.
 
     Raises:
-        Unwritable: it is such a setting.
+        Unwritable: If a file cannot express `parsed` itself.
     """
     if isinstance(parsed, Namespace):
         result: Config = {}
@@ -290,7 +290,7 @@ def _written(parsed: Any) -> Any:
 
 
 def _referenced_in(config: Any) -> Any:
-    """The inverse of `imported_in`: names in the user's files with these files."""
+    """Undo `imported_in`: turn `my_file.Name` back into `/folder/my_file.py:Name`."""
     if isinstance(config, dict):
         return {key: _referenced_in(value) for key, value in config.items()}
     if isinstance(config, list):
@@ -334,7 +334,7 @@ def _require_mapping(key: str, value: Any) -> Config:
 
 
 def _with_preset(cluster: Any, workers: Any) -> Config:
-    """Merge a cluster's settings over its preset, cut to the `workers` that an option asks for."""
+    """Merge a cluster's settings over its preset, resized to `workers` if an option set that."""
     own = {"preset": cluster} if isinstance(cluster, str) else _require_mapping("cluster", cluster)
     own = dict(own)
     if "preset" not in own:

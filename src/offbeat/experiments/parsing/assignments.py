@@ -25,7 +25,7 @@ CLASSES = ("method", "problem", "optimizer", "schedule", "partition")
 
 
 def expanded(name: str, value: Any) -> Any:
-    """Resolve papers' names and `my_file.py:Name` in a value, and turn a call into a mapping.
+    """Resolve method aliases and `my_file.py:Name` in a value, and turn a call into a mapping.
 
     Raises:
         ValueError: If a call or a file cannot be read.
@@ -54,11 +54,11 @@ def with_overrides(given: Sequence[Assignment], overrides: Mapping[str, Any]) ->
 
 
 def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = None) -> Any:
-    """Validate expanded assignments in order, over `old`. Their names start with `name`.
+    """Validate expanded assignments and merge them over `old` in order. All start with `name`.
 
     Settings may precede their class, as in `--optimizer.lr 0.1 --optimizer Adam`.
     """
-    # The first value of each name that is still to come.
+    # For each name that has not been reached yet, its first value.
     upcoming = dict(reversed(given))
     for key, value in given:
         upcoming.pop(key, None)

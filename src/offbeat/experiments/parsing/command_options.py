@@ -29,7 +29,7 @@ COMMAND_DEFAULTS: Config = {
     "patience": 120.0,
     "rsh": "ssh",
 }
-"""What `offbeat run --print_config` prints for unused options. Any command accepts these values."""
+"""The defaults that `offbeat run --print_config` prints. Any command accepts them in a file."""
 
 
 @dataclasses.dataclass(frozen=True)

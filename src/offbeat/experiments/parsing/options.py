@@ -88,7 +88,7 @@ def _read_option(parser: ArgumentParser, word: str, waiting: deque[str]) -> Assi
 
 
 def _has_parent(parser: ArgumentParser, option: str) -> bool:
-    """Whether an option is part of another, as `--method.servers` is. Its class validates it."""
+    """Return whether an option is nested, like `--method.servers`. It is validated later."""
     return any(
         option.startswith(f"{parent}.") and type_hint(action) is not None
         for parent, action in options_of(parser).items()

@@ -44,7 +44,7 @@ class _Dotted(dict[str, Any]):
 
 @dataclasses.dataclass
 class Missing:
-    """Stands for a required setting until a later value replaces it."""
+    """A placeholder for a required setting, until a later value replaces it."""
 
     owner: str
     name: str
@@ -206,7 +206,7 @@ def _arguments(
 ) -> Config:
     """Validate the keyword arguments of a class or function. `default` supplies required ones."""
     parameters, result = parameters_of(factory, skip), dict(old)
-    # jsonargparse does not see the settings of an optimizer function, which gets them as YAML.
+    # The settings of an optimizer function bypass jsonargparse, and are parsed as plain YAML.
     is_untyped = skip and inspect.isfunction(factory)
     for key, value in _entries(given):
         if key.endswith("+"):
