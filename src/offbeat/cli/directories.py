@@ -19,10 +19,10 @@ require_unclaimed = partial(locks.require_unclaimed, error=UsageError)
 
 @contextmanager
 def output_directory(out: str | None, name: str) -> Generator[Path]:
-    """Make the directory that results go to; nothing of it stays if nothing comes to be in it."""
+    """Create the output directory. On exit, remove any new folders that are still empty."""
     wanted = Path("runs") if out is None else Path(out)
     made: list[Path] = []
-    try:  # From here on, for an interrupt may come as soon as there is a directory.
+    try:  # An interrupt may arrive as soon as a directory exists, so clean up from here on.
         try:
             if out is not None and wanted.is_dir():
                 _require_empty(wanted)
@@ -47,7 +47,7 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
         raise UsageError(one_line(error)) from error
     finally:
         for folder in made:
-            with suppress(OSError):  # It holds something, or another run has removed it already.
+            with suppress(OSError):  # It is not empty, or another run has already removed it.
                 folder.rmdir()
 
 
@@ -71,9 +71,9 @@ def _require_empty(directory: Path) -> None:
 
 @contextmanager
 def existing_directory(directory: Path) -> Generator[Path]:
-    """A run directory that there is; bad input found later leaves it as it is."""
+    """Check that an existing run directory is writable. Invalid input leaves it unchanged."""
     try:
-        # Not every method keeps journals, which would be the first to be written.
+        # Without this check, a method that keeps no journals would fail only after training.
         with tempfile.TemporaryFile(dir=directory):
             pass
     except OSError as error:
@@ -83,7 +83,7 @@ def existing_directory(directory: Path) -> Generator[Path]:
 
 
 def _directory_of_its_own(where: Path, name: str) -> Path:
-    """Made now, for others may begin in the same second."""
+    """Create a timestamped directory, numbered if another run started in the same second."""
     for k in itertools.count(1):
         counted = f"-{k}" if k > 1 else ""
         directory = where / f"{datetime.now():%Y%m%d-%H%M%S}-{name}{counted}"
@@ -94,5 +94,5 @@ def _directory_of_its_own(where: Path, name: str) -> Path:
 
 
 def is_empty(directory: Path, *but: Path) -> bool:
-    """Whether a run directory holds no more than its lock, and these files."""
+    """Return whether a run directory is empty, apart from its lock and the files in `but`."""
     return set(directory.iterdir()) <= {directory / locks.LOCK, *but}

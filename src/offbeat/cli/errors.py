@@ -9,7 +9,7 @@ from ..util.errors import place_of
 
 
 class UsageError(ValueError):
-    """Bad input; the text is one line for the user."""
+    """Raised for invalid input. The message is one line for the user."""
 
 
 def one_line(text: object) -> str:

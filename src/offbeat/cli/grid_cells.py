@@ -28,7 +28,7 @@ def field_name(option: str) -> str:
 
 
 def listed_values(option: str, given: Sequence[str]) -> dict[str, list[str]]:
-    """The texts of each field's values."""
+    """Parse options of the form `NAME=VALUES` into each setting's values, as text."""
     over: dict[str, list[str]] = {}
     known = [f.name for f in dataclasses.fields(Experiment)]
     for text in given:
@@ -53,7 +53,7 @@ def cells_of(
     ignored: Sequence[str] = (),
     **given: Any,
 ) -> list[Cell]:
-    """An experiment for each combination, of the options and the values in it."""
+    """Return a cell for each combination of the values in `over`, which override `arguments`."""
     cells: list[Cell] = []
     # Parsing a cell is slower than simulating a replica. The optimizer and the seed do not depend
     # on other settings, so each is parsed once. Replicas also need to share one problem object.

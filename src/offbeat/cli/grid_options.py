@@ -1,4 +1,4 @@
-"""The execution options and progress display that `compare`, `sweep` and `study` share."""
+"""The execution options and output directory that `compare`, `sweep` and `study` share."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         # A legacy code page, the default for redirected output on Windows, lacks some characters.
         sys.stdout.reconfigure(errors="replace")
     try:
-        # Whoever gives `argv` has called a function, and signals are the caller's.
+        # With `argv`, this is a library call, so the caller's signal handlers stay in place.
         return _dispatch(arguments, is_command=argv is None)
     except KeyboardInterrupt:
         if argv is None:
@@ -47,7 +47,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(_LINE, file=sys.stderr, flush=True)
         return INTERRUPTED
     except SystemExit as done:
-        # --help and --print_config end the parser this way.
+        # The parser exits after --help and --print_config.
         return int(done.code or 0)
     finally:
         if argv is None:
@@ -55,18 +55,18 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _ignore_interrupts() -> None:
-    """All is done but for Python's own end, which would show where it was interrupted."""
+    """Ignore Ctrl-C during interpreter shutdown, where it would only print a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def is_alone() -> bool:
-    """Whether this process had one thread when a command was first carried out, before torch."""
+    """Return whether this process had one thread when `main` began, and so is safe to fork."""
     return _alone
 
 
 @contextlib.contextmanager
 def _importing() -> Generator[None]:
-    """Do not look for garbage in what imports make, and keep: that takes a tenth of their time."""
+    """Pause garbage collection, which takes a tenth of the import time, then freeze the heap."""
     gc.disable()
     try:
         with _ended_by_interrupts():
@@ -78,17 +78,17 @@ def _importing() -> Generator[None]:
 
 @contextlib.contextmanager
 def _ended_by_interrupts() -> Generator[None]:
-    """While others' packages are imported, when nothing has been begun, Ctrl-C ends the process.
+    """Make Ctrl-C exit the process at once. This is for imports, before any work has begun.
 
-    As an exception it would leave half of a package behind, or be caught in there: what comes of
-    that is any other exception, or none.
+    A KeyboardInterrupt could leave a third-party package half imported. The package might also
+    catch it, and then raise another exception or none.
     """
     if signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
         yield
         return
 
     def end(signum: int, frame: FrameType | None) -> None:
-        # Not by `print`, in the middle of which the signal may have come.
+        # `print` is not reentrant, and the signal may have interrupted it.
         os.write(2, f"{_LINE}\n".encode())
         os._exit(INTERRUPTED)
 
@@ -103,7 +103,7 @@ def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
     try:
         return _carried_out(arguments, is_command=is_command)
     except OSError as error:
-        # A disk is full, or whoever read the output has gone, which needs no words.
+        # For example, a disk is full. A closed pipe, as after `| head`, needs no message.
         if not isinstance(error, BrokenPipeError):
             say(f"{error}{_advice(error)}")
         drop_output()
@@ -144,7 +144,7 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
         if home is None:
             listed = f"; choose from {', '.join(COMMANDS)}"
             raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, listed)}")
-        # Whoever starts ranks ends them by SIGTERM, at once, because another has failed.
+        # A launcher sends SIGTERM when another rank has failed, so a rank must then exit at once.
         heeds = is_command and not (name in ("run", "calibrate") and home.is_launched_rank())
         with interrupted_by_sigterm() if heeds else contextlib.nullcontext():
             return getattr(home, name)(options)
@@ -165,7 +165,7 @@ def _advice(error: OSError) -> str:
 
 
 def drop_output() -> None:
-    """What is still to be written would fail again when the process ends."""
+    """Redirect stdout to the null device, so that flushing it at exit does not fail again."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         nowhere = os.open(os.devnull, os.O_WRONLY)
         os.dup2(nowhere, sys.stdout.fileno())

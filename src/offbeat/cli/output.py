@@ -24,7 +24,7 @@ MODES = {
 
 
 def nodes(method: Method, workers: int) -> str:
-    """How many nodes of which kind: "4 workers + 1 server"."""
+    """Describe the number of nodes, as in "4 workers + 1 server"."""
     count = f"{workers} worker{'s' * (workers != 1)}"
     servers = method.server_count
     if not servers:
@@ -40,7 +40,7 @@ def megabytes(count: float) -> str:
 
 
 class _Output(Console):
-    """Standard output, whose reader may go: `| head` decides nothing about how a command ends."""
+    """A console that ignores a closed pipe, so that `| head` does not change the exit code."""
 
     def on_broken_pipe(self) -> None:
         self.quiet = True
@@ -48,13 +48,13 @@ class _Output(Console):
 
 
 def console(least: int = 80) -> Console:
-    """Standard output: at least so many characters wide, and 130 where it is no terminal."""
+    """Return a console for stdout: at least `least` columns on a terminal, and otherwise 130."""
     made = Console()
     return _Output(width=max(made.width, least) if made.is_terminal else 130)
 
 
 def print_summary(run: Run, directory: Path | None, command: str | None) -> None:
-    """What came out of a run, and how to repeat it."""
+    """Print a run's results, its directory and the command that repeats it."""
     lines = summary(run)
     if directory is not None:
         lines.append(("saved in", str(directory)))
@@ -67,7 +67,7 @@ def print_summary(run: Run, directory: Path | None, command: str | None) -> None
 
 
 def summary(run: Run) -> list[tuple[str, str]]:
-    """Lines of (name, text)."""
+    """Return the lines of a run's summary as (name, text) pairs."""
     experiment, lines = run.experiment, list[tuple[str, str]]()
     what = f"{type(experiment.method).__name__} on {problem_name(run.description)}"
     count = nodes(experiment.method, experiment.cluster.workers)

@@ -27,7 +27,7 @@ CLOSING = {"(": ")", "[": "]", "{": "}"}
 
 
 class HelpFormatter(Formatter):
-    """Opens with examples, and omits empty defaults and classes that cannot be selected."""
+    """Help that opens with examples, and omits empty defaults and unusable classes."""
 
     def usage(self, prog: str) -> str | None:
         command = prog.removeprefix("offbeat ")
@@ -48,7 +48,7 @@ class HelpFormatter(Formatter):
 
 
 def can_be_chosen(path: str) -> bool:
-    """Whether an option can name the class: it can be found, is no base of others, and works."""
+    """Return whether the help should list a class: it is importable, usable and not a base."""
     module, _, name = path.rpartition(".")
     try:
         made = getattr(importlib.import_module(module), name)
@@ -60,7 +60,7 @@ def can_be_chosen(path: str) -> bool:
 
 
 def command_parser(command: str) -> ArgumentParser:
-    """A parser for the options of `offbeat COMMAND`."""
+    """Return an empty parser for the options of `offbeat COMMAND`."""
     prog = f"offbeat {command}"
     return ArgumentParser(prog=prog, formatter_class=HelpFormatter, exit_on_error=False)
 
@@ -77,7 +77,7 @@ def add_names(parser: ArgumentParser, name: str, text: str) -> None:
 
 
 def own_options(add: Callable[[Any], Any], options: Sequence[str]) -> tuple[Any, list[str]]:
-    """Parse the options that `add` defines on a parser, and return them with the others."""
+    """Parse the options that `add` defines. Return their values and the remaining words."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     add(parser)
     try:
@@ -87,7 +87,7 @@ def own_options(add: Callable[[Any], Any], options: Sequence[str]) -> tuple[Any,
 
 
 def numbers(option: str, text: str, kind: type[float] | type[int]) -> list[Any]:
-    """The numbers of a list such as `0.03,0.1`, with or without brackets."""
+    """Parse a list of numbers such as `0.03,0.1`, with or without brackets."""
     try:
         return [kind(part) for part in text.strip("[]() ").split(",")]
     except ValueError:
@@ -98,8 +98,8 @@ def take_no_options(command: str, options: Sequence[str]) -> None:
     """Print the help of a command that only lists things, or refuse any other option.
 
     Raises:
-        UsageError: for an option that is not help.
-        SystemExit: after the help.
+        UsageError: If any other option is given.
+        SystemExit: After printing the help.
     """
     if "-h" in options or "--help" in options:
         command_parser(command).parse_args(["--help"])

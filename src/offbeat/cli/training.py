@@ -104,7 +104,7 @@ def parse_experiment(
 
 
 def checked(experiment: Experiment) -> ExperimentSetup:
-    """Build model, data and optimizer once, so that nothing is begun that cannot work."""
+    """Build the model, data and optimizer once, to report invalid settings before training."""
     with usage_errors():
         setup = ExperimentSetup(experiment)
         ParameterOptimizer(
@@ -114,7 +114,7 @@ def checked(experiment: Experiment) -> ExperimentSetup:
 
 
 def prepare_jobs(jobs: int, experiment: Experiment) -> None:
-    """Have processes that will share simulations forked from this one, before it does anything."""
+    """Start the fork server for parallel jobs now, while this process is still safe to fork."""
     if is_alone() and jobs > 1:
         start_fork_server_early(experiment.device, experiment.problem.imports)
 
@@ -123,7 +123,7 @@ def prepare_jobs(jobs: int, experiment: Experiment) -> None:
 def logged(
     log: str | None, experiment: Experiment, directory: Path, report: Progress | None
 ) -> Generator[Progress | None]:
-    """What a run calls at each evaluation: the progress bar, and the logger asked for."""
+    """Yield the callback for each evaluation, which calls `report` and the logger of `--log`."""
     if log is None:
         yield report
         return
@@ -184,7 +184,7 @@ def summarize(command: str, result: Run, directory: Path, *, plots: bool) -> int
 
         plot_run(result, directory)
     again = shlex.join(["offbeat", command, "--config", str(directory / "experiment.yaml")])
-    with uninterrupted():  # It says where that is.
+    with uninterrupted():  # The summary says where the run was saved.
         print_summary(result, directory, again)
     if result.error is not None:
         say(f"{one_line(result.error)}; partial results are in {directory}")

@@ -71,7 +71,10 @@ def analyze(options: Sequence[str]) -> int:
 
 
 def _measure(runs: dict[str, Run], results: Results) -> None:
-    """Analyze each run, and its paths from the first run of its problem, and of its seed too."""
+    """Analyze each run, and the loss along the paths to it from up to two earlier runs.
+
+    These are the first run with the same problem, and the first with the same problem and seed.
+    """
     settings, origins, seeded = results.settings, dict[str, str](), dict[object, str]()
     with progress_bar("analyze", transient=True) as bar:
 

@@ -36,7 +36,7 @@ from ..training import checked
 
 USED = ("problem", "optimizer", "seed", "threads", "device")
 HIDDEN = ("cluster", "budget")
-"""Every experiment parser has these, but only the number of workers matters here."""
+"""Options that the help omits. Calibration uses only the number of workers from them."""
 SKIPPED = [name for name in FIELDS if name not in (*USED, *HIDDEN)]
 COSTS = {
     "optimizer": "per step",

@@ -23,7 +23,7 @@ OTHERS: dict[str, type] = {
     for name, made in vars(module).items()
     if inspect.isclass(made) and citations(made)
 }
-"""Optimizers, compressors and schedules that are of a paper."""
+"""The optimizers, compressors and schedules that cite a paper."""
 
 
 def cite(options: Sequence[str]) -> int:
@@ -51,7 +51,7 @@ def cite(options: Sequence[str]) -> int:
 
 
 def _named(name: str) -> type:
-    """The class of a registry or of the user's own file."""
+    """Return the built-in class with this name, or the one that `my_file.py:Name` refers to."""
     if is_reference(name):
         with usage_errors():
             module, _, own = import_path(name).rpartition(".")

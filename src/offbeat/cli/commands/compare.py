@@ -53,11 +53,11 @@ from ..training import prepare_jobs
 from . import compare_script
 
 OWN = ("method", "evaluate_on", "seed")
-"""Fields of an experiment that a comparison decides itself."""
+"""The fields of an experiment that a comparison sets itself."""
 _IGNORED = (*OWN, "methods")
 
 OF_SAVED = ("target", "at", "varying", "out")
-"""Options that have a meaning for saved runs."""
+"""The options that apply to a comparison of saved runs."""
 
 _TUNING = {"optimizer.lr": ("none",), "rates": ("grid", "optuna"), "trials": ("optuna",)}
 """Options that only some values of --tune use."""
@@ -195,7 +195,7 @@ def _parser() -> ArgumentParser:
 
 
 def names_directory(text: str) -> bool:
-    """Whether an argument means a directory of saved runs rather than a method."""
+    """Return whether an argument names a directory of saved runs rather than a method."""
     if text in METHODS or "(" in text or is_reference(text):
         return False
     return Path(text).exists() or "/" in text or os.sep in text
@@ -265,7 +265,10 @@ def _compare_methods(
 
 
 def _tuned_setting(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]]:
-    """Parse `--over NAME=VALUE,VALUE`. A value such as `Ring` takes the kind of the present one."""
+    """Parse `--over NAME=VALUE,VALUE`.
+
+    If the setting holds an object, such as a topology, the values name classes with the same base.
+    """
     name, values = named_values("--over", text)
     present = (current(method, name) for method in methods if name.startswith("method."))
     if (example := next(filter(dataclasses.is_dataclass, present), None)) is None:
@@ -305,10 +308,10 @@ def _compare_saved(directories: Sequence[str], parsed: Namespace) -> int:
 
 
 def _write_report(result: Comparison, directory: Path) -> Path | None:
-    """Write the plots and the report, and return its path. Without runs there is none."""
+    """Write the plots and the report. Return the report's path, or None if there are no runs."""
     if not result.runs:
         return None
-    # Imported here: other commands do without matplotlib and Plotly.
+    # Imported here: other commands do not need Matplotlib or Plotly.
     from ...report.html import write_report
     from ...report.plots import plot_comparison
 

@@ -35,7 +35,7 @@ from ..parsers import numbers
 
 OWN = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
 MEASURED = "this-machine"
-"""The folder with all methods' measured times, if only some have predicted ones."""
+"""The folder for a report of measured times, written if only some methods have predicted times."""
 _CLUSTER = ("cluster", "step_seconds")
 _TUNING = ("rates", "tune", "trials", "extend")
 _SEEDS = ("seeds", "num_seeds")
@@ -85,7 +85,7 @@ def add_options(parser: ArgumentParser) -> None:
 def compare_script(
     methods: Mapping[str, Method], parsed: Namespace, given: set[str], cluster: Cluster
 ) -> int:
-    """Run the comparison. `given` has the names of the options on the command line."""
+    """Run the comparison. `given` has the names of the options that the user set."""
     _check(methods, parsed, given)
     sharing = [label for label, method in methods.items() if method.can_share_batches]
     if parsed.share_batches and not sharing:
@@ -183,7 +183,7 @@ def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> li
 
 
 def _write_summary(rows: Sequence[dict[str, Any]], goal: Target, directory: Path) -> None:
-    """`report` and `export` read the target from this file."""
+    """Write summary.csv, from which `report` and `export` read the target."""
     target = "" if math.isnan(goal.value) else str(goal)
     cells = ([*row.values(), target] for row in rows)
     write_rows(directory / "summary.csv", [*rows[0], "target"], cells)

@@ -37,9 +37,9 @@ PRIVATE_NAMES = {
 }
 """The module that declares the private names of each library other than PyTorch."""
 LIMIT = 180
-"""Seconds after which a check prints the stacks of all threads and ends."""
+"""Seconds after which a check prints the stacks of all threads and exits."""
 Report = Callable[[str, str], None]
-"""Prints a name and a text, and keeps them for the final report."""
+"""A function that prints a name and a text, and keeps them for the final report."""
 
 
 def doctor(options: Sequence[str]) -> int:

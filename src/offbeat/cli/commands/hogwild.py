@@ -41,7 +41,7 @@ ALL = "all"
 
 @dataclass(frozen=True, kw_only=True)
 class Asked:
-    """One run of a comparison."""
+    """One run that the options request."""
 
     problem: SparseProblem
     settings: Settings
@@ -64,7 +64,7 @@ def hogwild(options: Sequence[str]) -> int:
             "no collisions to watch; simulate hogwild++ with --workers to see collisions within "
             "its clusters"
         )
-    # Imported here: `--help` does without matplotlib.
+    # Imported here: `--help` does not need Matplotlib.
     from ...report.hogwild import print_outcomes, write_pages
 
     with claimed_output(parsed.out, "hogwild") as directory:
@@ -180,7 +180,7 @@ def _problem(text: str) -> SparseProblem:
 
 
 def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
-    """Every combination of what was asked for; what makes no difference is run once."""
+    """Yield a run for each combination of the options, skipping equivalent ones."""
     schemes = list(dict.fromkeys(parsed.scheme))
     if ALL in schemes:
         schemes = list(SCHEMES)
@@ -205,7 +205,7 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
                 epochs=parsed.epochs,
                 step=parsed.step,
                 decay=parsed.decay,
-                # Alone it loses nothing, and is what others are compared with at its best.
+                # The serial baseline cannot lose updates, so it uses the faster plain adds.
                 adds="plain" if scheme == "serial" else parsed.adds,
                 delay=delay,
                 block=parsed.block,
@@ -220,10 +220,10 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
 
 
 def _carry_out(asked: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[str]]:
-    """The runs' outcomes, and what is to be said of those that have none."""
+    """Train each run. Return the outcomes, and an error message for each run that diverged."""
     outcomes, failures = list[Outcome](), list[str]()
     for one in asked:
-        # Before anything is trained: what cannot be is not said after minutes.
+        # Build every problem first, so that invalid settings are reported before training.
         with _in_memory(one.problem):
             instance_for(one.problem, one.settings)
     total = sum(one.settings.epochs for one in asked)
@@ -246,7 +246,7 @@ def _carry_out(asked: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list
 
 @contextmanager
 def _in_memory(problem: SparseProblem) -> Generator[None]:
-    """Say which problem does not fit."""
+    """Turn a MemoryError into a UsageError that names the problem."""
     try:
         yield
     except MemoryError as error:

@@ -277,7 +277,7 @@ def _describe_failure(error: ChildFailedError) -> str:
 
 
 def _is_not_about_signal(record: logging.LogRecord) -> bool:
-    """Drop what torchrun logs while it passes a signal on to the ranks."""
+    """Filter out the messages that torchrun logs while it forwards a signal to the ranks."""
     return not isinstance(sys.exception(), SignalException) or "Unable" in str(record.msg)
 
 

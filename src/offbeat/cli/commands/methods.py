@@ -25,7 +25,7 @@ FAMILIES = list(dict.fromkeys(method.family for method in METHODS.values()))
 
 WORKERS = 4
 WIDE = 124
-"""Characters that the roles and the papers' titles need."""
+"""The terminal width from which the table includes roles and paper titles."""
 LEGEND = f"""\
 Synchronous: each step waits for every worker.
 Stale: maximum staleness of an applied gradient, in steps, with {WORKERS} workers.
@@ -63,7 +63,7 @@ def methods(options: Sequence[str]) -> int:
 
 
 def measured_traffic() -> dict[str, float]:
-    """What each method of the registry sends for a gradient, in models; takes seconds."""
+    """Simulate each method, which takes seconds. Return its traffic per gradient, in models."""
     sent = dict[str, float]()
     with counting("simulating", len(METHODS), "method") as advance:
         for name, method in METHODS.items():
@@ -73,11 +73,11 @@ def measured_traffic() -> dict[str, float]:
 
 
 def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
-    """Every method of the registry, by family; roles and titles only where there is room.
+    """Return a table of all built-in methods, grouped by family.
 
     Args:
-        wide: whether there is room.
-        sent: of each method, models for each gradient; a column that is left out if None.
+        wide: Whether to include roles and paper titles.
+        sent: Each method's traffic per gradient, in model sizes. None omits that column.
     """
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
     table.add_column("method", no_wrap=True)
@@ -109,7 +109,7 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
 
 
 def explanation(method: Method) -> str:
-    """What a method does, under which settings, where it stands, and what is true of it."""
+    """Describe a method: its docstring, properties, settings and source file."""
     made = type(method)
     try:
         sent = models_sent(method, WORKERS)

@@ -69,7 +69,7 @@ def plan(options: Sequence[str]) -> int:
     prepare_jobs(parsed.jobs, experiment)
     proxy = _proxy_settings(parsed, experiment, given)
     total = len(methods or planning.default_methods())
-    total += not (methods or parsed.utilization is None)  # The search.
+    total += not (methods or parsed.utilization is None)  # One more for the settings search.
     total *= 2 if proxy else 1
     try:
         with claimed_output(parsed.out, "plan") as directory:

@@ -28,7 +28,7 @@ def problems(options: Sequence[str]) -> int:
 
 
 def problems_tables(width: int) -> list[Table]:
-    """Every problem of the registry with its default settings, in tables that fit the width."""
+    """List the built-in problems with their default settings, in tables that fit `width`."""
     titles = ("problem", "samples", "inputs", "classes", "local", "source")
     titles += ("network", "parameters")
     lines: list[tuple[str, ...]] = []
@@ -61,9 +61,9 @@ def problems_tables(width: int) -> list[Table]:
 
 
 def networks(problem: Any) -> list[tuple[str, int]]:
-    """Names of the networks that `problem` can have, the default one first, and their parameters.
+    """Return the name and parameter count of each of a problem's networks, the default first.
 
-    Where there is no choice the one network has the name "-".
+    If the problem has only one network, its name is "-".
     """
     if not (ordered := network_names(type(problem))):
         return [("-", parameters(problem))]
@@ -79,6 +79,6 @@ def network_names(problem: type) -> list[str]:
 
 
 def parameters(problem: Problem) -> int:
-    """How many parameters the model of `problem` has."""
+    """Return the number of parameters of the problem's model."""
     with torch.random.fork_rng(devices=[]):
         return sum(parameter.numel() for parameter in problem.model().parameters())

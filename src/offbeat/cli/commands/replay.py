@@ -23,7 +23,7 @@ def replay(options: Sequence[str]) -> int:
     parser = command_parser("replay")
     parser.add_argument("directory", type=str, help="Directory written by `offbeat run`.")
     directory = Path(parse_command(parser, options).directory)
-    require_unclaimed(directory)  # A run that is still going on has no journals to the end.
+    require_unclaimed(directory)  # The journals of a run in progress are incomplete.
     try:
         require_finished(directory)
     except ValueError as error:

@@ -102,8 +102,8 @@ def _coordinate(
 
 
 def _directory(parsed: Namespace, name: str) -> AbstractContextManager[Path]:
-    """Where results go: to a new directory, or the one of the run that goes on."""
-    # A start that had not begun has removed what it had made.
+    """Open the directory of the resumed or restarted run, or else create a new one."""
+    # An attempt that failed before training has removed its directory, so it is created again.
     going_on = parsed.get("resume") or resuming.restart_directory(parsed.out)
     if going_on is not None:
         return existing_directory(Path(going_on))

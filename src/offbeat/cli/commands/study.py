@@ -82,7 +82,7 @@ def study(options: Sequence[str]) -> int:
         directory = Path(own.out or f"runs/{chosen.name}-{chosen.scale}" + "-entry" * bool(entry))
         if entry:
             check_enterable(chosen)
-            # The included results are never those of a fallback problem.
+            # The results that ship with offbeat never use a fallback problem.
             chosen = with_fallback(chosen) if own.against else chosen
             saved, tune = load_results(chosen, own.against), dict(map(_space, own.tune))
             chosen = with_entry(saved.study, entry, tune)

@@ -37,10 +37,10 @@ from ..parsers import HelpFormatter, command_parser
 from ..training import prepare_jobs
 
 Table = tuple[str, list[Column], list[Column]]
-"""A title, the columns that say what the rows are, and those that say what came of them."""
+"""A title, the columns that label the rows, and the columns of results."""
 
 TUNED = ("method.", "optimizer", "schedule")
-"""How names of settings begin of which one takes the best."""
+"""Prefixes of the settings that users typically sweep to select the best value."""
 
 
 def sweep(options: Sequence[str]) -> int:
@@ -125,7 +125,7 @@ def _own(arguments: Arguments) -> tuple[Namespace, Arguments]:
 
 
 def _check_all(cells: Sequence[Cell], backend: str) -> None:
-    """Build each of their worlds once; the seed makes no difference to that."""
+    """Check that every cell can be built. Cells that differ only in the seed are checked once."""
     unlike = {repr(dataclasses.replace(c.experiment, seed=0)): c for c in cells}
     for cell in unlike.values():
         check_experiment(cell.experiment, backend)
@@ -157,13 +157,13 @@ def _tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> list[
 
 
 def _stable_tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> Generator[Table]:
-    """One for all problems of the same chance level."""
+    """Yield the tables of `--stable`, one for each chance accuracy among the cells' problems."""
     chances = {cell.name: chance_of(cell.experiment) for cell in cells}
     for chance in dict.fromkeys(chances.values()):
         alike = [row for row in rows if chances[row.cell] == chance]
         stable = stable_rates(alike, own.stable, chance, own.margin)
         greatest = max(columns_of(alike)[own.stable], key=float)
-        # Above the greatest that was tried there may be more.
+        # If the largest value that was tried is stable, larger ones may be too.
         found = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
         yield (
             f"largest stable {own.stable}: no run failed, and every accuracy is more than "
@@ -174,13 +174,13 @@ def _stable_tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -
 
 
 def _untuned(rows: Rows) -> list[str]:
-    """A line that shows the learning rates if one is a default, and how to tune them."""
+    """Return a note on the learning rates and how to tune them, if any of them is a default."""
     advice = "Add --over optimizer.lr=VALUES, or use `offbeat compare --varying` to tune each cell."
     return [f"{rows.rates} {advice}"] * ("untuned" in rows.rates)
 
 
 def _tuned_on_test(cells: Sequence[Cell]) -> list[str]:
-    """A line for whoever would report the best of these results, if there is such a danger."""
+    """Return a warning if selecting the best cell would tune hyperparameters on test data."""
     experiment = cells[0].experiment
     tuned = [name for name in cells[0].values if name.startswith(TUNED)]
     if not tuned or experiment.evaluate_on != "test":
@@ -205,7 +205,7 @@ def _print(
             out.print(table)
         out.print()
         titles = [column.title.rpartition("\n") for column in (*head, *columns)]
-        # A pivot's first column names both of its settings.
+        # In Markdown, the first header names the settings of both the rows and the columns.
         over = titles[len(head)][0]
         heads = [titles[0][2] + (f" \\ {over}" if over else ""), *(t[2] for t in titles[1:])]
         cells = list(zip(*(column.cells for column in (*head, *columns)), strict=True))

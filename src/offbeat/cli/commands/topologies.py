@@ -15,9 +15,9 @@ from ..parsers import add_names, command_parser, parse_command
 from ..spec import spec_of
 
 DIGITS = 2410
-"""Parameters of the default problem's model."""
+"""The number of parameters of the default problem's model."""
 MAX_WORKERS = 16_384
-"""The diameter takes time quadratic in the number of workers."""
+"""The limit of `--workers`, because computing the diameter takes quadratic time."""
 MAX_EDGES = 4096**2
 SUFFIXES = (".png", ".svg")
 
@@ -80,7 +80,11 @@ def topologies(options: Sequence[str]) -> int:
 def _looked_at(
     chosen: dict[str, Topology], size: int
 ) -> tuple[dict[str, Properties | None], list[str]]:
-    """What is known of each, and why nothing is of some; UsageError if of none."""
+    """Return each topology's properties, or None if it is invalid, and the reasons for those.
+
+    Raises:
+        UsageError: If no topology is valid for this number of workers.
+    """
     known: dict[str, Properties | None] = {}
     reasons: list[str] = []
     for label, topology in chosen.items():
@@ -98,14 +102,14 @@ def _looked_at(
 def _require_few_edges(topology: Topology, size: int) -> None:
     if size * size > MAX_EDGES:
         topology.require_size(size)
-        # The smaller of two degrees, because one of the workers may be a hub.
+        # Use the smaller of two degrees, because one of the workers may be a hub.
         edges = size * min(len(topology.out_neighbors(rank, size, 0)) for rank in (0, size - 1))
         if edges > MAX_EDGES:
             raise ValueError(f"{edges:,} edges exceed the limit of {MAX_EDGES:,}; lower --workers")
 
 
 def _without_settings() -> list[str]:
-    """Names of the topologies whose settings all have defaults."""
+    """Return the names of the topologies whose settings all have defaults."""
     return [
         name
         for name, made in TOPOLOGIES.items()

@@ -75,7 +75,7 @@ class Ended:
 
 @dataclass(frozen=True, kw_only=True)
 class CheckpointSettings:
-    """The coordinator's checkpoint settings: the interval in seconds and where to resume from.
+    """The coordinator's checkpoint interval in seconds, and the checkpoint to resume from.
 
     `over` is set if the run has already ended.
     """
