@@ -16,7 +16,7 @@ class TwoPapers:
     """
 
 
-def test_a_docstring_may_name_several_papers_and_stops_at_the_next_label():
+def test_citations_are_parsed_from_a_docstring_up_to_the_next_label():
     first, second = citations(TwoPapers)
     assert first == Citation(
         authors="Xiao, Boyd, Lall",
@@ -29,7 +29,7 @@ def test_a_docstring_may_name_several_papers_and_stops_at_the_next_label():
     assert (first.key, second.key) == ("xiao2005scheme", "lin2020don")
 
 
-def test_bibtex():
+def test_citations_are_formatted_as_bibtex():
     first, second = citations(TwoPapers)
     assert first.bibtex() == (
         "@misc{xiao2005scheme,\n"
@@ -50,7 +50,7 @@ def test_every_method_names_its_paper(method):
     assert all(1900 < citation.year < 2100 for citation in found)
 
 
-def test_the_command_prints_them(capsys):
+def test_cite_prints_citations_and_bibtex(capsys):
     assert main(["cite", "ADPSGD", "OnePeerExponential"]) == 0
     first, second = capsys.readouterr().out.splitlines()
     assert first == f"ADPSGD              {citations(ADPSGD)[0]}"
@@ -62,13 +62,13 @@ def test_the_command_prints_them(capsys):
     assert capsys.readouterr().out == citations(ADPSGD)[0].bibtex() + "\n"
 
 
-def test_optimizers_compressors_and_schedules_are_of_papers_too(capsys):
+def test_optimizers_compressors_and_schedules_can_be_cited(capsys):
     assert main(["cite", "LAMB", "QSGD", "XuSchedule"]) == 0
     out = capsys.readouterr().out
     assert [name in out for name in ("You et al., ", "Alistarh et al., ", "Xu, ")] == [True] * 3
 
 
-def test_a_class_of_the_users_own_file_is_cited(tmp_path, monkeypatch, capsys):
+def test_a_class_from_a_user_file_can_be_cited(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "cited_file.py").write_text(
@@ -89,7 +89,7 @@ def test_a_class_of_the_users_own_file_is_cited(tmp_path, monkeypatch, capsys):
         (["--latex"], "unknown option --latex"),
     ],
 )
-def test_bad_input_is_one_line(options, said, capsys):
+def test_invalid_input_prints_a_single_error(options, said, capsys):
     assert main(["cite", *options]) == 2
     captured = capsys.readouterr()
     assert captured.out == ""

@@ -1,4 +1,4 @@
-"""The command line: options, config files, exit codes, and what each bad input is told."""
+"""The command line: options, config files, exit codes and error messages."""
 
 import inspect
 import io
@@ -98,7 +98,7 @@ def forgotten() -> Problem:
 
 @pytest.fixture
 def mine(tmp_path, monkeypatch):
-    """A user's file, and the folder to work in. Its module is forgotten afterwards."""
+    """Write a user's file into a new working directory, and unload its module afterwards."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", list(sys.path))
     path = tmp_path / "my_file.py"
@@ -118,13 +118,13 @@ def experiment_of(*options):
 
 
 def refusal(capsys, *argv):
-    """The line that a refused command line is told; it must leave nothing behind."""
+    """Return the error message of a rejected command, and check that it created no files."""
     before = set(Path.cwd().iterdir())
     assert main(argv) == 2
     lines = capsys.readouterr().err.splitlines()
     assert len(lines) == 1
     assert lines[0].startswith("offbeat: ")
-    # __pycache__ is Python's, of an imported file.
+    # Python creates __pycache__ when it imports the user's file.
     assert {p for p in Path.cwd().iterdir() if p.name != "__pycache__"} == before
     return lines[0].removeprefix("offbeat: ")
 
@@ -132,7 +132,7 @@ def refusal(capsys, *argv):
 # Options
 
 
-def test_classes_are_named_shortly_and_have_settings():
+def test_options_select_classes_by_short_name_and_set_their_settings():
     experiment = experiment_of(
         *("--method", "StochasticGradientPush", "--method.topology", "Ring"),
         *("--optimizer", "torch.optim.Adam", "--optimizer.lr", "1e-3"),
@@ -150,7 +150,7 @@ def test_classes_are_named_shortly_and_have_settings():
 
 
 @pytest.mark.parametrize("name", ["LAMB", "offbeat.optim.LAMB"])
-def test_offbeat_s_own_optimizers_are_named_as_torch_s(name: str):
+def test_offbeat_optimizers_can_be_selected_by_name_or_path(name: str):
     experiment = experiment_of(
         *("--method", "SGD", "--optimizer", name, "--optimizer.norm_bounds", "[0, 10]"),
         *("--schedule", "Polynomial(total=1000, warmup=100)"),
@@ -160,7 +160,7 @@ def test_offbeat_s_own_optimizers_are_named_as_torch_s(name: str):
     assert experiment.schedule == Polynomial(total=1000, warmup=100)
 
 
-def test_another_class_starts_from_its_own_defaults(here):
+def test_selecting_another_class_discards_its_config_file_settings(here):
     Path("sgd.yaml").write_text(
         "optimizer: {class_path: torch.optim.SGD, init_args: {lr: 0.3, momentum: 0.9}}"
     )
@@ -195,7 +195,7 @@ def test_options_win_over_config_files_and_later_files_over_earlier(here):
     assert (experiment.cluster.workers, experiment.cluster.latency) == (5, 0.5)
 
 
-def test_classes_are_named_as_calls():
+def test_classes_can_be_given_in_call_syntax():
     experiment = experiment_of(
         *("--method", "LocalSGD(local_steps=4)", "--cluster.compute", "Constant(seconds=1.0)"),
         *("--optimizer=SGD(lr=0.3, momentum=0.9)", "--optimizer.lr", "0.5"),
@@ -206,11 +206,11 @@ def test_classes_are_named_as_calls():
 
 
 @pytest.mark.parametrize("options", [["--workers", "3"], ["--workers=3"]])
-def test_workers_are_those_of_the_cluster(options):
+def test_workers_option_sets_cluster_workers(options):
     assert experiment_of("--method", "SGD", *options).cluster.workers == 3
 
 
-def test_a_single_step_is_no_steps():
+def test_summary_uses_the_singular_for_one_step():
     problem = offbeat.problems.LeastSquares()
     budget = offbeat.Budget(samples=problem.batch_size)
     cluster = offbeat.Cluster(workers=1)
@@ -232,7 +232,7 @@ def test_merging_drops_the_settings_of_another_class():
 
 
 @pytest.mark.parametrize("text", ["{lr: 0.3}", "{init_args: {lr: 0.3}}"])
-def test_settings_in_a_file_without_a_class_are_those_of_the_usual_one(text: str, here: Path):
+def test_settings_without_a_class_apply_to_the_default_class(text: str, here: Path):
     Path("some.yaml").write_text(f"optimizer: {text}\nproblem: {{batch_size: 32}}\n")
     experiment = experiment_of("--method", "SGD", "--config", "some.yaml")
     assert experiment.problem.batch_size == 32
@@ -253,7 +253,7 @@ def test_ctrl_c_during_the_save_loses_nothing(here: Path, monkeypatch, capsys):
     assert re.search(r"saved in +kept", capsys.readouterr().out)
 
 
-def test_how_a_run_ends_is_said_though_nobody_reads_its_summary(here: Path):
+def test_exit_code_and_error_are_reported_when_stdout_is_a_closed_pipe(here: Path):
     Path("crash.py").write_text(
         "from offbeat import Method\nclass Crash(Method):\n"
         "    async def step(self, node):\n        await node.gradient()\n        1 / 0\n"
@@ -274,7 +274,7 @@ def test_how_a_run_ends_is_said_though_nobody_reads_its_summary(here: Path):
         assert done.stderr.count("\n") == code
 
 
-def test_print_config_is_a_config(here, capsys):
+def test_print_config_output_loads_as_the_same_experiment(here, capsys):
     options = ["--method", "SlowMo", "--method.inner", "LocalSGD", "--cluster.workers", "3"]
     assert main(["simulate", *options, "--print_config"]) == 0
     Path("printed.yaml").write_text(capsys.readouterr().out)
@@ -282,7 +282,7 @@ def test_print_config_is_a_config(here, capsys):
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_every_method_survives_the_way_through_yaml(name, tmp_path):
+def test_every_method_round_trips_through_yaml(name, tmp_path):
     config = to_config(experiment_of("--method", name))
     (tmp_path / "experiment.yaml").write_text(yaml.safe_dump(config))
     assert to_config(load_experiment(tmp_path / "experiment.yaml")) == config
@@ -291,7 +291,7 @@ def test_every_method_survives_the_way_through_yaml(name, tmp_path):
 # Running
 
 
-def test_a_run_directory_repeats_its_run_to_the_bit(here, capsys):
+def test_a_saved_config_reproduces_its_run_bitwise(here, capsys):
     options = ["--method", "ADPSGD", "--method.topology", "Complete", "--optimizer", "Adam"]
     assert main(["simulate", *options, "--seed", "3", *SMALL, "--out", "first"]) == 0
     out = capsys.readouterr().out
@@ -303,7 +303,7 @@ def test_a_run_directory_repeats_its_run_to_the_bit(here, capsys):
     assert config["evaluator"] != "auto"
 
 
-def test_the_summary_counts_servers_apart(here, capsys):
+def test_summary_counts_servers_separately_from_workers(here, capsys):
     assert main(["simulate", "--method", "AsyncSGD", *SMALL]) == 0
     out = capsys.readouterr().out
     assert "AsyncSGD on LeastSquares, simulated: 4 workers + 1 server" in out
@@ -313,7 +313,7 @@ def test_the_summary_counts_servers_apart(here, capsys):
     assert "4 workers, 1 colocated server" in capsys.readouterr().out
 
 
-def test_a_users_file_gives_method_and_problem_here_and_in_a_fresh_process(mine, tmp_path):
+def test_a_run_from_a_user_file_repeats_in_a_new_process_after_the_file_moves(mine, tmp_path):
     options = ["--method", "my_file.py:Mine", "--method.scale", "0.5"]
     options += ["--problem", "my_file.py:scaled", "--problem.samples", "60"]
     options += ["--cluster.workers", "2", "--budget.samples", "400"]
@@ -321,7 +321,7 @@ def test_a_users_file_gives_method_and_problem_here_and_in_a_fresh_process(mine,
     config = yaml.safe_load(Path("first/experiment.yaml").read_text())
     assert config["method"] == {"class_path": f"{mine}:Mine", "init_args": {"scale": 0.5}}
     assert config["problem"] == {"class_path": f"{mine}:scaled", "init_args": {"samples": 60}}
-    # The project has moved since.
+    # Move the user's file, as if the project had been moved.
     (tmp_path / "elsewhere").mkdir()
     Path(mine).rename(tmp_path / "elsewhere" / "my_file.py")
     argv = [sys.executable, "-m", "offbeat", "simulate"]
@@ -347,7 +347,7 @@ def test_a_users_file_gives_method_and_problem_here_and_in_a_fresh_process(mine,
     assert all(torch.equal(first[name], second[name]) for name in first)
 
 
-def test_a_diverging_run_says_where_and_keeps_what_it_recorded(here, capsys):
+def test_a_diverged_run_names_the_worker_and_keeps_partial_results(here, capsys):
     options = ["--method", "AllReduceSGD", "--optimizer.lr", "1e30"]
     assert main(["simulate", *options, *SMALL, "--out", "lost"]) == 1
     error = capsys.readouterr().err
@@ -357,7 +357,7 @@ def test_a_diverging_run_says_where_and_keeps_what_it_recorded(here, capsys):
     assert Path("lost/metrics.csv").read_text().count("\n") >= 2
 
 
-def test_a_deadlock_is_told_in_one_line(mine, capsys):
+def test_a_deadlock_prints_a_single_error(mine, capsys):
     assert main(["simulate", "--method", "my_file.py:Deadlocked", *SMALL]) == 1
     error = capsys.readouterr().err
     assert "deadlock" in error
@@ -365,7 +365,7 @@ def test_a_deadlock_is_told_in_one_line(mine, capsys):
     assert len(error.splitlines()) == 1
 
 
-def test_ctrl_c_keeps_the_run_so_far(mine, capsys):
+def test_ctrl_c_saves_partial_results(mine, capsys):
     options = ["--method", "my_file.py:Interrupted", *SMALL, "--out", "part"]
     assert main(["simulate", *options]) == 128 + signal.SIGINT
     assert "stopped    interrupted" in capsys.readouterr().out
@@ -373,7 +373,7 @@ def test_ctrl_c_keeps_the_run_so_far(mine, capsys):
     assert 0 < int(last.split(",")[1]) < 640
 
 
-def test_a_real_run_is_replayed_to_the_bit(here, capsys):
+def test_replay_verifies_a_real_run_bitwise(here, capsys):
     options = ["--method", "AsyncSGD", "--workers", "2", "--problem", "LeastSquares"]
     assert main(["run", *options, "--budget.samples", "800", "--out", "real"]) == 0
     assert "run as processes: 2 workers + 1 server" in capsys.readouterr().out
@@ -402,7 +402,7 @@ def test_methods_are_listed_by_family(capsys):
     assert line.split()[1:7] == ["worker,", "answer", "no", "any", "yes", "Lian"]
 
 
-def test_what_each_method_sends_is_measured_on_request(capsys, monkeypatch):
+def test_methods_sent_option_adds_measured_traffic(capsys, monkeypatch):
     few = {name: METHODS[name] for name in ("SGD", "ADPSGD")}
     monkeypatch.setattr("offbeat.cli.commands.methods.METHODS", few)
     assert main(["methods", "--sent"]) == 0
@@ -412,7 +412,7 @@ def test_what_each_method_sends_is_measured_on_request(capsys, monkeypatch):
     assert "\nSent: total traffic per gradient" in out
 
 
-def test_each_method_s_row_is_what_it_declares():
+def test_methods_table_matches_the_declared_properties():
     table = methods_table(True, dict.fromkeys(METHODS, 0.5))
     rows = {row[0]: row for row in zip(*(c.cells for c in table.columns), strict=True)}
     for name, method in METHODS.items():
@@ -424,7 +424,7 @@ def test_each_method_s_row_is_what_it_declares():
         assert (survives == "yes") == method.survives_loss
         assert re.search(r"\d{4}, ", paper)
     assert (rows["DiLoCo"][4], rows["HierarchicalLocalSGD"][4]) == ("opt-in", "no")
-    # (n - 1)(2 s + 1) with s = 3, n - 1, and R - 1 with R = 16: of the papers.
+    # The papers' bounds: (n - 1)(2 s + 1) with s = 3, n - 1, and R - 1 with R = 16.
     bounds = {"StaleSynchronousSGD": "21", "RoundRobinSGD": "3", "RingmasterSGD": "15"}
     bounds["RingleaderASGD"] = "6"  # 2 n - 2
     assert {n: rows[n][3] for n in METHODS if rows[n][3] not in ("0", "any")} == bounds
@@ -448,13 +448,13 @@ def test_methods_fit_the_terminal(wide, columns):
     console.print(table)
     lines = console.export_text().splitlines()
     assert any(line.startswith("AdaptiveDelayCompensatedSGD ") for line in lines)
-    # A family takes two lines, and a paper four at most.
+    # A family's heading takes two lines, and a citation at most four.
     assert len(lines) < (4 if wide else 2) * (len(METHODS) + len(FAMILIES))
     assert any("Zheng et al. 2017" in line for line in lines)
 
 
 @pytest.mark.parametrize("name", ["simulate", "compare"])
-def test_help_asks_for_what_is_needed_and_offers_what_can_be_chosen(name, capsys):
+def test_help_marks_required_options_and_lists_only_usable_classes(name, capsys):
     assert main([name, "--help"]) == 0
     out = " ".join(capsys.readouterr().out.split())
     assert "--workers WORKERS Number of workers; short for --cluster.workers" in out
@@ -478,7 +478,7 @@ def test_help_and_version(capsys):
     assert offbeat.__version__ in capsys.readouterr().out
 
 
-def test_exit_code_and_line_of_a_real_process(here):
+def test_a_usage_error_in_a_subprocess_exits_with_code_2(here):
     line = "offbeat: unknown method SlowMoo; did you mean SlowMo?\n"
     assert Command("simulate", "--method", "SlowMoo").finish() == (2, "", line)
 
@@ -710,7 +710,7 @@ WEIGHTS = ("--method", "ADPSGD", "--method.topology", "WeightedGraph", "--method
     ],
     ids=lambda value: None if isinstance(value, str) else " ".join(value)[-40:],
 )
-def test_bad_input_gets_one_line_and_leaves_nothing(argv, told, mine, capsys):
+def test_invalid_input_prints_a_single_error_and_creates_no_files(argv, told, mine, capsys):
     Path("null.yaml").write_text("problem: null")
     Path("broken.yaml").write_text("seed: 1\ncluster: [")
     Path("text.yaml").write_text("just text")
@@ -732,7 +732,7 @@ def test_a_simulated_run_is_not_replayed(here, capsys):
 # Python
 
 
-def test_python_and_the_command_line_give_the_same_bits(here):
+def test_python_and_the_command_line_give_identical_results(here):
     run = offbeat.simulate(
         offbeat.methods.LocalSGD(),
         offbeat.problems.LeastSquares(),
@@ -747,7 +747,7 @@ def test_python_and_the_command_line_give_the_same_bits(here):
     assert Path("python/experiment.yaml").read_text() == Path("cli/experiment.yaml").read_text()
 
 
-def test_the_package_gives_what_it_promises_and_nothing_else():
+def test_exported_names_resolve_and_unknown_names_raise():
     for name in offbeat.__all__:
         assert getattr(offbeat, name) is not None
         assert name in dir(offbeat)
@@ -757,7 +757,7 @@ def test_the_package_gives_what_it_promises_and_nothing_else():
         _ = offbeat.simulat
 
 
-def test_help_and_interrupts_do_without_torch():
+def test_help_and_version_do_not_import_torch():
     code = (
         "import sys; from offbeat.cli import main; main(['--help']); main(['--version']);"
         "main(['simulate', '-h']); sys.exit('torch' in sys.modules)"
@@ -770,14 +770,14 @@ def test_help_and_interrupts_do_without_torch():
     "meanwhile",
     [
         "os.kill(os.getpid(), signal.SIGINT)",
-        # Whoever catches the exception may go on with half of a package, and fail at anything.
+        # A package that catches the interrupt stays half imported, and may fail in any way.
         "try:\n    os.kill(os.getpid(), signal.SIGINT)\nexcept BaseException:\n    len(None)",
         "try:\n    os.kill(os.getpid(), signal.SIGINT)\nexcept BaseException:\n    os._exit(0)",
     ],
     ids=["raised", "becomes another exception", "caught"],
 )
-def test_an_interrupt_while_torch_is_imported_is_one_line(meanwhile, tmp_path):
-    # In place of torch: a module that is still being imported when the interrupt comes.
+def test_an_interrupt_during_the_torch_import_exits_without_a_traceback(meanwhile, tmp_path):
+    # Replace torch with a module that is interrupted while it is being imported.
     (tmp_path / "torch.py").write_text(f"import os, signal\n{meanwhile}\n")
     argv = [sys.executable, "-m", "offbeat", "methods"]
     path = os.pathsep.join([str(tmp_path), *sys.path])

@@ -69,7 +69,7 @@ def call(tmp_path, monkeypatch, capsys):
         ("simulate --method SGD --budget c.yaml", "samples: 1e3", {"budget.samples": 1000}),
     ],
 )
-def test_keys_take_effect(call, line, text, expected):
+def test_config_keys_take_effect(call, line, text, expected):
     printed = settings(yaml.safe_load(call(f"{line} --print_config", text)))
     assert {key: printed[key] for key in expected} == expected
 
@@ -110,7 +110,7 @@ def test_keys_take_effect(call, line, text, expected):
     ],
     ids=lambda value: value[:24],
 )
-def test_rejected_in_one_line(call, line, text, message):
+def test_invalid_configs_print_a_single_error(call, line, text, message):
     [error] = call(line, text, code=2).splitlines()
     assert message in error
     assert os.listdir() == ["c.yaml"]
@@ -130,7 +130,7 @@ def test_optimizer_dict_kwargs_take_effect(tmp_path):
     assert load_experiment(path).optimizer.keywords["momentum"] == 0.5
 
 
-def test_a_sweep_from_a_file_keeps_text_as_text(call):
+def test_a_sweep_from_a_config_file_escapes_formulas_in_its_csv(call):
     Path("=1+1.yaml").write_text("latency: 0.5")
     call(
         "sweep --config c.yaml", SMALL + "method: SGD\nover: {cluster: ['=1+1.yaml'], seed: [1, 2]}"
@@ -148,7 +148,7 @@ def test_a_comparison_uses_the_method_and_seed_of_a_file(call):
     assert (row["method"], row["seed"]) == ("LocalSGD(local_steps=2)", "5")
 
 
-def test_launched_machines_receive_tls_but_not_the_coordinators_options(tmp_path):
+def test_remote_machines_receive_all_but_the_coordinator_options(tmp_path):
     path = tmp_path / "c.yaml"
     path.write_text("nodes: hosts\ncheckpoint: 5\ntls: certificates\nseed: 3")
     parser = training_parser("run")

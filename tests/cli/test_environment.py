@@ -1,4 +1,4 @@
-"""The command line among damaged folders, half-set variables and full outputs."""
+"""Commands with damaged directories, incomplete environment variables and unwritable output."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def told(capsys: pytest.CaptureFixture[str], *argv: str, code: int = 2) -> str:
-    """The one line that a command ends with, having said nothing else."""
+    """Return a command's error message, and check that it printed nothing else."""
     assert main(argv) == code
     said = capsys.readouterr()
     assert said.out == ""
@@ -65,7 +65,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ("journals/node-0.journal", ..., "node-0.journal cannot be read: Is a directory"),
     ],
 )
-def test_what_is_damaged_is_named(name, content, line, real: Path, capsys):
+def test_replay_names_the_damaged_file(name, content, line, real: Path, capsys):
     capsys.readouterr()
     shutil.copytree(real, "damaged")
     path = Path("damaged") / name
@@ -82,7 +82,7 @@ def test_what_is_damaged_is_named(name, content, line, real: Path, capsys):
 # A run directory that another run uses
 
 
-def test_a_run_that_goes_on_is_not_resumed(real: Path, capsys):
+def test_a_run_in_progress_cannot_be_resumed(real: Path, capsys):
     capsys.readouterr()
     journals = {path: path.read_bytes() for path in (real / "journals").iterdir()}
     assert journals
@@ -92,7 +92,7 @@ def test_a_run_that_goes_on_is_not_resumed(real: Path, capsys):
     assert {path: path.read_bytes() for path in (real / "journals").iterdir()} == journals
 
 
-def test_a_run_claims_its_directory_for_as_long_as_it_goes_on(monkeypatch):
+def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
     simulate, tried = simulate_command.simulate_in, []
 
     def meanwhile(*arguments, **keywords):
@@ -111,7 +111,7 @@ def test_a_run_claims_its_directory_for_as_long_as_it_goes_on(monkeypatch):
         pass
 
 
-def test_a_claim_holds_where_a_directory_s_lock_is_one_machine_s_alone(monkeypatch):
+def test_the_directory_lock_works_on_nfs(monkeypatch):
     flock = fcntl.flock
 
     def over_nfs(file: int, operation: int) -> None:
@@ -132,7 +132,7 @@ def test_a_claim_holds_where_a_directory_s_lock_is_one_machine_s_alone(monkeypat
     assert not list(Path("run").iterdir())
 
 
-def test_who_opened_a_claim_before_it_was_removed_comes_too_early(monkeypatch):
+def test_locking_fails_if_the_lock_file_was_removed_after_opening(monkeypatch):
     def removed_meanwhile(file: int) -> bool:
         Path("run/.lock").unlink()
         return True
@@ -143,7 +143,7 @@ def test_who_opened_a_claim_before_it_was_removed_comes_too_early(monkeypatch):
         pass
 
 
-def test_the_claim_of_a_run_that_was_killed_is_nothing_in_its_directory():
+def test_a_stale_lock_file_is_ignored_unless_it_cannot_be_opened():
     Path("out").mkdir()
     Path("out/.lock").touch()
     assert main(["simulate", *SMALL, "--out", "out"]) == 0
@@ -154,7 +154,7 @@ def test_the_claim_of_a_run_that_was_killed_is_nothing_in_its_directory():
         pass
 
 
-def test_runs_of_one_second_get_directories_of_their_own():
+def test_runs_started_in_the_same_second_get_separate_directories():
     together = threading.Barrier(8)
 
     def begun(_: int) -> Path:
@@ -173,21 +173,21 @@ def test_runs_of_one_second_get_directories_of_their_own():
 # Paths and devices
 
 
-def test_paths_that_are_too_long_and_devices_without_memory(capsys):
+def test_overlong_paths_and_the_meta_device_are_rejected(capsys):
     name = 300 * "x"
     assert "cannot write to --out xxx" in told(capsys, "run", *SMALL, "--out", name)
     assert "no such directory" in told(capsys, "run", "--resume", name)
     assert "device 'meta' cannot be used" in told(capsys, "run", *SMALL, "--device", "meta")
 
 
-def test_without_out_a_folder_that_cannot_be_made_is_named(capsys, tmp_path: Path):
+def test_an_unwritable_default_output_directory_is_reported(capsys, tmp_path: Path):
     (tmp_path / "runs").write_text("no folder\n")
     line = f"offbeat: cannot write to {tmp_path}/runs: File exists; choose another directory with "
     for command in ("run", "simulate"):
         assert told(capsys, command, *SMALL) == f"{line}--out"
 
 
-# What torchrun sets
+# Environment variables of torchrun
 
 
 RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29400"}
@@ -206,14 +206,16 @@ RANKED = {"RANK": "0", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PO
         (RANKED | {"MASTER_ADDR": "no.invalid"}, "'no.invalid' cannot be resolved", 1),
     ],
 )
-def test_variables_that_make_no_sense_are_named(variables, line, code, monkeypatch, capsys):
+def test_invalid_torchrun_variables_are_named_in_the_error(
+    variables, line, code, monkeypatch, capsys
+):
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     assert line in told(capsys, "run", *SMALL, "--patience", "0.2", code=code)
     assert not Path("runs").exists()
 
 
-def test_a_single_rank_and_half_of_what_torchrun_sets_are_alone(monkeypatch):
+def test_partial_torchrun_variables_are_accepted_for_a_single_rank(monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "1")
     monkeypatch.setenv("MASTER_PORT", "29400")
     torchrun.require_alone()
@@ -231,7 +233,7 @@ def shell(line: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_output_may_be_closed_full_or_unread():
+def test_commands_handle_closed_full_or_unread_stdout():
     closed = shell(f"run {' '.join(SMALL)} --out closed >&-")
     assert (closed.returncode, closed.stderr) == (0, "")
     assert Path("closed/run.json").exists()

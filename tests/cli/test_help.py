@@ -79,7 +79,7 @@ def test_short_help_fits_on_one_screen(name, capsys, monkeypatch):
         assert lines[-1] == f"Run `offbeat {name} --help` for all options."
 
 
-def test_short_help_leaves_the_options_of_a_script_alone():
+def test_short_help_ignores_the_arguments_of_a_script():
     assert short_help("simulate", ["--method", "SGD", "-h"])
     assert not short_help("launch", ["--method", "SGD", "train.py", "-h"])
     assert not short_help("export", ["--", "-h"])

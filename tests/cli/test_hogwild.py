@@ -1,4 +1,4 @@
-"""`offbeat hogwild`: the table, the files, and what a tired person types."""
+"""`offbeat hogwild`: its table, its files and its error messages."""
 
 import json
 
@@ -38,7 +38,7 @@ def test_schemes_are_compared_with_serial(tmp_path, capsys):
     assert (out / "report.html").stat().st_size > 1e6
 
 
-def test_simulated_workers_and_their_pictures(tmp_path, capsys):
+def test_simulated_workers_report_and_plot_collisions(tmp_path, capsys):
     out = tmp_path / "out"
     problems = [SMALL, "SparseSVM(rows=300,features=300,nonzeros=10)"]
     assert hogwild(*problems, "--workers", 2, 10, "--epochs", 2, "--out", out) == 0
@@ -55,7 +55,7 @@ def test_simulated_workers_and_their_pictures(tmp_path, capsys):
         "collisions.png",
     }
     outcomes = load(out)
-    # Serial once for both numbers of workers.
+    # The serial baseline runs only once for both numbers of workers.
     assert [one.settings.workers for one in outcomes] == [1, 2, 10] * 2
     for one in outcomes:
         assert one.simulated
@@ -66,7 +66,7 @@ def test_simulated_workers_and_their_pictures(tmp_path, capsys):
         assert text in page
 
 
-def test_a_delay_and_what_is_watched(tmp_path):
+def test_delays_are_compared_and_watch_records_collisions(tmp_path):
     out = tmp_path / "out"
     asked = ["--delay", 1e-6, 1e-5, "--scheme", "serial", "hogwild", "round-robin", "--watch"]
     assert hogwild(SMALL, *asked, "--epochs", 1, "--out", out) == 0
@@ -77,7 +77,7 @@ def test_a_delay_and_what_is_watched(tmp_path):
     assert all(one.collisions is not None for one in outcomes)
 
 
-def test_a_line_joins_runs_of_one_kind_and_delay(unrendered, tmp_path):
+def test_each_chart_series_has_runs_of_one_mode_and_delay(unrendered, tmp_path):
     asked = ["--workers", 2, 10, "--threads", 2, "--delay", 0, 1e-5, "--epochs", 1]
     other = "SparseSVM(rows=300,features=300,nonzeros=10)"
     assert hogwild(SMALL, other, *asked, "--out", tmp_path / "out") == 0
@@ -92,7 +92,7 @@ def test_a_line_joins_runs_of_one_kind_and_delay(unrendered, tmp_path):
     assert "hogwild, 2 workers, threads" in names
 
 
-def test_results_are_read_back_as_they_were(unrendered, tmp_path):
+def test_saved_results_load_unchanged(unrendered, tmp_path):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--workers", 4, "--epochs", 1, "--out", out, "--times.load", 5e-9) == 0
     written = json.loads((out / "hogwild.json").read_text())
@@ -114,7 +114,7 @@ def test_results_are_read_back_as_they_were(unrendered, tmp_path):
     assert "gradients collided" not in hogwild_exhibits(load(out)).tables["results-1"].head
 
 
-def test_the_report_of_saved_results(unrendered, tmp_path, capsys):
+def test_report_reads_saved_hogwild_results(unrendered, tmp_path, capsys):
     out, page = tmp_path / "out", tmp_path / "page.html"
     assert hogwild(SMALL, "--workers", 2, "--epochs", 1, "--out", out) == 0
     assert main(["report", str(out), "--out", str(page)]) == 0
@@ -127,7 +127,7 @@ def test_the_report_of_saved_results(unrendered, tmp_path, capsys):
     assert "is not a valid `offbeat hogwild` result" in capsys.readouterr().err
 
 
-def test_a_problem_of_one_s_own(unrendered, tmp_path, monkeypatch):
+def test_a_problem_from_a_user_file_trains(unrendered, tmp_path, monkeypatch):
     (tmp_path / "mine.py").write_text(
         "from dataclasses import dataclass\n"
         "from offbeat.hogwild import SparseProblem, SparseSVM\n"
@@ -143,7 +143,7 @@ def test_a_problem_of_one_s_own(unrendered, tmp_path, monkeypatch):
     assert load(tmp_path / "out")[0].problem == "Mine(rows=60)"
 
 
-def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
+def test_diverged_runs_are_reported_and_the_others_are_saved(tmp_path, capsys):
     out = tmp_path / "out"
     problems = [
         "SparseLeastSquares(rows=400,features=100,nonzeros=20)",
@@ -191,7 +191,7 @@ def test_what_diverges_is_said_and_the_rest_is_kept(tmp_path, capsys):
         (["SparseSVM", "--scheme", "hogwild+"], "did you mean hogwild++ or hogwild?"),
     ],
 )
-def test_bad_input_is_one_line(options, said, tmp_path, monkeypatch, capsys):
+def test_invalid_input_prints_a_single_error(options, said, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert hogwild(*options) == 2
     printed = capsys.readouterr()
@@ -201,7 +201,7 @@ def test_bad_input_is_one_line(options, said, tmp_path, monkeypatch, capsys):
     assert not list(tmp_path.rglob("*"))
 
 
-def test_what_does_not_fit_into_memory_is_one_line(tmp_path, capsys):
+def test_a_problem_too_large_for_memory_prints_a_single_error(tmp_path, capsys):
     out = tmp_path / "out"
     assert hogwild("SparseSVM(rows=1000000000000)", "--out", out) == 2
     said = capsys.readouterr().err
@@ -210,20 +210,20 @@ def test_what_does_not_fit_into_memory_is_one_line(tmp_path, capsys):
     assert not out.exists()
 
 
-def test_serial_is_plain_where_others_add_atomically(unrendered, tmp_path):
+def test_serial_baseline_ignores_atomic_adds(unrendered, tmp_path):
     assert hogwild(SMALL, "--adds", "atomic", "--epochs", 1, "--out", tmp_path / "out") == 0
     adds = {one.settings.scheme: one.settings.adds for one in load(tmp_path / "out")}
     assert adds == {"serial": "plain", "hogwild": "atomic"}
 
 
-def test_a_full_directory_is_not_written_to(tmp_path, capsys):
+def test_a_nonempty_output_directory_is_rejected(tmp_path, capsys):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "mine").write_text("")
     assert hogwild(SMALL, "--out", tmp_path / "out") == 2
     assert "is not empty" in capsys.readouterr().err
 
 
-def test_help_says_what_there_is(capsys):
+def test_help_lists_problems_schemes_and_options(capsys):
     assert hogwild("--help") == 0
     said = " ".join(capsys.readouterr().out.split())
     for word in ("SparseSVM", "MatrixCompletion", "round-robin", "--times.transfer", "--watch"):
@@ -231,12 +231,12 @@ def test_help_says_what_there_is(capsys):
 
 
 @pytest.mark.parametrize("workers", ["--threads", "--workers"])
-def test_a_block_larger_than_all_edges(tmp_path, workers):
+def test_a_shuffle_block_larger_than_the_dataset_is_accepted(tmp_path, workers):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--block", 10**20, workers, 2, "--epochs", 1, "--out", out) == 0
 
 
-def test_accesses_that_take_no_time(tmp_path, capsys):
+def test_zero_access_times_omit_the_speed_up(tmp_path, capsys):
     free = [f"--times.{name}=0" for name in ("read", "compute", "load", "store", "transfer")]
     out = tmp_path / "out"
     assert hogwild(SMALL, "--workers", 2, "--epochs", 1, "--out", out, *free) == 0
@@ -252,7 +252,7 @@ def test_accesses_that_take_no_time(tmp_path, capsys):
         (["--workers", "2", "--times.jitter", "1000"], "jitter is 1000; it must be at most 10"),
     ],
 )
-def test_numbers_out_of_range(tmp_path, capsys, options, said):
+def test_numbers_out_of_range_are_rejected(tmp_path, capsys, options, said):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--epochs", 1, "--out", out, *options) == 2
     error = capsys.readouterr().err

@@ -23,7 +23,7 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "my_problem.py"
     [["simulate", "--cluster.workers", "2"], ["run", "--workers", "2"]],
     ids=["simulate", "run"],
 )
-def test_a_problem_of_the_users_own_file_trains_and_repeats(tmp_path, capsys, command):
+def test_a_problem_from_a_user_file_trains_and_repeats(tmp_path, capsys, command):
     common = ["--method", "AllReduceSGD", "--optimizer.lr", "0.3", "--budget.samples", "12000"]
     own = ["--problem", f"{EXAMPLE}:spirals", "--problem.noise", "0.01"]
     first, again = tmp_path / "first", tmp_path / "again"
@@ -39,7 +39,7 @@ def test_a_problem_of_the_users_own_file_trains_and_repeats(tmp_path, capsys, co
     assert (again / "experiment.yaml").read_text() == kept
 
 
-def test_a_problem_of_the_users_own_file_is_compared(tmp_path, capsys):
+def test_compare_accepts_a_problem_from_a_user_file(tmp_path, capsys):
     options = ["--problem", f"{EXAMPLE}:spirals", "--cluster.workers", "2"]
     budget = ["--budget.samples", "600", "--out", str(tmp_path / "c")]
     assert main(["compare", "SGD", "LocalSGD", *options, *budget]) == 0, capsys.readouterr().err
@@ -47,7 +47,7 @@ def test_a_problem_of_the_users_own_file_is_compared(tmp_path, capsys):
     assert f"{EXAMPLE}:spirals" in (tmp_path / "c/LocalSGD/experiment.yaml").read_text()
 
 
-def test_least_squares_with_more_dimensions_than_samples_from_the_command_line(tmp_path, capsys):
+def test_underdetermined_least_squares_reaches_its_optimum(tmp_path, capsys):
     settings = ["--problem.dimension", "30", "--problem.samples", "10", "--problem.double", "true"]
     settings += ["--problem.batch_size", "10", "--problem.condition", "4"]
     out = tmp_path / "run"
@@ -79,19 +79,19 @@ def linear(targets, test=None):
     ],
     ids=["train", "test"],
 )
-def test_classes_that_the_model_has_no_output_for_are_refused(problem):
+def test_target_classes_beyond_the_model_outputs_are_rejected(problem):
     with pytest.raises(
         ValueError, match=r"^Supervised: targets contain class 1[0-2] but the model has"
     ):
         ExperimentSetup(small_experiment(SGD(), problem=problem))
 
 
-def test_the_line_says_which_classes_there_may_be():
+def test_the_error_states_the_valid_range_of_classes():
     with pytest.raises(ValueError, match=r"has 10 outputs, for classes 0 to 9$"):
         ExperimentSetup(small_experiment(SGD(), problem=linear(torch.arange(40) % 11)))
 
 
-def test_problems_are_listed_with_their_networks_and_whether_they_are_here(
+def test_problems_are_listed_with_their_networks_and_availability(
     capsys, home, monkeypatch, tmp_path
 ):
     monkeypatch.setenv("COLUMNS", "150")
@@ -108,7 +108,7 @@ def test_problems_are_listed_with_their_networks_and_whether_they_are_here(
     assert any(line.split() == ["resnet20-bn", "269,722"] for line in lines)
 
 
-def test_problems_fit_the_terminal_with_every_column_whole(home):
+def test_problem_tables_fit_the_terminal_without_truncation(home):
     tables = problems_tables(80)
     assert len(tables) == 2
     titles = [str(column.header) for table in tables for column in table.columns]

@@ -1,4 +1,4 @@
-"""`offbeat run --resume` of damaged, contradicted and unwritable run directories."""
+"""`offbeat run --resume` with damaged or unwritable directories, and conflicting settings."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def kept(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def copied(kept: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A copy of it, called `kept` in the present directory."""
+    """A copy of that run directory, named `kept`, in the working directory."""
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.chdir(tmp_path)
@@ -48,21 +48,21 @@ def copied(kept: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def longer(seconds: float = 0.3) -> list[str]:
-    """Options that let the run in `kept` go on for this long, however late it ended."""
+    """Return options that resume the run in `kept` for `seconds` beyond its last checkpoint."""
     files = Path("kept").glob("checkpoints/*/checkpoint.json")
     reached = max(json.loads(file.read_text())["seconds"] for file in files)
     return ["--resume", "kept", "--budget.seconds", str(reached + seconds)]
 
 
 def told(capsys: pytest.CaptureFixture[str], *options: str, code: int = 2) -> str:
-    """The one line that resuming ends with."""
+    """Resume the run, and return its only error message."""
     assert main(["run", *longer(), *options]) == code
     (line,) = capsys.readouterr().err.splitlines()
     return line
 
 
 @pytest.mark.parametrize("budget", ["1", "0.3"])
-def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
+def test_resuming_a_finished_run_changes_nothing(budget: str, copied: Path, capsys):
     before = contents(copied)
     assert main(["run", "--resume", "kept", "--budget.seconds", budget]) == 0
     assert re.fullmatch(
@@ -73,9 +73,7 @@ def test_a_run_that_is_over_stays_as_it_is(budget: str, copied: Path, capsys):
     assert contents(copied) == before
 
 
-def test_a_run_that_has_diverged_is_no_success_when_it_is_resumed(
-    tmp_path: Path, monkeypatch, capsys
-):
+def test_resuming_a_diverged_run_exits_with_its_error(tmp_path: Path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -89,9 +87,7 @@ def test_a_run_that_has_diverged_is_no_success_when_it_is_resumed(
     assert contents(Path("kept")) == before
 
 
-def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
-    copied: Path, capsys, monkeypatch
-):
+def test_resuming_fails_if_the_checkpoints_change_during_startup(copied: Path, capsys, monkeypatch):
     def check(experiment) -> None:
         newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
         shutil.copytree(newest, newest.with_name(str(int(newest.name) + 1)))
@@ -102,7 +98,9 @@ def test_a_run_that_went_on_since_its_checkpoint_was_read_is_left_alone(
     )
 
 
-def test_it_is_rank_0_that_goes_on_where_its_job_was(copied: Path, monkeypatch, capsys):
+def test_only_rank_0_of_a_restarted_job_resumes_from_the_output_directory(
+    copied: Path, monkeypatch, capsys
+):
     for name in VARIABLES:
         monkeypatch.setenv(name, "1")
     assert resuming.restart_directory("kept") is None
@@ -114,7 +112,7 @@ def test_it_is_rank_0_that_goes_on_where_its_job_was(copied: Path, monkeypatch, 
     assert "was written by another version of offbeat" in capsys.readouterr().err
 
 
-def test_a_damaged_checkpoint_may_have_any_depth(copied: Path):
+def test_a_checkpoint_with_too_deeply_nested_json_is_skipped(copied: Path):
     newest = max(copied.glob("checkpoints/*"), key=lambda path: int(path.name))
     (newest / "checkpoint.json").write_text("[" * 200_000)
     found, (note,) = latest_checkpoint(copied)
@@ -122,7 +120,7 @@ def test_a_damaged_checkpoint_may_have_any_depth(copied: Path):
     assert "is corrupt: maximum recursion depth" in note
 
 
-def test_a_run_whose_launcher_was_killed_before_it_wrote_results_gets_them(copied: Path, capsys):
+def test_resuming_writes_the_missing_results_of_a_finished_run(copied: Path, capsys):
     results = load_run(copied)
     for name in ("run.json", "model.safetensors"):
         (copied / name).unlink()
@@ -130,7 +128,7 @@ def test_a_run_whose_launcher_was_killed_before_it_wrote_results_gets_them(copie
     assert load_run(copied).metrics[-1].samples >= results.metrics[-1].samples
 
 
-def test_a_run_is_over_though_its_budget_is_no_multiple_of_the_minibatch(copied: Path, capsys):
+def test_a_run_is_finished_when_less_than_a_batch_of_budget_remains(copied: Path, capsys):
     done = latest_checkpoint(copied)[0].samples
     before = contents(copied)
     budget = ["--budget.seconds", "100", "--budget.samples", str(done + 1)]
@@ -140,12 +138,12 @@ def test_a_run_is_over_though_its_budget_is_no_multiple_of_the_minibatch(copied:
 
 
 @pytest.mark.parametrize(("rounds", "words"), [(9, None), (10, "110 samples")])
-def test_a_synchronous_run_is_over_when_the_workers_that_are_left_have_had_their_shares(
+def test_a_synchronous_run_is_finished_when_surviving_workers_reach_their_quotas(
     rounds: int, words: str | None
 ):
     planned = small_experiment(SyncSGD(), workers=3, steps=10)
     states = Held(planned, rounds).carry()
-    del states[1]  # It was killed, and its share is nobody's.
+    del states[1]  # This worker was killed, and its quota stays unused.
     checkpoint = Checkpoint(
         experiment={},
         samples=110,
@@ -168,10 +166,10 @@ def test_a_synchronous_run_is_over_when_the_workers_that_are_left_have_had_their
         ("--seed", "9", "seed is 0 in the checkpoint and 9 in this run"),
     ],
 )
-def test_another_experiment_is_refused(option, value, line, copied: Path, capsys):
+def test_resuming_with_different_settings_is_rejected(option, value, line, copied: Path, capsys):
     before = contents(copied)
     assert line in told(capsys, option, value)
-    # Also of a run that is over: there is nothing to tell of the other experiment.
+    # A finished run is rejected too, because its results are for other settings.
     assert main(["run", "--resume", "kept", option, value]) == 2
     assert line in capsys.readouterr().err
     assert contents(copied) == before
@@ -187,7 +185,7 @@ def test_another_experiment_is_refused(option, value, line, copied: Path, capsys
         ("crc32", None),
     ],
 )
-def test_what_was_not_written_so_is_damage(name, value, copied: Path, capsys):
+def test_edited_checkpoint_metadata_fails_the_checksum(name, value, copied: Path, capsys):
     before = contents(copied)
     for file in copied.glob("checkpoints/*/checkpoint.json"):
         file.write_text(json.dumps(json.loads(file.read_text()) | {name: value}))
@@ -195,7 +193,7 @@ def test_what_was_not_written_so_is_damage(name, value, copied: Path, capsys):
     assert contents(copied).keys() == before.keys()
 
 
-def test_a_folder_that_cannot_be_made_is_named(copied: Path, capsys, monkeypatch):
+def test_an_unwritable_journal_directory_is_reported(copied: Path, capsys, monkeypatch):
     before = contents(copied)
     mkdir = Path.mkdir
 
@@ -209,9 +207,7 @@ def test_a_folder_that_cannot_be_made_is_named(copied: Path, capsys, monkeypatch
     assert contents(copied) == before
 
 
-def test_a_directory_that_cannot_be_written_to_is_named_before_anything_begins(
-    copied: Path, capsys, monkeypatch
-):
+def test_an_unwritable_run_directory_is_reported_before_training(copied: Path, capsys, monkeypatch):
     def refuse(**_: object) -> None:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS))
 
@@ -221,8 +217,8 @@ def test_a_directory_that_cannot_be_written_to_is_named_before_anything_begins(
     assert contents(copied) == before
 
 
-def test_journals_that_cannot_be_moved_aside_stay(tmp_path: Path, monkeypatch):
-    """As where the run directory is somebody else's."""
+def test_earlier_journals_are_kept_if_they_cannot_be_renamed(tmp_path: Path, monkeypatch):
+    """This happens if the run directory belongs to another user."""
     (tmp_path / "journals").mkdir()
     (tmp_path / "journals" / "node-0.journal").write_bytes(b"earlier")
 
@@ -237,8 +233,8 @@ def test_journals_that_cannot_be_moved_aside_stay(tmp_path: Path, monkeypatch):
     assert (tmp_path / "journals" / "node-0.journal").read_bytes() == b"earlier"
 
 
-def test_on_a_full_disk_no_survivor_is_marked_rather_than_some(tmp_path: Path, monkeypatch):
-    """The run has ended well all the same; a replay that knew of some would leave out others."""
+def test_a_full_disk_leaves_no_partial_set_of_survivor_markers(tmp_path: Path, monkeypatch):
+    """The run still succeeds. With only some markers, a replay would omit the other survivors."""
     journals = Journals(tmp_path / "journals")
     journals.make()
     journals.mark_survivors([0, 1])
@@ -255,13 +251,13 @@ def test_on_a_full_disk_no_survivor_is_marked_rather_than_some(tmp_path: Path, m
     assert list(journals.folder.iterdir()) == []
 
 
-def test_a_resumed_run_goes_on_writing_checkpoints(copied: Path):
+def test_a_resumed_run_keeps_writing_checkpoints(copied: Path):
     options = longer(0.8)
     assert main(["run", *options]) == 0
     last, _ = latest_checkpoint(copied)
     assert last.every == 0.3
     assert last.seconds >= float(options[-1])
-    # So that what is resumed next is the longer run, and not the first one again.
+    # The next resume must see the extended budget, not the original one.
     assert main(["run", "--resume", "kept"]) == 0
     again = load_run(copied)
     assert again.experiment.budget.seconds == float(options[-1])
@@ -271,7 +267,7 @@ def test_a_resumed_run_goes_on_writing_checkpoints(copied: Path):
 @pytest.mark.parametrize(
     "stopped", [RunError("node 0 did not start: no room"), KeyboardInterrupt()]
 )
-def test_a_run_that_does_not_come_to_go_on_loses_nothing(
+def test_a_resume_that_fails_to_start_leaves_the_directory_unchanged(
     stopped, copied: Path, capsys, monkeypatch
 ):
     before = contents(copied)
@@ -286,7 +282,7 @@ def test_a_run_that_does_not_come_to_go_on_loses_nothing(
     if isinstance(stopped, RunError):
         assert line == f"offbeat: {stopped}; kept is unchanged"
     assert contents(copied) == before
-    # And one that was killed in the midst of that goes on all the same.
+    # A run that was killed after moving its journals aside can also be resumed.
     (copied / "journals").rename(copied / "journals.earlier")
     (copied / "journals").mkdir()
     assert main(["run", *longer()]) == 0

@@ -21,7 +21,7 @@ def experiment(*options):
     return build(PARSER, parse(PARSER, with_underscores(options)))
 
 
-def test_methods_answer_to_their_papers_names_in_any_case():
+def test_method_names_and_paper_aliases_are_case_insensitive():
     for name, meant in (ALIASES | {name: name for name in METHODS}).items():
         assert method_class(name.upper()) is method_class(name.lower()) is METHODS[meant]
     assert method_class("Hogwild!") is METHODS["Hogwild"]
@@ -42,7 +42,7 @@ def test_paper_names_work_wherever_a_method_is_named(options):
     assert experiment(*options).method == SlowMo(inner=StochasticGradientPush())
 
 
-def test_hyphens_and_commas():
+def test_options_accept_hyphens_and_comma_separated_lists():
     made = experiment(
         *[
             "--method",

@@ -1,4 +1,4 @@
-"""`offbeat topologies`: what it prints, draws and refuses."""
+"""`offbeat topologies`: its table, its drawings and its error messages."""
 
 import pytest
 
@@ -20,7 +20,7 @@ def rows(output: str) -> dict[str, list[str]]:
     return {line.split()[0]: line.split()[1:] for line in output.splitlines()[2:] if line.strip()}
 
 
-def test_without_names_all_that_need_no_settings(capsys):
+def test_topologies_without_required_settings_are_listed_by_default(capsys):
     assert main(["topologies", "--workers", "6"]) == 0
     output = capsys.readouterr().out
     found = rows(output)
@@ -35,7 +35,7 @@ def test_without_names_all_that_need_no_settings(capsys):
     )
 
 
-def test_the_figures_of_a_ring(capsys):
+def test_ring_row_has_the_expected_values(capsys):
     assert main(["topologies", "Ring", "--workers", "12", "--bytes", "500"]) == 0
     assert rows(capsys.readouterr().out)["Ring"] == [
         *("2", "6", "1", "0.911", "0.089", "24.6", "yes"),
@@ -43,7 +43,7 @@ def test_the_figures_of_a_ring(capsys):
     ]
 
 
-def test_settings_files_and_wrappers(capsys, tmp_path, monkeypatch):
+def test_topologies_accept_settings_user_files_and_wrappers(capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "my_rings.py").write_text(MINE)
     (tmp_path / "edges.txt").write_text("0 1\n1 2\n2 3\n")
@@ -68,7 +68,7 @@ def test_settings_files_and_wrappers(capsys, tmp_path, monkeypatch):
         (40, "svg", ["Torus", "RandomMatching"]),
     ],
 )
-def test_draws_the_same_bytes_each_time(size, suffix, names, tmp_path, capsys):
+def test_drawings_are_byte_for_byte_reproducible(size, suffix, names, tmp_path, capsys):
     paths = [tmp_path / f"{k}.{suffix}" for k in range(2)]
     for path in paths:
         assert main(["topologies", *names, "--workers", str(size), "--draw", str(path)]) == 0
@@ -78,7 +78,7 @@ def test_draws_the_same_bytes_each_time(size, suffix, names, tmp_path, capsys):
         assert "RandomMatching" in paths[0].read_text()
 
 
-def test_properties():
+def test_properties_match_known_values():
     one_peer = properties(OnePeerExponential(), 16)
     assert (one_peer.contraction, one_peer.rounds_to_tenth, one_peer.period) == (0, 4, 4)
     assert one_peer.sends == (1, 16)
@@ -111,7 +111,7 @@ def test_properties():
     ],
     ids=" ".join,
 )
-def test_bad_input_is_one_line(options, text, capsys, tmp_path, monkeypatch):
+def test_invalid_input_prints_a_single_error(options, text, capsys, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert main(["topologies", *options]) == 2
     printed = capsys.readouterr()

@@ -75,7 +75,7 @@ def test_values_and_their_text_give_the_same_experiment():
     assert to_config(built) == to_config(typed)
 
 
-def test_the_signatures_of_the_users_functions_are_followed():
+def test_settings_follow_the_signatures_of_user_functions():
     assert (
         experiment("--problem signatures.py:forwarded --problem.dimension 3").problem.dimension == 3
     )
