@@ -113,7 +113,7 @@ def test_progress_is_printed_without_a_terminal(monkeypatch, capsys):
     assert lines == ["[1/2] AllReduceSGD", "[2/2] AllReduceSGD, trained"]
 
 
-def test_too_many_steps_are_refused():
+def test_plan_rejects_steps_above_the_simulation_limit():
     with pytest.raises(ValueError, match="steps is 1,000,000,000; the limit for 16 workers"):
         offbeat.plan(parameters="1B", step_seconds=1, steps=10**9)
 

@@ -20,7 +20,7 @@ from tests.support.predictions import CLUSTER, RING_BYTES, N, Periodic
 plan = functools.partial(offbeat.plan, cluster=CLUSTER, steps=4, utilization=None, winner_map=False)
 
 
-def test_overlap_reverses_the_ranking_of_all_reduce_and_gossip():
+def test_all_reduce_beats_gossip_only_if_it_overlaps_with_backward():
     cluster = replace(CLUSTER, workers=64, bandwidth="100Gbit/s", latency=0)
     methods = [m.AllReduceSGD(), m.StochasticGradientPush()]
     for overlap, expected in ((False, [1.32, 1.63]), (True, [1.01, 1.32])):
@@ -42,7 +42,7 @@ def test_suggestions_are_the_smallest_sufficient_settings():
     }
 
 
-def test_no_setting_makes_up_for_a_straggler():
+def test_no_suggestion_reaches_the_target_utilization_with_a_straggler():
     cluster = replace(CLUSTER, slow={0: 10.0}, timed_batch_size=1)  # Too small to balance.
     for row in plan([m.LocalSGD(), m.AllReduceSGD()], cluster=cluster, utilization=0.9).rows:
         assert row.bottleneck == "stragglers"
@@ -86,7 +86,7 @@ def test_memory_counts_the_state_of_every_fragment_and_server():
     assert [rows[name].memory_bytes / 1e9 for name in "abcd"] == pytest.approx(expected, rel=0.01)
 
 
-def test_the_winner_depends_on_bandwidth_and_stragglers():
+def test_winner_map_picks_diloco_on_slow_links_and_balances_batches_for_stragglers():
     result = plan([m.AllReduceSGD(), m.DiLoCo(), m.ADPSGD()], winner_map=True)
     winners = {(cell.bandwidth_factor, cell.straggler): cell.winner for cell in result.cells}
     assert winners[0.01, 1] == winners[1, 1] == result.best.name == "DiLoCo"

@@ -104,14 +104,14 @@ def test_the_backbone_limits_a_ring_across_sites():
     assert found.busiest_link == "backbone"
 
 
-def test_absent_workers_count_as_idle():
+def test_predicted_utilization_counts_a_crashed_worker_as_idle():
     crash = Fault(kind="crash", rank=0, at=24.5)
     cluster = replace(CLUSTER, bandwidth=1e18, latency=0, faults=(crash,))
     found = predict(m.LocalSGD(local_steps=5, min_workers=2), cluster)
     assert found.utilization == pytest.approx((3 * 30 + 24) / (4 * 30))
 
 
-def test_ending_a_costly_run_early_preserves_the_result(monkeypatch):
+def test_dry_run_stopped_at_the_message_limit_predicts_the_same_step_time(monkeypatch):
     monkeypatch.setattr("offbeat.planning.prediction.MAX_MESSAGES", 10)
     found = predict(m.RingAllReduceSGD(), CLUSTER, steps=10**9)
     assert found.step_seconds == pytest.approx(1 + ring())

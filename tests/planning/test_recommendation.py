@@ -116,7 +116,7 @@ def test_tuned_method_is_also_trained_on_the_proxy_problem(monkeypatch):
         (REGIONS, 8, "80GB", (30, m.StreamingDiLoCo().compressor), ("machine", False)),
     ],
 )
-def test_slow_links_get_the_mildest_settings_that_reach_the_target_utilization(
+def test_tuned_method_has_the_fewest_local_steps_and_least_compression_that_suffice(
     cluster, gpus, memory, settings, layout, monkeypatch
 ):
     result = plan(cluster=cluster, step_seconds=4, gpus_per_machine=gpus, gpu_memory=memory)
@@ -157,7 +157,7 @@ def test_unreachable_utilization_is_reported_and_adds_no_useless_local_steps():
     assert "No published setting reaches 90%" in text.recommendation(result)
 
 
-def test_listed_methods_are_planned_as_given():
+def test_explicitly_listed_methods_are_planned_without_tuning():
     method = m.StreamingDiLoCo(compressor=Half())
     result = plan([method], cluster=HOMES, step_seconds=4, steps=1)
     assert [row.deployment.method for row in result.rows] == [method]

@@ -158,7 +158,7 @@ def test_a_missing_script_is_reported_as_missing(launches, capsys):
     assert "not found: examples/gone.py; the examples are in" in capsys.readouterr().err
 
 
-def test_a_balanced_row_follows_each_synchronous_method(launches, capsys):
+def test_balance_batches_adds_a_row_after_each_synchronous_method(launches, capsys):
     options = "--workers 2 --script train.py --balance-batches"
     assert compare(f"AllReduceSGD ADPSGD {options}") == 0
     names = ["AllReduceSGD", "AllReduceSGD (balanced)", "ADPSGD"]

@@ -1,4 +1,4 @@
-"""State what a plan assumes beyond the user's settings."""
+"""Write the notes of a plan, which state what it assumes beyond the user's settings."""
 
 from __future__ import annotations
 
@@ -53,36 +53,36 @@ def assumptions(cluster: Cluster, rows: Sequence[Row]) -> Iterator[str]:
             f"The table averages over the fault schedule, which ends at {last_event(cluster):g} s; "
             "absent workers count as idle. Suggestions and the winner map assume no faults."
         )
-    alone = 1 / (mean_seconds(cluster.compute) + cluster.optimizer_seconds)
-    if cluster.workers > 1 and all(row.prediction.throughput < alone for row in rows):
+    solo_throughput = 1 / (mean_seconds(cluster.compute) + cluster.optimizer_seconds)
+    if cluster.workers > 1 and all(row.prediction.throughput < solo_throughput for row in rows):
         yield "With these settings, every method is slower than one worker training alone."
-    affected: dict[str, list[str]] = {}
+    methods_by_note: dict[str, list[str]] = {}
     for row in rows:
-        for note in _about(row, cluster, has_faults):
-            affected.setdefault(note, []).append(row.title)
-    for note, names in affected.items():
+        for note in _method_notes(row, cluster, has_faults):
+            methods_by_note.setdefault(note, []).append(row.title)
+    for note, names in methods_by_note.items():
         others = [row.title for row in rows if row.title not in names]
-        if len(names) > max(2, len(others)):
+        if len(names) > max(2, len(others)):  # Name the exceptions if that is shorter.
             names = [f"All but {', '.join(others)}" if others else "All methods"]
         yield f"{', '.join(names)}: {note}."
 
 
-def _about(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]:
+def _method_notes(row: Row, cluster: Cluster, has_faults: bool) -> Iterator[str]:
     """Yield the notes that apply to one method."""
-    method, own, prediction = row.deployment.method, row.deployment.cluster, row.prediction
+    method, deployed, prediction = row.deployment.method, row.deployment.cluster, row.prediction
     yield from prediction.notes
-    if own.backward:
-        yield f"communication overlaps with backward, which is {own.backward:.0%} of a step"
+    if deployed.backward:
+        yield f"communication overlaps with backward, which is {deployed.backward:.0%} of a step"
     elif is_baseline(method):
         yield "communication does not overlap with backward"
     if cluster.workers > 1 and not prediction.bytes_per_step:
         yield "workers sent nothing in the simulated steps"
     if has_faults and last_event(cluster) < 16 * prediction.step_seconds:
         yield "the fault schedule spans fewer than 16 steps, so the average is rough"
-    if (least := min_workers_of(method)) is not None:
-        yield f"planned with min_workers={least}"
-    if model_dtype(own) != model_dtype(cluster):
-        yield f"parameters are averaged and sent in {own.dtype}, not {cluster.dtype}"
+    if (min_workers := min_workers_of(method)) is not None:
+        yield f"planned with min_workers={min_workers}"
+    if model_dtype(deployed) != model_dtype(cluster):
+        yield f"parameters are averaged and sent in {deployed.dtype}, not {cluster.dtype}"
     if isinstance(method, DESLOC):
         yield f"the optimizer is assumed to have the states {', '.join(assumed_states(method))}"
     if compresses(method) and not (cluster.compress_seconds or cluster.decompress_seconds):

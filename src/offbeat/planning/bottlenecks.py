@@ -22,14 +22,15 @@ def breakdown(
 ) -> dict[str, float]:
     """Return the seconds per step due to each of `CAUSES`. They add up to the step time."""
     parts = dict.fromkeys(CAUSES, 0.0)
-    left = prediction.step_seconds
+    remaining = prediction.step_seconds
     for cause, remedy in _REMEDIES.items():
         if (improved := remedy(cluster)) != cluster:
             cluster, prediction = improved, predict(improved)
-            parts[cause] = max(0.0, left - prediction.step_seconds)
-            left -= parts[cause]
-    parts["compute"] = left * prediction.utilization
-    parts["stragglers"] = left - parts["compute"]
+            parts[cause] = max(0.0, remaining - prediction.step_seconds)
+            remaining -= parts[cause]
+    # With ideal links and no faults, a worker that is not computing waits for a slower one.
+    parts["compute"] = remaining * prediction.utilization
+    parts["stragglers"] = remaining - parts["compute"]
     return parts
 
 

@@ -1,4 +1,4 @@
-"""Derived properties and variations of a cluster."""
+"""Properties of a `Cluster`, and the modified copies of it that the planner simulates."""
 
 from __future__ import annotations
 
@@ -27,16 +27,17 @@ def parameter_count(cluster: Cluster) -> int:
 def with_model(
     cluster: Cluster, *, parameters: int | None = None, shapes: tuple[tuple[int, ...], ...] = ()
 ) -> Cluster:
-    """Replace the model, and scale any costs that were measured on the previous one."""
-    measured = sum(map(math.prod, cluster.shapes))
-    if parameters == measured:
+    """Replace the model, and scale costs such as `optimizer_seconds` by the change in its size."""
+    old_count = sum(map(math.prod, cluster.shapes))
+    if parameters == old_count:
         shapes = cluster.shapes
     resized = replace(cluster, parameters=parameters, shapes=shapes)
-    factor = parameter_count(resized) / measured if measured else 1.0
+    factor = parameter_count(resized) / old_count if old_count else 1.0
     return replace(resized, **{name: getattr(cluster, name) * factor for name in WORK_FIELDS})
 
 
 def has_jitter(cluster: Cluster) -> bool:
+    """Return whether compute times may vary between steps or have per-worker distributions."""
     return bool(cluster.computes) or not isinstance(cluster.compute, Constant)
 
 
@@ -50,7 +51,7 @@ def with_step_seconds(cluster: Cluster, seconds: float) -> Cluster:
     if cluster.compute is Cluster.compute:
         return replace(cluster, compute=Constant(seconds=seconds))
     factor = seconds / mean_seconds(cluster.compute)
-    computes = {rank: _scaled(own, factor) for rank, own in cluster.computes.items()}
+    computes = {rank: _scaled(compute, factor) for rank, compute in cluster.computes.items()}
     faults = cluster.faults
     if _has_preset_faults(cluster):  # A preset's fault times are relative to its step time.
         faults = tuple(replace(f, at=f.at * factor, until=f.until * factor) for f in faults)
@@ -73,6 +74,7 @@ def _scaled(compute: Any, factor: float) -> ComputeTime:
 
 
 def _has_preset_faults(cluster: Cluster) -> bool:
+    """Return whether the faults are exactly those of a built-in cluster preset."""
     schedules = (preset_config(name, cluster.workers).get("faults", ()) for name in preset_names())
     return any(list(cluster.faults) == [Fault(**f) for f in faults] for faults in schedules)
 
@@ -99,6 +101,7 @@ def scale_latency(cluster: Cluster, factor: float) -> Cluster:
 
 
 def without_processing(cluster: Cluster) -> Cluster:
+    """Remove the time to average, compress and handle messages, but keep the optimizer's."""
     names = {*WORK_FIELDS, "server_work"} - {"optimizer_seconds"}
     return replace(cluster, **dict.fromkeys(names, 0.0))
 
@@ -115,7 +118,7 @@ def scale_bandwidth(cluster: Cluster, factor: float) -> Cluster:
 
 
 def with_straggler(cluster: Cluster, factor: float) -> Cluster:
-    """Multiply the compute time of the slowest worker."""
+    """Multiply the compute time of the slowest worker, or of the last one if several tie."""
     if factor == 1:
         return cluster
     rank = max(reversed(range(cluster.workers)), key=worker_seconds(cluster).__getitem__)

@@ -36,21 +36,21 @@ def train_proxy(
     with torch.random.fork_rng(devices=[]):
         tensors = sum(p.requires_grad for p in problem.model().parameters())
     # The search chose its fragments for the full model, and the proxy may have fewer tensors.
-    merged = [
+    refragmented = [
         r.name for r in rows if r.is_tuned and vars(r.deployment.method)["fragments"] > tensors
     ]
     for row in rows:
         method = row.deployment.method
-        method = replace(method, fragments=tensors) if row.name in merged else method
-        own = experiment(method=method, cluster=row.deployment.timed())
+        method = replace(method, fragments=tensors) if row.name in refragmented else method
+        method_experiment = experiment(method=method, cluster=row.deployment.timed())
         result = compare(
-            {row.name: own.method},
-            own,
+            {row.name: method_experiment.method},
+            method_experiment,
             rates=rates,
             tune="grid" if rates else "none",
             target=str(goal),
             tune_for="time" if rates and not math.isnan(goal.value) else "final",
-            seeds=(own.seed,),
+            seeds=(method_experiment.seed,),
             jobs=jobs,
         )
         if result.interrupted:
@@ -58,19 +58,21 @@ def train_proxy(
         entries += result.entries
         if not row.prediction.is_balanced:  # Progress counts each method once.
             done(f"{row.name}, trained")
-    values = sorted((e.target for e in entries if math.isfinite(e.target)), reverse=goal.sign > 0)
-    if values:
-        goal = replace(goal, value=values[len(values) // 2])
+    # Without a given value, each entry's target is the best that it reached. Use the median.
+    targets = sorted((e.target for e in entries if math.isfinite(e.target)), reverse=goal.sign > 0)
+    if targets:
+        goal = replace(goal, value=targets[len(targets) // 2])
     ranked: list[Row] = []
     for row, entry in zip(rows, entries, strict=True):
         reached = goal.first(entry.runs[0]) if entry.runs else None
         seconds = None if reached is None else reached.seconds
-        if reached is not None and row.name in merged:
+        if reached is not None and row.name in refragmented:
+            # Fewer fragments change the timing, so use the planned step time instead.
             seconds = reached.steps / row.deployment.cluster.workers * row.prediction.step_seconds
         ranked.append(replace(row, seconds_to_target=seconds, learning_rate=entry.rate))
     ranked.sort(key=lambda r: math.inf if r.seconds_to_target is None else r.seconds_to_target)
     notes = [f"{e.label} failed on the proxy problem: {e.error}" for e in entries if e.error]
-    if merged:
+    if refragmented:
         notes.append(f"The tuned method trains the proxy in {tensors} fragments, timed as planned.")
     if at_edge := [entry.label for entry in entries if entry.at_edge]:
         notes.append(f"The best learning rate is at the edge of --rates for {', '.join(at_edge)}.")

@@ -1,4 +1,7 @@
-"""Find the period of a method's communication, so that measurements cover whole periods."""
+"""Find the period of a method's communication, so that measurements cover whole periods.
+
+The period is observed in a small dry run, so this also works for the user's own methods.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +56,12 @@ def merge_local_steps(method: Any) -> tuple[Method, tuple[int, ...]]:
         offsets = [p * method.local_steps // count for p in range(count + 1)]
         gaps = [end - start for start, end in pairwise(offsets)]
         if overlap < min(gaps):
+            # Between the starts of two fragments, one gradient stands for the steps that overlap
+            # with the transfer, and another for the rest.
             weights = tuple(steps for gap in gaps for steps in (overlap, gap - overlap) if steps)
             merged = replace(method, local_steps=len(weights), overlap=min(overlap, 1))
-            return merged, weights[: len(weights) // count] if len(set(gaps)) == 1 else weights
+            has_equal_gaps = len(set(gaps)) == 1
+            return merged, weights[: len(weights) // count] if has_equal_gaps else weights
     return method, (1,)
 
 
@@ -64,7 +70,7 @@ def cycle_of(method: Method, cluster: Cluster) -> Cycle:
     workers = fewest_workers(method, cluster.workers)
     try:
         hash(method)
-    except TypeError:
+    except TypeError:  # Bypass the cache for an unhashable method.
         cycle = _observe.__wrapped__(method, workers)
     else:
         cycle = _observe(method, workers)
@@ -91,6 +97,7 @@ class _Probe(DryRun):
         cluster = Cluster(workers=workers, compute=Constant(seconds=1.0))
         super().__init__(method, cluster, gradients)
         self.used: defaultdict[int, set[object]] = defaultdict(set)
+        """The kinds of operation that worker 0 used, by its number of gradients at the time."""
 
     def send(self, node: Node, to: int, message: Any) -> None:
         if node.rank == 0:
@@ -101,6 +108,7 @@ class _Probe(DryRun):
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
     ) -> Awaitable[Tensor]:
         if node.rank == 0:
+            # Tell all-reduces apart by their group and key, and by whether they end in consensus.
             self.used[node.requests].add((tag[0], self.method.agreed(node.round)))
         return super().all_reduce(node, values, group, tag)
 
@@ -115,13 +123,14 @@ def _observe(method: Method, workers: int) -> Cycle:
         probe = _Probe(method, workers, length + 2)
         probe.complete()
         used = [probe.used[step + 1] for step in range(length)]
-        tail = used[length // 2 :]
-        exchanges = sum(map(bool, tail))
+        second_half = used[length // 2 :]
+        exchanges = sum(map(bool, second_half))
         for period in range(1, length // 6 + 1) if exchanges else ():
-            if tail[period:] == tail[:-period]:
+            if second_half[period:] == second_half[:-period]:
+                # The warm-up ends after the last step that breaks the pattern.
                 irregular = (k + 1 for k in range(length // 2) if used[k] != used[k + period])
                 return Cycle(max(irregular, default=0), period)
         if exchanges >= 16 or length >= MAX_PROBE:
             # Communication is random or absent. Use the mean interval.
-            return Cycle(0, math.ceil(len(tail) / exchanges) if exchanges else 1)
+            return Cycle(0, math.ceil(len(second_half) / exchanges) if exchanges else 1)
         length = min(MAX_PROBE, 4 * length)

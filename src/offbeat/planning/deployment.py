@@ -1,4 +1,8 @@
-"""How `distribute` runs a method: the settings to simulate, and the code that selects them."""
+"""How `distribute` runs a method: the settings to simulate, and the code that selects them.
+
+The planner simulates `Deployment.timed()`, and prints `Deployment.code` and `Deployment.command`.
+All three come from one object, so that the printed job is the one that was predicted.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class Deployment:
 
     @property
     def keeps(self) -> str | None:
-        """The PyTorch wrapper, "DDP" or "FSDP", that does the same without offbeat, or None."""
+        """The wrapper, "DDP" or "FSDP", that the user can keep instead of offbeat, or None."""
         if not _can_overlap(self.method):
             return None
         return "FSDP" if self.sharding else "DDP"
@@ -59,8 +63,8 @@ class Deployment:
     @property
     def can_balance(self) -> bool:
         """Whether the job could divide each step's samples by the speeds of its ranks."""
-        is_fixed = self.method.synchronous and min_workers_of(self.method) is None
-        return is_fixed and runs_in_script(self.method) and self.sharding is None
+        has_fixed_ranks = self.method.synchronous and min_workers_of(self.method) is None
+        return has_fixed_ranks and runs_in_script(self.method) and self.sharding is None
 
     @property
     def _all_reduce(self) -> str | None:
@@ -70,10 +74,10 @@ class Deployment:
         """
         if self.cluster.all_reduce != "ring":
             return self.cluster.all_reduce
-        is_long = links.longest_latency(self.cluster) > links.WIDE_AREA
+        has_high_latency = links.longest_latency(self.cluster) > links.WIDE_AREA
         is_ddp = self.keeps and not self.cluster.sites  # NCCL is not modelled across sites.
         has_backend = allows_backend(self.method, tolerate_failures=_has_failures(self.cluster))
-        return "ring" if is_long and has_backend and not is_ddp else None
+        return "ring" if has_high_latency and has_backend and not is_ddp else None
 
     @property
     def on_backend(self) -> bool:
@@ -97,33 +101,40 @@ class Deployment:
             cluster = replace(cluster, compress_seconds=seconds, decompress_seconds=seconds)
         if caution and cluster.network != "measured":
             per_site = math.ceil(cluster.workers / max(2, len(cluster.sites)))
+            # A ring has one pair of workers on a backbone. Other methods may have a whole site.
             crossing = 1 if _reduces_vectors(method) else per_site
             cluster = links.achieved(cluster, on_backend=self.on_backend, crossing=crossing)
             cluster = scale_bandwidth(cluster, 1 / caution)
             if is_baseline(method) and not (has_jitter(cluster) or cluster.average_seconds):
                 seconds = caution * SYNC_OVERHEAD * mean_seconds(cluster.compute)
                 cluster = replace(cluster, average_seconds=seconds)
-        if self.sharding == "all":  # Two all-gathers and a reduce-scatter.
+        if self.sharding == "all":
+            # FSDP's two all-gathers and one reduce-scatter send 1.5 times an all-reduce's bytes.
             cluster = replace(cluster, parameters=size * 3 // 2, shapes=())
-        return scale_latency(cluster, self._sequential_rounds())
+        return scale_latency(cluster, self._latency_factor())
 
-    def _sequential_rounds(self) -> float:
-        """Return how often each simulated all-reduce pays the latency, because of buckets."""
+    def _latency_factor(self) -> float:
+        """Return the factor on the latency that accounts for splitting an all-reduce into buckets.
+
+        offbeat's transport pays the latency once per bucket, but the simulator pays it only once
+        per all-reduce.
+        """
         method, cluster = self.method, self.cluster
         if self.on_backend or not _reduces_vectors(method):
             return 1
         nbytes = parameter_count(cluster) * model_dtype(cluster).itemsize
         is_elastic = min_workers_of(method) is not None
-        if is_elastic or not cluster.backward:
+        if is_elastic or not cluster.backward:  # Buckets are reduced one after another.
             if nbytes < LARGE:
                 return 1
-            part = nbytes // getattr(method, "fragments", 1)
+            fragment_bytes = nbytes // getattr(method, "fragments", 1)
             streams = links.connections(2 * links.longest_latency(cluster))
-            count = bucket_count(part, cluster.workers, streams)
+            count = bucket_count(fragment_bytes, cluster.workers, streams)
             # One more ring agrees on the bucket size. The commit's two hops are paid only once.
             return 1 + count * (1 - 1 / cluster.workers) if is_elastic else count
         if cluster.bucket_size == "auto":
             return 1
+        # During backward, several gradient buckets are in flight at once and share the wait.
         size = min(nbytes, cluster.bucket_size)
         return bucket_count(size, cluster.workers) / min(IN_FLIGHT, nbytes // size)
 
@@ -196,7 +207,9 @@ class Deployment:
         job = f'--nnodes {machines} {ranks} --node-rank "$NODE_RANK" --master-addr "$MASTER_ADDR"'
         if not self.is_launchable:
             return f"torchrun {job} train.py"
-        words = ["offbeat launch", job, *["--balance-batches"] * balances]
+        words = ["offbeat launch", job]
+        if balances:
+            words.append("--balance-batches")
         if self.keeps:
             return " ".join([*words, "train.py"])
         options = self.options
@@ -205,7 +218,8 @@ class Deployment:
             words.append(f"--{name.replace('_', '-')}")
             if value is not True:
                 words.append(shlex.quote(label(value)))
-        words += ["--share-batches"] * self.shares_batches
+        if self.shares_batches:
+            words.append("--share-batches")
         return " ".join([*words, "--save-consensus consensus.pt --out runs/train train.py"])
 
     @property
@@ -226,21 +240,23 @@ def deploy(method: Method, cluster: Cluster, gpus: int = 1) -> Deployment:
         if method.colocated or method.synchronous or method.keeps_pace or method.servers > 1:
             method = replace(method, colocated=True)
         else:
-            # If colocated, worker 0 would need no link, and its steps would inflate the throughput.
+            # Give the server its own link. Otherwise worker 0 would reach it for free, and its
+            # many steps would inflate the throughput.
             cluster = _with_server_beside_worker(cluster)
     if not _can_overlap(method):
         cluster = replace(cluster, backward=0.0)
-    sent = method.vector_dtype(model_dtype(cluster))
-    return Deployment(method, replace(cluster, dtype=str(sent).removeprefix("torch.")), gpus)
+    sent_dtype = method.vector_dtype(model_dtype(cluster))
+    return Deployment(method, replace(cluster, dtype=str(sent_dtype).removeprefix("torch.")), gpus)
 
 
 def _with_server_beside_worker(cluster: Cluster) -> Cluster:
     """Place the single server at worker 0's site, with the same link settings as worker 0."""
     server = cluster.workers
+    without_server = ((site, tuple(n for n in site.nodes if n != server)) for site in cluster.sites)
     sites = tuple(
         replace(site, nodes=(*nodes, server) if 0 in nodes else nodes)
-        for site in cluster.sites
-        if (nodes := tuple(node for node in site.nodes if node != server))
+        for site, nodes in without_server
+        if nodes
     )
     access = {rank: link for rank, link in cluster.access.items() if rank != server}
     if 0 in access:
@@ -260,6 +276,7 @@ def is_baseline(method: Method) -> bool:
 
 
 def _can_overlap(method: Method) -> bool:
+    """Return whether the method's all-reduce can overlap with backward, as DDP's does."""
     return is_baseline(method) and min_workers_of(method) is None
 
 

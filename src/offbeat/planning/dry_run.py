@@ -1,4 +1,8 @@
-"""Run a method in the simulator without training: a tiny model with a constant gradient."""
+"""Run a method in the simulator without training: a tiny model with a constant gradient.
+
+The simulator takes message sizes and compute times from the cluster's description of the real
+model. The planner therefore gets the timing of a large job without its computation.
+"""
 
 from __future__ import annotations
 
@@ -43,20 +47,21 @@ def settings_of(value: Any) -> Iterator[tuple[str, Any]]:
 def assumed_states(method: Method) -> list[str]:
     """Return the names of Adam's optimizer states, unless `state_steps` names other states."""
     adam = ["exp_avg", "exp_avg_sq"]
-    named = [
+    configured = [
         name for key, steps in settings_of(method) if key == "state_steps" for name in steps or ()
     ]
-    return adam if set(named) <= set(adam) else named
+    return adam if set(configured) <= set(adam) else configured
 
 
 def largest_setting(method: Method, *names: str) -> int:
     """Return the largest integer setting with one of these names, or 0.
 
-    Without `names`, every integer setting that could be a period counts.
+    Without `names`, every integer setting counts except `k` and `block`, which are sizes for
+    compression and cannot be periods.
     """
     settings = ((k, v) for k, v in settings_of(method) if k not in ("k", "block"))
-    found = (v for k, v in settings if isinstance(v, int) and (k in names or not names))
-    return max(found, default=0)
+    values = (v for k, v in settings if isinstance(v, int) and (k in names or not names))
+    return max(values, default=0)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,11 +99,13 @@ class _ConstantGradients(Gradients):
         self._optimizer_seconds = optimizer_seconds
 
     def ask(self, rank: int, request: GradientRequest, *, is_stable: bool = False) -> float:
+        """Return the seconds that the gradient takes, with the optimizer steps inside it."""
         steps = self._weights[request.step % len(self._weights)]
         seconds = sum(islice(self._compute_times[rank], steps))
         return seconds + (steps - 1) * self._optimizer_seconds
 
     def take(self, request: GradientRequest) -> PendingGradient:
+        """Return the fixed gradient as a computation that has already finished."""
         job = PendingGradient(self._gradient, self._gradient, 0)
         job.vector, job.loss, job.known_finite = self._gradient.clone(), 0.0, True
         return job
@@ -165,6 +172,7 @@ class DryRun(Simulation):
         self._optimizer.state_names = assumed_states(method)
 
     def _place(self, rank: int, start: Tensor) -> Node:
+        """Create a node, and give it the cheap optimizer if it is a worker."""
         node = super()._place(rank, start)
         if not node.is_server:
             node.take_optimizer(self._optimizer.copy_for(node.parameters))

@@ -1,4 +1,7 @@
-"""The bandwidth that training achieves on links of a given nominal bandwidth."""
+"""Estimate the bandwidth that training achieves on links of a given nominal bandwidth.
+
+The planner simulates the achieved bandwidths, unless the cluster's network was measured.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +27,15 @@ def network_of(cluster: Cluster) -> NetworkKind:
     """Return `cluster.network`, or infer it: only RDMA has latencies of a few microseconds."""
     if cluster.network is not None:
         return cluster.network
-    if cluster.latency == Cluster.latency:
+    if cluster.latency == Cluster.latency:  # No latency was given, so judge by the bandwidth.
         return "rdma" if cluster.bandwidth >= 100e9 / 8 else "tcp"
     return "rdma" if cluster.latency <= 20e-6 else "tcp"
 
 
 def longest_latency(cluster: Cluster) -> float:
     """Return an upper bound on the latency between two nodes."""
-    own = max([cluster.latency, *(link.latency or 0 for link in cluster.access.values())])
-    return own + (cluster.backbone.latency if cluster.backbone else 0)
+    longest = max([cluster.latency, *(link.latency or 0 for link in cluster.access.values())])
+    return longest + (cluster.backbone.latency if cluster.backbone else 0)
 
 
 def connections(round_trip: float) -> int:
@@ -61,9 +64,9 @@ def achieved(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
         seconds_per_byte = 1 / (EFFICIENCY * bandwidth) + 1 / (pairs * HOST_RATE)
         return min(1 / seconds_per_byte, window_rate(latency, pairs * streams))
 
-    def own(link: Access) -> Access:
+    def achieved_access(link: Access) -> Access:
         latency = cluster.latency if link.latency is None else link.latency
-        up, down = (rate(given or cluster.bandwidth, latency) for given in (link.up, link.down))
+        up, down = (rate(nominal or cluster.bandwidth, latency) for nominal in (link.up, link.down))
         return replace(link, up=up, down=down)
 
     if (backbone := cluster.backbone) is not None:
@@ -72,7 +75,7 @@ def achieved(cluster: Cluster, *, on_backend: bool, crossing: int) -> Cluster:
     return replace(
         cluster,
         bandwidth=rate(cluster.bandwidth, cluster.latency),
-        access={rank: own(link) for rank, link in cluster.access.items()},
+        access={rank: achieved_access(link) for rank, link in cluster.access.items()},
         backbone=backbone,
         network="measured",
     )

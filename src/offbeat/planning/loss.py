@@ -59,9 +59,13 @@ class Fit:
     def gaps(
         self, parameters: float, workers: int, local_steps: int, four_bits: bool
     ) -> tuple[float, float, float]:
-        """Return the optimistic, expected and pessimistic gap."""
-        size = (parameters / 1e9) ** self.size_exponent
-        penalty = self.scale * size * math.log2(workers) ** self.worker_exponent
+        """Return the optimistic, expected and pessimistic gap.
+
+        The gap grows with the workers and shrinks with the model size. Each doubling of the local
+        steps beyond 30 raises only the pessimistic end, and so does 4-bit compression.
+        """
+        size_factor = (parameters / 1e9) ** self.size_exponent
+        penalty = self.scale * size_factor * math.log2(workers) ** self.worker_exponent
         gap, unit = penalty + self.offset, 0.01 + penalty
         doublings = max(0, math.log2(local_steps / 30)) + four_bits
         return gap - unit * self.spread, gap, gap + unit * (self.spread + self.widening * doublings)
@@ -69,6 +73,7 @@ class Fit:
 
 @functools.cache
 def packaged(section: str) -> dict[str, Any]:
+    """Return a section of published_losses.toml."""
     return tomllib.loads(DATA.read_text(encoding="utf-8"))[section]
 
 
@@ -83,19 +88,21 @@ def steps_factor(gap: float, parameters: float) -> float:
     """
     data_term = 410.7 / (20 * parameters) ** 0.28
     loss = 1.69 + 406.4 / parameters**0.34 + data_term
-    left = 1 - loss * max(0, gap) / (1 + gap) / data_term
-    return left ** (-1 / 0.28) if left > 0 else math.inf
+    # More tokens shrink only the data term. Find the share of it that may remain.
+    remaining_share = 1 - loss * max(0, gap) / (1 + gap) / data_term
+    return remaining_share ** (-1 / 0.28) if remaining_share > 0 else math.inf
 
 
-def _is_near(**settings: float) -> bool:
+def _is_near_benchmark(**settings: float) -> bool:
     """Return whether each setting is within a factor of two of the benchmark's."""
     return all(0.5 <= value / packaged("benchmark")[name] <= 2 for name, value in settings.items())
 
 
 def outside_scale(cluster: Cluster) -> str | None:
     """Return why the evidence does not cover this model size and worker count, or None."""
-    if _is_near(parameters=parameter_count(cluster)):
-        return None if _is_near(workers=cluster.workers) else "offbeat's benchmark has 8 workers"
+    if _is_near_benchmark(parameters=parameter_count(cluster)):
+        is_covered = _is_near_benchmark(workers=cluster.workers)
+        return None if is_covered else "offbeat's benchmark has 8 workers"
     if not PARAMETERS[0] <= parameter_count(cluster) <= PARAMETERS[1]:
         return "the published runs have 35M to 15B parameters, and offbeat's benchmark 110K"
     if not WORKERS[0] <= cluster.workers <= WORKERS[1]:
@@ -131,8 +138,8 @@ def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> Loss
     if not (type(method) is DiLoCo or type(method) is StreamingDiLoCo) or not _is_like_runs(method):
         return None
     size, four_bits = parameter_count(cluster), isinstance(method.compressor, E3M0)
-    if _is_near(parameters=size):
-        return _measured(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
+    if _is_near_benchmark(parameters=size):
+        return _benchmark_estimate(method, "Muon" if "muon" in optimizer.lower() else "AdamW")
     if not (0.4 <= method.outer_lr <= 1 and 0.6 <= method.outer_momentum <= 0.9):
         return None
     low, gap, high = packaged_fit().gaps(size, cluster.workers, method.local_steps, four_bits)
@@ -140,13 +147,13 @@ def estimate(method: Method, cluster: Cluster, optimizer: str = "AdamW") -> Loss
     return LossEstimate(gap, (low, high), steps_factor(gap, size), steps, "published")
 
 
-def _measured(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEstimate | None:
+def _benchmark_estimate(method: DiLoCo | StreamingDiLoCo, inner: str) -> LossEstimate | None:
     """Return the benchmark's result for these outer settings, with its range over the seeds."""
     for run in packaged("benchmark")["runs"]:
         is_same = (run["method"], run["inner"]) == (type(method).__name__, inner) and all(
             getattr(method, name) == value for name, value in run["outer"].items()
         )
-        if is_same and _is_near(local_steps=method.local_steps):
+        if is_same and _is_near_benchmark(local_steps=method.local_steps):
             (low, gap, high), (fewest, steps, most) = run["gap"], run["steps"]
             return LossEstimate(gap, (low, high), steps, (fewest, most), "benchmark")
     return None

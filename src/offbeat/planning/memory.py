@@ -1,4 +1,10 @@
-"""Estimate a GPU's peak memory, and choose a layout that fits."""
+"""Estimate a GPU's peak memory, and choose a layout that fits.
+
+A short dry run shows how many copies of its tiny model a method keeps as state. Those, the
+optimizer's state and the temporary copies give the bytes per parameter of the real model. The
+layouts are, in order of preference: unchanged, with the outer optimizer's state offloaded to host
+memory, and sharded with FSDP.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +61,7 @@ def fit(
         if machines > 1:
             layouts.append((replace(deployment, sharding="all"), total / gpus / machines))
     elif gpus > 1 and runs_in_script(method) and not method.needs_whole_vector:
-        layouts += [(replace(own, sharding="machine"), size / gpus) for own, size in layouts]
+        layouts += [(replace(base, sharding="machine"), size / gpus) for base, size in layouts]
     usable = math.inf if capacity is None else (1 - RESERVED) * capacity
     for layout, size in layouts:
         if size <= usable:
@@ -83,27 +89,29 @@ def _peak(
     width = min(1024, max(20, 128 * largest_setting(method, "rank"))) if workers <= 2 else 20
     run = DryRun(method, cluster, cycle.warmup + period + 1, width=width)
     run.complete()
-    sent = model_dtype(deployment.cluster)
-    state = _optimizer_state(run, optimizer) * dtype.itemsize
-    stepping = set(run.trace.steps["node"].tolist())
+    sent_dtype = model_dtype(deployment.cluster)
+    optimizer_bytes = _optimizer_state(run, optimizer) * dtype.itemsize
+    ranks_with_optimizer = set(run.trace.steps["node"].tolist())
+    # The process of each node. Under `distribute`, servers run in the workers' processes.
     hosts = [h % workers for h in run.setup.hosts] if runs_in_script(method) else run.setup.hosts
     totals, outer = [0.0] * len(hosts), 0.0
     for node in run.nodes:
-        size = 2 * dtype.itemsize + (sent.itemsize if sent != dtype else 0)
-        size += state if node.rank in stepping else 0
-        share = 1 / method.server_count if node.is_server else 1
+        # The parameters, their gradient, and a converted copy if another dtype is sent.
+        base_bytes = 2 * dtype.itemsize + (sent_dtype.itemsize if sent_dtype != dtype else 0)
+        base_bytes += optimizer_bytes if node.rank in ranks_with_optimizer else 0
+        model_share = 1 / method.server_count if node.is_server else 1
         outer_copies, copies = (count / node.parameters.numel() for count in _method_state(node))
         copies += _temporaries(deployment, node)
-        totals[hosts[node.rank]] += share * (size + copies * sent.itemsize)
-        outer = max(outer, outer_copies * sent.itemsize)
+        totals[hosts[node.rank]] += model_share * (base_bytes + copies * sent_dtype.itemsize)
+        outer = max(outer, outer_copies * sent_dtype.itemsize)
     count = parameter_count(deployment.cluster)
-    return max(totals[:workers]) * count + min(BUFFERS, sent.itemsize * count), outer * count
+    return max(totals[:workers]) * count + min(BUFFERS, sent_dtype.itemsize * count), outer * count
 
 
 def _temporaries(deployment: Deployment, node: Node) -> float:
     """Return how many temporary copies of its parameters a node holds while it communicates.
 
-    The counts follow the methods' code, and `benchmarks/planned_memory.py` checks them.
+    The counts follow the methods' code, and `benchmarks/accuracy/planned_memory.py` checks them.
     """
     method: Any = deployment.method
     workers = deployment.cluster.workers
@@ -118,6 +126,7 @@ def _temporaries(deployment: Deployment, node: Node) -> float:
     else:
         copies = 1  # The mean, or the gradient buckets.
     if compresses(method):
+        # Compressing needs further copies, but fewer for a plain cast to 16 bits.
         copies += 3 if isinstance(getattr(method, "compressor", None), Half) else 7
         if isinstance(method, OuterCompression) and not method._scatters:
             copies += workers - 2  # Every worker's vector is decoded.
@@ -149,6 +158,7 @@ def _method_state(node: Node) -> tuple[int, int]:
 
 
 def _elements(value: Any) -> int:
+    """Return the number of elements in all tensors within `value`, counting shared ones once."""
     return sum({tensor.data_ptr(): tensor.numel() for tensor in _tensors(value)}.values())
 
 

@@ -1,4 +1,9 @@
-"""Rank methods for a model and a cluster."""
+"""Rank methods for a model and a cluster. This is the entry point of `offbeat plan`.
+
+`plan` completes the cluster's settings, and then a `_MethodPlanner` simulates each method to
+produce its `Row`. The winner map repeats these simulations at other bandwidths and with a
+straggler, to show where the recommendation would change.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +66,7 @@ MAX_MESSAGES_PER_ROUND = 3000
 SEARCHED = "Tuned StreamingDiLoCo"
 """The display name of the tuned method until the search has chosen its settings."""
 UNEVEN = 1.1
-"""A prediction needs shared batches if the slowest worker's steps take this many times the mean."""
+"""Fast workers must take more batches if the slowest one's steps take this many times the mean."""
 BATCH_SIZE = 32
 """The default batch size per GPU for predictions with balanced batches."""
 MAX_WORKERS = 1 << 14
@@ -156,12 +161,13 @@ def plan(
     Raises:
         ValueError: If a setting is invalid, or no method can run on the cluster.
     """
-    named = _named(default_methods() if methods is None else methods)
+    methods_by_name = _by_name(default_methods() if methods is None else methods)
     if utilization is not None and not 0 < utilization < 1:
         raise ValueError(f"utilization is {utilization:g}; it must be between 0 and 1, such as 0.9")
     counts = {"steps": steps, "jobs": jobs, "gpus_per_machine": gpus_per_machine, "seed": seed}
     for name, value in counts.items():
-        if value is not None and value < (least := int(name != "seed")):
+        least = 0 if name == "seed" else 1
+        if value is not None and value < least:
             raise ValueError(f"{name} is {value}; it must be at least {least}")
     capacity = None if gpu_memory is None else parse_bytes(gpu_memory, "gpu_memory")
     if capacity is not None and capacity < 1e6:
@@ -178,9 +184,11 @@ def plan(
             f"the plan has {cluster.workers:,} workers; the limit is {MAX_WORKERS:,}, so count "
             "each machine as one worker"
         )
-    AllReduceSGD(min_workers=min_workers).validate(cluster.workers)
-    if steps is not None and steps > (most := MAX_STEPS // cluster.workers):
-        raise ValueError(f"steps is {steps:,}; the limit for {cluster.workers} workers is {most:,}")
+    AllReduceSGD(min_workers=min_workers).validate(cluster.workers)  # Checks `min_workers`.
+    if steps is not None and steps > (limit := MAX_STEPS // cluster.workers):
+        raise ValueError(
+            f"steps is {steps:,}; the limit for {cluster.workers} workers is {limit:,}"
+        )
     cluster = _with_steps(_with_model(cluster, parameters, model, problem), step_seconds, overlap)
     cluster = replace(cluster, network=links.network_of(cluster), balance_batches=False)
     cluster = _with_buckets(cluster, bucket_size)
@@ -189,8 +197,8 @@ def plan(
         optimizer = torch.optim.AdamW if problem is None else sgd
     optimizer_name = getattr(optimizer_class(optimizer), "__name__", "optimizer")
     task = task or (None if problem is None else "other")
-    outside = loss.outside_evidence(cluster, task, optimizer_name)
-    job = _Job(
+    why_no_estimate = loss.outside_evidence(cluster, task, optimizer_name)
+    plan_method = _MethodPlanner(
         cluster=cluster,
         gpus=gpus_per_machine,
         capacity=capacity,
@@ -202,32 +210,33 @@ def plan(
         seed=seed,
         batch_size=cluster.timed_batch_size or int(problem.batch_size if problem else BATCH_SIZE),
     )
-    tasks: list[tuple[str, Method | None]] = list(named.items())
+    tasks: list[tuple[str, Method | None]] = list(methods_by_name.items())
     if methods is None and utilization is not None:
-        tasks.insert(0, (SEARCHED, None))
+        tasks.insert(0, (SEARCHED, None))  # None asks for a search for the settings.
 
     rows: list[Row] = []
     failures: dict[str, str] = {}
-    grids: dict[str, list[Prediction]] = {}
+    map_predictions: dict[str, list[Prediction]] = {}
     with count_runs(progress, "plan", len(tasks) * (1 if problem is None else 2)) as done:
-        with parallel_map(min(jobs, len(tasks))) as share:
-            for name, outcome, grid in share(job, tasks):
+        with parallel_map(min(jobs, len(tasks))) as map_tasks:
+            for name, outcome, grid in map_tasks(plan_method, tasks):
                 if isinstance(outcome, str):
                     failures[name] = outcome
                 else:  # The search may choose a method that is already among the defaults.
                     rows += [new for new in outcome if all(new.name != row.name for row in rows)]
                 if grid:
-                    grids[name] = grid
+                    map_predictions[name] = grid
                 done(name)
         if not rows:
-            shown = [item for item in failures.items() if methods or item[0] == "AllReduceSGD"]
-            reasons = "; ".join(f"{name}: {why}" for name, why in shown)
+            # If all default methods fail, report only why DDP does.
+            reported = [item for item in failures.items() if methods or item[0] == "AllReduceSGD"]
+            reasons = "; ".join(f"{name}: {why}" for name, why in reported)
             raise ValueError(reasons if methods else f"no method can run, not even {reasons}")
         rows.sort(key=lambda row: row.prediction.step_seconds)
-        if outside is None:
+        if why_no_estimate is None:
             estimate = functools.partial(loss.estimate, cluster=cluster, optimizer=optimizer_name)
             rows = [replace(row, loss=estimate(row.deployment.method)) for row in rows]
-        notes, described = list(assumptions(cluster, rows)), None
+        notes, target_text = list(assumptions(cluster, rows)), None
         if problem is not None:
             experiment = functools.partial(
                 Experiment,
@@ -240,30 +249,30 @@ def plan(
             )
             rows, goal, caveats = train_proxy(rows, problem, experiment, goal, rates, jobs, done)
             notes += caveats
-            described = f"{goal.describe('test')} on {type(problem).__name__}"
+            target_text = f"{goal.describe('test')} on {type(problem).__name__}"
     return Plan(
         cluster=cluster,
         rows=rows,
         failures=failures,
-        cells=_cells(cluster, rows, grids, utilization),
+        cells=_map_cells(cluster, rows, map_predictions, utilization),
         utilization=utilization,
         optimizer=optimizer_name,
-        target=described,
+        target=target_text,
         notes=notes,
         gpu_memory=capacity,
-        outside_evidence=outside,
+        outside_evidence=why_no_estimate,
     )
 
 
-def _named(methods: Mapping[str, Method] | Sequence[Method]) -> dict[str, Method]:
-    named = dict(methods) if isinstance(methods, Mapping) else {label(m): m for m in methods}
-    if not named:
+def _by_name(methods: Mapping[str, Method] | Sequence[Method]) -> dict[str, Method]:
+    by_name = dict(methods) if isinstance(methods, Mapping) else {label(m): m for m in methods}
+    if not by_name:
         raise ValueError("methods is empty; pass at least one, or None for the defaults")
-    if len(named) < len(methods):
+    if len(by_name) < len(methods):
         raise ValueError("two methods have the same name; pass a dict keyed by display name")
-    for method in named.values():
+    for method in by_name.values():
         require_made("method", method, Method, "DiLoCo()")
-    return named
+    return by_name
 
 
 def _with_model(
@@ -272,25 +281,27 @@ def _with_model(
     model: str | Path | None,
     problem: Problem | None,
 ) -> Cluster:
+    """Take the model size from `parameters`, `model`, `cluster` or `problem`, in that order."""
     if parameters is not None:
         if model is not None:
             raise ValueError("both parameters and model give the model size; remove one of them")
         return clusters.with_model(cluster, parameters=parse_count(parameters, "parameters"))
     if model is not None:
-        found = model_settings(model)
-        dtype = cluster.dtype or found["dtype"]
-        return clusters.with_model(replace(cluster, dtype=dtype), shapes=found["shapes"])
+        settings = model_settings(model)
+        dtype = cluster.dtype or settings["dtype"]
+        return clusters.with_model(replace(cluster, dtype=dtype), shapes=settings["shapes"])
     if problem is not None and not (cluster.parameters or cluster.shapes):
         with torch.random.fork_rng(devices=[]):
             trained = [p for p in problem.model().parameters() if p.requires_grad]
         return replace(cluster, shapes=tuple(tuple(p.shape) for p in trained))
     if cluster.parameters and cluster.shapes:
         return clusters.with_model(cluster, parameters=cluster.parameters)
-    clusters.parameter_count(cluster)
+    clusters.parameter_count(cluster)  # Raises if the size is unknown.
     return cluster
 
 
 def _with_buckets(cluster: Cluster, bucket_size: int | str | None) -> Cluster:
+    """Set the gradient bucket size, by default to the one that the real job would use."""
     if bucket_size is None and cluster.bucket_size == Cluster.bucket_size:
         nbytes = clusters.parameter_count(cluster) * model_dtype(cluster).itemsize
         on_backend = deploy(AllReduceSGD(), cluster).on_backend
@@ -301,6 +312,7 @@ def _with_buckets(cluster: Cluster, bucket_size: int | str | None) -> Cluster:
 
 
 def _with_steps(cluster: Cluster, step_seconds: float | str | None, overlap: bool) -> Cluster:
+    """Set the compute time of a step, and the share of it that communication can overlap."""
     if step_seconds is not None:
         seconds = parse_seconds(step_seconds, "step_seconds")
         if not 1e-6 <= seconds <= 1e5:
@@ -317,8 +329,8 @@ def _with_steps(cluster: Cluster, step_seconds: float | str | None, overlap: boo
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Job:
-    """Everything that is simulated for one method, possibly in another process."""
+class _MethodPlanner:
+    """Runs all simulations of one method per call, possibly in another process."""
 
     cluster: Cluster
     gpus: int
@@ -338,10 +350,11 @@ class _Job:
         name, method = task
         try:
             row, grid = self._plan(name, method)
+            # Add a second row with balanced batches, if those make the method faster.
             balanced = self._balanced(self.cluster)
             if row.deployment.can_balance and balanced.balance_batches:
                 other, _ = replace(self, cluster=balanced, winner_map=False)._plan(name, method)
-                if other.deployment.can_balance and _gains(other.prediction, row.prediction):
+                if other.deployment.can_balance and _is_faster(other.prediction, row.prediction):
                     return row.name, [row, replace(other, name=other.name + BALANCED)], grid
             return row.name, [row], grid
         except (RunError, ValueError) as error:
@@ -363,7 +376,8 @@ class _Job:
             return cluster
         return replace(cluster, balance_batches=True, timed_batch_size=self.batch_size)
 
-    def _place(self, method: Method) -> tuple[Deployment, float]:
+    def _deploy_to_fit(self, method: Method) -> tuple[Deployment, float]:
+        """Return a deployment of the method that fits in GPU memory, and its peak bytes."""
         if self.min_workers is not None and min_workers_of(method) is None:
             if not supports_min_workers(method):
                 raise ValueError("min_workers is not supported")
@@ -373,20 +387,21 @@ class _Job:
         return fit(deployment, model_dtype(self.cluster), self.optimizer, self.capacity)
 
     def _search(self) -> Method:
+        """Return Streaming DiLoCo with settings that are tuned for the target utilization."""
         assert self.utilization is not None
 
-        def reliably(method: Method) -> Prediction:
+        def predict_fault_free(method: Method) -> Prediction:
             deployment = deploy(method, self.cluster)
             return self._predict(deployment.method, clusters.without_faults(deployment.timed()))
 
         def fits(method: Method) -> bool:
             try:
-                return self.capacity is None or bool(self._place(method))
+                return self.capacity is None or bool(self._deploy_to_fit(method))
             except ValueError:
                 return False
 
-        found = search(self.cluster, self.utilization, self.min_workers, fits, reliably)
-        return replace(found, **loss.outer_settings(self.cluster))
+        tuned = search(self.cluster, self.utilization, self.min_workers, fits, predict_fault_free)
+        return replace(tuned, **loss.outer_settings(self.cluster))
 
     def _predict(self, method: Method, timed: Cluster, steps: int | None = None) -> Prediction:
         steps = steps or self.steps
@@ -395,24 +410,25 @@ class _Job:
         return predict(method, timed, steps=steps, seed=self.seed)
 
     def _simulate(
-        self, name: str, given: Method, *, is_tuned: bool
+        self, name: str, requested: Method, *, is_tuned: bool
     ) -> tuple[Row, list[Prediction]]:
-        deployment, memory = self._place(given)
+        """Return the method's row, and its prediction for each cell of `GRID` if there is a map."""
+        deployment, memory = self._deploy_to_fit(requested)
         method, cluster = deployment.method, deployment.cluster
-        on = functools.partial(self._predict, method)
-        prediction = on(deployment.timed())
+        predict_on = functools.partial(self._predict, method)
+        prediction = predict_on(deployment.timed())
 
-        def vary(other: Method, where: Cluster, steps: int | None = None) -> Prediction:
-            if where == cluster and label(other) == label(method):
+        def predict_with(other: Method, variant: Cluster, steps: int | None = None) -> Prediction:
+            if variant == cluster and label(other) == label(method):
                 return prediction
-            timed = replace(deployment, method=other, cluster=where).timed()
+            timed = replace(deployment, method=other, cluster=variant).timed()
             return self._predict(other, timed, steps)
 
-        step_range = None
+        step_range = None  # The step times with an optimistic and a pessimistic network.
         if cluster.network != "measured":
-            times = [on(deployment.timed(caution)).step_seconds for caution in (0, 2)]
+            times = [predict_on(deployment.timed(caution)).step_seconds for caution in (0, 2)]
             step_range = min(*times, prediction.step_seconds), max(*times, prediction.step_seconds)
-        parts = breakdown(deployment.timed(), prediction, on)
+        parts = breakdown(deployment.timed(), prediction, predict_on)
         is_uneven = prediction.slowest_step_seconds > UNEVEN * prediction.step_seconds
         row = Row(
             name=name,
@@ -426,36 +442,38 @@ class _Job:
             bottleneck=bottleneck(parts, prediction),
         )
         if prediction.messages_per_round > max(MAX_MESSAGES_PER_ROUND, 4 * cluster.workers):
-            return _noted(row, "too many messages to simulate suggestions and the map"), []
+            return _with_note(row, "too many messages to simulate suggestions and the map"), []
         if self.utilization is not None and not is_tuned:
-            row = replace(row, suggestions=suggest(deployment, self.utilization, vary))
-        reliable = clusters.without_faults(cluster)
+            row = replace(row, suggestions=suggest(deployment, self.utilization, predict_with))
+        fault_free = clusters.without_faults(cluster)
         variations = (
-            clusters.with_straggler(clusters.scale_bandwidth(reliable, factor), slowdown)
+            clusters.with_straggler(clusters.scale_bandwidth(fault_free, factor), slowdown)
             for slowdown, factor in (GRID if self.winner_map else ())
         )
         if deployment.can_balance:
             variations = map(self._balanced, variations)
+        map_steps = math.ceil(self.steps / 4)
         try:
-            return row, [vary(method, where, math.ceil(self.steps / 4)) for where in variations]
+            return row, [predict_with(method, variant, map_steps) for variant in variations]
         except (RunError, ValueError, OverflowError) as error:
-            return _noted(row, f"left out of the map, where a simulation failed ({error})"), []
+            return _with_note(row, f"left out of the map, where a simulation failed ({error})"), []
 
 
-def _gains(balanced: Prediction, plain: Prediction) -> bool:
+def _is_faster(balanced: Prediction, plain: Prediction) -> bool:
     return plain.step_seconds > (1 + TIE) * balanced.step_seconds
 
 
-def _noted(row: Row, note: str) -> Row:
+def _with_note(row: Row, note: str) -> Row:
     return replace(row, prediction=replace(row.prediction, notes=(*row.prediction.notes, note)))
 
 
-def _cells(
+def _map_cells(
     cluster: Cluster,
     rows: Sequence[Row],
     grids: Mapping[str, Sequence[Prediction]],
     goal: float | None,
 ) -> list[MapCell]:
+    """Build the winner map from each method's predictions, which are in the order of `GRID`."""
     cells: list[MapCell] = []
     for k, (slowdown, factor) in enumerate(GRID if grids else ()):
         predictions = {row.name: grids[row.name][k] for row in rows if row.name in grids}

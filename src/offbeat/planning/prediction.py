@@ -1,4 +1,8 @@
-"""Measure the step time of one method in a dry run."""
+"""Measure the step time of one method in a dry run, which is a simulation without training.
+
+Each worker is measured over a window of the run that is representative of a long job. `_summarize`
+then turns the trace's events within the windows into a `Prediction`.
+"""
 
 from __future__ import annotations
 
@@ -79,14 +83,14 @@ def predict(
         ValueError: If the configuration is invalid.
         RunError: If the method fails, for example because it does not tolerate a fault.
     """
-    parameter_count(cluster)
+    parameter_count(cluster)  # Raises if the model size is unknown.
     if steps is not None and steps < 1:
         raise ValueError(f"steps is {steps}; it must be at least 1")
     if method.shares_parameters:
         raise ValueError(f"{type(method).__name__} needs shared memory, so it cannot use a cluster")
     method.validate(cluster.workers)
-    kind = _FaultRun if cluster.faults or cluster.outages else _SteadyRun
-    run = kind(method, cluster, steps or default_steps(cluster), seed)
+    run_class = _FaultRun if cluster.faults or cluster.outages else _SteadyRun
+    run = run_class(method, cluster, steps or default_steps(cluster), seed)
     run.complete()
     if not run.computed:
         raise RunError(f"{type(method).__name__} computed no gradient")
@@ -104,57 +108,68 @@ class _Windows:
     notes: tuple[str, ...] = ()
 
     def frequency(self, workers: NDArray[Any], times: NDArray[Any]) -> NDArray[np.float64]:
-        """Return how often per second each event recurs; 0 outside its worker's interval."""
+        """Return 1 / duration for each event inside its worker's interval, and 0 for the others.
+
+        A sum with these weights is a rate. For example, message sizes give bytes per second.
+        """
         ranks, at = workers.astype(int), times.astype(float)
         inside = (self.start[ranks] <= at) & (at < self.end[ranks])
         return inside * (self.rate / np.maximum(self.steps, 1))[ranks]
 
 
 class _SteadyRun(DryRun):
-    """A dry run without faults, measured over whole communication periods after a warm-up."""
+    """A dry run without faults, measured over whole communication periods after a warm-up.
+
+    The period and the window's bounds count simulated gradients. Each of those may represent
+    several local steps; see `merge_local_steps`.
+    """
 
     def __init__(self, method: Method, cluster: Cluster, steps: int, seed: int) -> None:
         method, weights = merge_local_steps(method)
         cycle = cycle_of(method, cluster)
-        self._weight = sum(weights) / len(weights)
+        self._steps_per_gradient = sum(weights) / len(weights)
         self._period = period = math.lcm(cycle.period, len(weights))
         # Asynchronous workers start in lockstep, and take a few exchanges to spread out.
-        self._first = max(cycle.warmup, 1 if method.synchronous else 2 * period)
-        periods = max(min(2, steps // 8), math.ceil(steps / self._weight / period))
-        self._last = self._first + periods * period
-        self._newest = 0
-        self._unmeasured = set(range(cluster.workers))
-        budget = (self._last + 1) * (1 if method.synchronous else 8)
+        self._window_start = max(cycle.warmup, 1 if method.synchronous else 2 * period)
+        periods = max(min(2, steps // 8), math.ceil(steps / self._steps_per_gradient / period))
+        self._window_end = self._window_start + periods * period
+        self._latest_boundary = 0
+        self._unmeasured = set(range(cluster.workers))  # Workers without a whole period so far.
+        # Fast asynchronous workers use up the shared budget, so leave room for the slow ones.
+        budget = (self._window_end + 1) * (1 if method.synchronous else 8)
         super().__init__(method, cluster, budget, weights=weights, seed=seed)
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
+        """Start a gradient. At the end of a period, stop early if enough has been measured."""
         super().request_gradient(task, request)
         step = request.step
-        if step <= self._first or (step - self._first) % self._period:
+        if step <= self._window_start or (step - self._window_start) % self._period:
             return
-        is_costly = len(self.trace.rows["messages"]) > MAX_MESSAGES
+        has_many_messages = len(self.trace.rows["messages"]) > MAX_MESSAGES
         if not self.method.synchronous:
             self._unmeasured.discard(task.node.rank)
-            is_spent = self._granted >= (self._last + 1) * len(self.setup.workers)
-            if not self._unmeasured and (is_spent or is_costly):
+            has_enough_gradients = self._granted >= (self._window_end + 1) * len(self.setup.workers)
+            if not self._unmeasured and (has_enough_gradients or has_many_messages):
                 self._end("samples")
-        elif step > self._newest:
-            self._newest = step
-            if is_costly and step < self._last:
-                self._last = step
+        elif step > self._latest_boundary:
+            self._latest_boundary = step
+            if has_many_messages and step < self._window_end:
+                self._window_end = step  # Make every worker stop at this step.
                 self.fault_schedule.quota = dict.fromkeys(self.setup.workers, step + 1)
 
     def windows(self) -> _Windows:
+        """Return each worker's window, which spans all its whole periods after the warm-up."""
         table = self.trace.gradients
         start, end, steps = np.zeros((3, len(self.setup.workers)))
         for rank in self.setup.workers:
-            own = table[table["node"] == rank]
-            count = (len(own) - 1 - self._first) // self._period * self._period
+            gradients = table[table["node"] == rank]
+            count = (len(gradients) - 1 - self._window_start) // self._period * self._period
             if count > 0:
-                start[rank], end[rank] = own["start_ns"][[self._first, self._first + count]]
-            else:  # An extreme straggler.
-                count, end[rank] = len(own), self.last_gradient
-            steps[rank] = count * self._weight
+                bounds = [self._window_start, self._window_start + count]
+                start[rank], end[rank] = gradients["start_ns"][bounds]
+            else:  # An extreme straggler has no whole period, so use the entire run.
+                count, end[rank] = len(gradients), self.last_gradient
+            steps[rank] = count * self._steps_per_gradient
         # Workers far from a straggler run ahead at first, but the last one sets the pace.
         elapsed = end.max() - start.max() if self.method.synchronous else end - start
         return _Windows(start, end, steps, steps * SECOND / np.maximum(elapsed, 1))
@@ -167,40 +182,42 @@ class _FaultRun(DryRun):
         self._period = cycle_of(method, cluster).period
         self._min_rounds = min(steps, 16)
         self._horizon = 1.2 * last_event(cluster) * SECOND
-        self._ended: int | None = None
-        self._newest = 0
-        super().__init__(method, cluster, 1 << 40, seed=seed)
+        self._ended_at: int | None = None
+        self._latest_boundary = 0
+        super().__init__(method, cluster, 1 << 40, seed=seed)  # The budget is never reached.
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
+        """Start a gradient, or end the run if a period begins after the faults are over."""
         round = task.node.round
-        if self._ended is None and round > self._newest and round % self._period == 0:
-            self._newest = round
+        if self._ended_at is None and round > self._latest_boundary and round % self._period == 0:
+            self._latest_boundary = round
             is_complete = self.clock.now >= self._horizon and round >= self._min_rounds
             if is_complete or self.computed + len(self.trace.rows["messages"]) > MAX_EVENTS:
-                self._ended = self.clock.now
+                self._ended_at = self.clock.now
                 self._end("samples")
         super().request_gradient(task, request)
 
     def windows(self) -> _Windows:
-        if not self._ended:
+        if not self._ended_at:
             raise RunError(f"training stops after {self.last_gradient / SECOND:.3g} s")
         workers = len(self.setup.workers)
         steps = np.bincount(self.trace.gradients["node"], minlength=workers).astype(float)
-        end = max(self._ended, self.last_gradient)
-        is_cut = end < last_event(self.experiment.cluster) * SECOND
+        end = max(self._ended_at, self.last_gradient)
+        is_partial = end < last_event(self.experiment.cluster) * SECOND
         notes = (f"only the first {end / SECOND:,.0f} s of the fault schedule were simulated",)
-        everything = np.zeros(workers), np.full(workers, math.inf)
-        return _Windows(*everything, steps, steps * SECOND / end, notes if is_cut else ())
+        unbounded = np.zeros(workers), np.full(workers, math.inf)
+        return _Windows(*unbounded, steps, steps * SECOND / end, notes if is_partial else ())
 
 
 def _summarize(run: DryRun, windows: _Windows) -> Prediction:
     cluster, trace = run.experiment.cluster, run.trace
     workers, gradients, messages = cluster.workers, trace.gradients, trace.messages
     durations = (gradients["end_ns"] - gradients["start_ns"]) / SECOND
-    steps_locally = np.isin(gradients["node"], trace.steps["node"])
-    durations = durations + steps_locally * run.optimizer_seconds
-    busy = float(durations @ windows.frequency(gradients["node"], gradients["start_ns"]))
+    runs_optimizer = np.isin(gradients["node"], trace.steps["node"])
+    durations = durations + runs_optimizer * run.optimizer_seconds
+    busy_workers = float(durations @ windows.frequency(gradients["node"], gradients["start_ns"]))
 
+    # Count only messages between processes, and charge those of a server to their receiver.
     hosts = np.array(run.setup.hosts)
     messages = messages[hosts[messages["source"]] != hosts[messages["to"]]]
     owner = np.where(messages["source"] < workers, messages["source"], messages["to"] % workers)
@@ -210,9 +227,11 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
     link, load = _busiest_link(run, messages, traffic)
 
     notes, slowdown = windows.notes, 1.0
+    messages_per_round = len(messages) * workers / run.computed
     backlog = np.count_nonzero(messages["start_ns"] > run.last_gradient)
-    # A method that never waits for its messages can queue them faster than the links drain.
-    if load > 1.1 and backlog > 2 * len(messages) * workers / run.computed:
+    # A method that never waits for its messages can queue them faster than the links drain. If
+    # over two rounds of messages are left, slow the prediction to the pace of the busiest link.
+    if load > 1.1 and backlog > 2 * messages_per_round:
         slowdown = load
         notes += (
             f"it sends {load:.3g} times as much as the links carry without waiting for them; the "
@@ -227,12 +246,12 @@ def _summarize(run: DryRun, windows: _Windows) -> Prediction:
         step_seconds=workers / rate * slowdown,
         slowest_step_seconds=slowdown / float(windows.rate[windows.rate > 0].min()),
         throughput=rate / slowdown,
-        utilization=min(1.0, busy / workers / slowdown),
+        utilization=min(1.0, busy_workers / workers / slowdown),
         bytes_per_step=float(traffic.sum()) / rate,
         staleness_mean=float(staleness.mean()),
         staleness_max=int(staleness.max()),
         busiest_link=link,
-        messages_per_round=len(messages) * workers / run.computed,
+        messages_per_round=messages_per_round,
         notes=notes,
         is_balanced=cluster.balance_batches and run.method.synchronous,
     )

@@ -1,4 +1,8 @@
-"""The results of planning."""
+"""The results of planning, and the rule by which a plan recommends a method.
+
+A `Plan` has one `Row` per method. The baseline is all-reduce SGD, which stands for DDP. The tuned
+method is Streaming DiLoCo with the settings that `search` chose.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ TIE = 0.05
 MARGIN = 0.2
 """The gain in throughput below which a method without a loss estimate is not worth its risk."""
 BALANCED = " (balanced)"
-"""The suffix of the name of a row with balanced batches."""
+"""The suffix of the name of a row with balanced batches, where slow workers get fewer samples."""
 _PREDICTED = (
     "step_seconds",
     "throughput",
@@ -101,7 +105,8 @@ class Row:
     def title(self) -> str:
         """The name for tables, which omits the many settings of a tuned method."""
         tuned = f"Tuned {type(self.deployment.method).__name__}"
-        return tuned + BALANCED * self.prediction.is_balanced if self.is_tuned else self.name
+        suffix = BALANCED if self.prediction.is_balanced else ""
+        return tuned + suffix if self.is_tuned else self.name
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,24 +137,27 @@ def winner(rows: Sequence[Row], predictions: Mapping[str, Prediction], goal: flo
     tuned method and the method with the shortest step time.
     """
     seconds = {name: prediction.step_seconds for name, prediction in predictions.items()}
-    known = (row for row in rows if row.name in predictions)
-    ranked = sorted(known, key=lambda row: float(f"{seconds[row.name]:.6g}"))
+    candidates = (row for row in rows if row.name in predictions)
+    # Round the times, so that equally fast methods keep their order.
+    ranked = sorted(candidates, key=lambda row: float(f"{seconds[row.name]:.6g}"))
 
-    def reaches(row: Row) -> bool:
+    def reaches_goal(row: Row) -> bool:
         return predictions[row.name].utilization >= (goal or math.inf)
 
     def suffices(row: Row) -> bool:
-        return reaches(row) or seconds[row.name] <= (1 + MARGIN) * seconds[ranked[0].name]
+        return reaches_goal(row) or seconds[row.name] <= (1 + MARGIN) * seconds[ranked[0].name]
 
     baselines = [row for row in ranked if row.is_baseline]
     estimated = [row for row in ranked if row.loss and not row.is_baseline]
     if not estimated or not any(map(suffices, baselines + estimated)):
-        return next(filter(suffices, [*baselines, *(r for r in ranked if r.is_tuned), *ranked]))
-    if baselines and reaches(baselines[0]):
+        by_preference = [*baselines, *(row for row in ranked if row.is_tuned), *ranked]
+        return next(filter(suffices, by_preference))
+    if baselines and reaches_goal(baselines[0]):
         return baselines[0]
+    # Replace DDP only with a method that beats it even at the pessimistic end of its estimate.
     limit = seconds[baselines[0].name] if baselines else math.inf
-    safe = [r for r in estimated if r.loss and r.loss.steps_range[1] * seconds[r.name] < limit]
-    return _first_to_loss(safe, seconds) or (baselines or ranked)[0]
+    beat_ddp = [r for r in estimated if r.loss and r.loss.steps_range[1] * seconds[r.name] < limit]
+    return _first_to_loss(beat_ddp, seconds) or (baselines or ranked)[0]
 
 
 def _first_to_loss(rows: Sequence[Row], seconds: Mapping[str, float]) -> Row | None:

@@ -1,6 +1,8 @@
 """Find the mildest settings of Streaming DiLoCo that reach a target utilization.
 
-Milder settings have fewer local steps and less compression. Each pair of the two is a stage.
+Milder settings have fewer local steps and less compression. Each pair of the two is a stage. For
+each stage, a formula chooses the fragments and overlap with the least stall, which is the time per
+step that workers wait for transfers. A simulation then confirms the result.
 """
 
 from __future__ import annotations
@@ -53,23 +55,28 @@ def search(
     fits: Callable[[Method], bool],
     predict: Callable[[Method], Prediction],
 ) -> Method:
-    """Return the first stage that reaches `goal`, or else the first that ties with the fastest."""
+    """Return the first stage that reaches `goal`, or else the first that ties with the fastest.
+
+    Args:
+        fits: Returns whether a method fits in GPU memory.
+    """
     pairs = zip(worker_seconds(cluster), batch_shares(cluster), strict=True)
-    compute = max(seconds * share for seconds, share in pairs) + cluster.optimizer_seconds
+    compute_seconds = max(seconds * share for seconds, share in pairs) + cluster.optimizer_seconds
     tried: list[tuple[Method, float]] = []
-    hidden: set[int] = set()  # With these local steps, more compression gains nothing.
-    for method, stall, is_hidden in _stages(cluster, compute, min_workers):
-        if method.local_steps in hidden or not fits(method):
+    # At these local steps, overlap already hides the transfers, so more compression gains nothing.
+    hidden_steps: set[int] = set()
+    for method, stall, is_hidden in _stages(cluster, compute_seconds, min_workers):
+        if method.local_steps in hidden_steps or not fits(method):
             continue
-        seconds = compute + stall
-        if compute / seconds >= goal:  # Only promising stages are simulated.
+        seconds = compute_seconds + stall
+        if compute_seconds / seconds >= goal:  # Only promising stages are simulated.
             prediction = predict(method)
             if prediction.utilization >= goal:
                 return method
             seconds = prediction.step_seconds
         tried.append((method, seconds))
         if is_hidden:
-            hidden.add(method.local_steps)
+            hidden_steps.add(method.local_steps)
     if not tried:
         raise ValueError("no setting fits in GPU memory")
     limit = (1 + TIE) * min(seconds for _, seconds in tried)
@@ -79,10 +86,10 @@ def search(
 def _stages(
     cluster: Cluster, compute: float, min_workers: int | None
 ) -> Iterator[tuple[StreamingDiLoCo, float, bool]]:
-    """Yield each stage's best method, its wait per step, and whether its overlap has `HEADROOM`."""
+    """Yield each stage's best method, its stall, and whether its overlap has `HEADROOM`."""
     size = parameter_count(cluster)
-    largest = max(map(math.prod, cluster.shapes or transformer_shapes(size)))
-    most = min(MAX_FRAGMENTS, size // largest)  # Fragments hold whole tensors.
+    largest_tensor = max(map(math.prod, cluster.shapes or transformer_shapes(size)))
+    max_fragments = min(MAX_FRAGMENTS, size // largest_tensor)  # Fragments hold whole tensors.
 
     @functools.cache
     def transfer(fragments: int, compressor: Compressor) -> float:
@@ -91,8 +98,9 @@ def _stages(
         )
         deployment = deploy(method, cluster)
         seconds = _transfer_seconds(deployment.timed(), size // fragments, compressor)
-        commits = min_workers_of(deployment.method) is not None
-        return seconds + commits * 2 * longest_latency(cluster)
+        # With `min_workers`, committing each all-reduce takes one more round trip.
+        round_trips = 0 if min_workers_of(deployment.method) is None else 1
+        return seconds + round_trips * 2 * longest_latency(cluster)
 
     def stall(method: StreamingDiLoCo, slowdown: float = 1) -> float:
         seconds = slowdown * transfer(method.fragments, method.compressor)
@@ -111,7 +119,7 @@ def _stages(
                 min_workers=min_workers,
             )
             for overlap in range(1, MAX_OVERLAP + 1)
-            for fragments in range(most, 0, -1)  # Smaller fragments need less memory.
+            for fragments in range(max_fragments, 0, -1)  # Smaller fragments need less memory.
             if steps % fragments == 0 and overlap < steps // fragments
         )
         best = min(candidates, key=lambda method: (stall(method), stall(method, HEADROOM)))
@@ -124,6 +132,6 @@ def _transfer_seconds(cluster: Cluster, size: int, compressor: Compressor) -> fl
     # A compressed reduce-scatter passes the same messages as the "shared" all-reduce.
     algorithm = ALGORITHMS["shared" if compressor.quantizes else "ring"]
     hosts = range(cluster.workers)
-    example = torch.empty(1, dtype=torch.uint8).expand(nbytes)
+    example = torch.empty(1, dtype=torch.uint8).expand(nbytes)  # Has the size without the memory.
     price = algorithm.price(network_of(cluster, len(hosts)), hosts, [0] * len(hosts), example)
     return max(price.finished) / SECOND

@@ -1,4 +1,4 @@
-"""Generate the Python source that constructs a method with its settings."""
+"""Generate the Python source that constructs a method, for the code that a plan prints."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ def arguments_of(settings: dict[str, Any], imports: set[str]) -> str:
 def source_of(value: Any, imports: set[str]) -> str:
     """Return an expression for `value`, and add its import statements to `imports`."""
     if isinstance(value, enum.Enum):
-        return f"{_name(type(value), imports)}.{value.name}"
+        return f"{_import_name(type(value), imports)}.{value.name}"
     if callable(value) and hasattr(value, "__name__"):
-        return _name(value, imports)
+        return _import_name(value, imports)
     if dataclasses.is_dataclass(value):
-        return f"{_name(type(value), imports)}({arguments_of(changed_settings(value), imports)})"
+        name = _import_name(type(value), imports)
+        return f"{name}({arguments_of(changed_settings(value), imports)})"
     if isinstance(value, list | tuple):
         items = ", ".join(source_of(item, imports) for item in value)
-        return f"[{items}]" if isinstance(value, list) else f"({items}{',' * (len(value) == 1)})"
+        if isinstance(value, list):
+            return f"[{items}]"
+        return f"({items},)" if len(value) == 1 else f"({items})"
     if isinstance(value, float) and not math.isfinite(value):
         return f"float('{value}')"
     if isinstance(value, torch.dtype):
@@ -35,13 +38,14 @@ def source_of(value: Any, imports: set[str]) -> str:
     return repr(value)
 
 
-def _name(value: Any, imports: set[str]) -> str:
+def _import_name(value: Any, imports: set[str]) -> str:
+    """Return the name by which code can refer to a class or function, and add any import."""
     module, name = value.__module__, value.__name__
     package = ".".join(module.split(".")[:2])
     if getattr(sys.modules.get(package), name, None) is value:
-        module = package
+        module = package  # Prefer the re-export, such as offbeat.methods.DiLoCo.
     if module in ("offbeat.methods", "offbeat.topology", "offbeat.cluster"):
-        return f"{module}.{name}"
+        return f"{module}.{name}"  # `import offbeat` is enough for these.
     if module != "__main__":
         imports.add(f"from {module} import {name}")
     return name

@@ -32,13 +32,17 @@ def suggest(
 
     def search(name: str, limit: int) -> list[Suggestion]:
         current = getattr(method, name)
-        valid = (v for v in range(name == "local_steps", current) if accepts(name, v))
-        lowest = next(valid, current)
+        minimum = 1 if name == "local_steps" else 0
+        smaller_values = (v for v in range(minimum, current) if accepts(name, v))
+        lowest = next(smaller_values, current)
         highest = next((v for v in range(limit, current, -1) if accepts(name, v)), current)
-        at = functools.cache(lambda value: predict(replace(method, **{name: value}), cluster))
-        value = _smallest(at, target, lowest, current, highest, lambda v: accepts(name, v))
-        found = Suggestion(name, value, at(value), at(value).utilization >= target)
-        return [found] if name == "local_steps" or (found.reached and value > current) else []
+        predict_at = functools.cache(
+            lambda value: predict(replace(method, **{name: value}), cluster)
+        )
+        value = _smallest(predict_at, target, lowest, current, highest, lambda v: accepts(name, v))
+        result = Suggestion(name, value, predict_at(value), predict_at(value).utilization >= target)
+        # Always report the local steps, but an overlap only if raising it reaches the target.
+        return [result] if name == "local_steps" or (result.reached and value > current) else []
 
     def accepts(name: str, value: int) -> bool:
         try:
@@ -47,36 +51,41 @@ def suggest(
             return False
         return True
 
-    found: list[Suggestion] = []
-    if _has_count(method, "local_steps"):
-        is_merged = accepts("local_steps", MAX_LOCAL_STEPS) and (
+    suggestions: list[Suggestion] = []
+    if _has_integer_field(method, "local_steps"):
+        # Many local steps are cheap to simulate only if they merge into one gradient.
+        can_merge = accepts("local_steps", MAX_LOCAL_STEPS) and (
             merge_local_steps(replace(method, local_steps=MAX_LOCAL_STEPS))[1] != (1,)
         )
-        unmerged = min(512, MAX_UNMERGED // cluster.workers)
-        found += search("local_steps", MAX_LOCAL_STEPS if is_merged else unmerged)
-    if _has_count(method, "overlap"):
-        found += search("overlap", MAX_OVERLAP)
+        unmerged_limit = min(512, MAX_UNMERGED // cluster.workers)
+        suggestions += search("local_steps", MAX_LOCAL_STEPS if can_merge else unmerged_limit)
+    if _has_integer_field(method, "overlap"):
+        suggestions += search("overlap", MAX_OVERLAP)
     if is_baseline(method) and cluster.workers > 1 and math.isfinite(lowest_bandwidth(cluster)):
-        found.append(_bandwidth(cluster, target, functools.partial(predict, method)))
-    return found
+        suggestions.append(_suggest_bandwidth(cluster, target, functools.partial(predict, method)))
+    return suggestions
 
 
-def _has_count(method: Method, name: str) -> bool:
+def _has_integer_field(method: Method, name: str) -> bool:
     return name in {f.name for f in fields(method)} and type(getattr(method, name)) is int
 
 
 def _smallest(
-    at: Callable[[int], Prediction],
+    predict_at: Callable[[int], Prediction],
     target: float,
     low: int,
     value: int,
     high: int,
     accepts: Callable[[int], bool],
 ) -> int:
-    """Return the smallest integer from `low` to `high` that reaches `target`, or else `high`."""
+    """Return the smallest integer from `low` to `high` that reaches `target`, or else `high`.
+
+    The search starts at `value`. Each prediction narrows the range and gives a guess, and the next
+    value is the nearest one that `accepts` allows.
+    """
     best, attempts = high, 0
     while True:
-        utilization = at(value).utilization
+        utilization = predict_at(value).utilization
         if utilization >= target:
             best, high = value, value - 1
         else:
@@ -84,8 +93,8 @@ def _smallest(
         attempts += 1
         # Idle time per step is roughly inversely proportional to the setting.
         guess = math.ceil(value * (1 / utilization - 1) / (1 / target - 1))
-        if attempts > 4:
-            if at(best).utilization < target:
+        if attempts > 4:  # Guessing has not converged, so bisect.
+            if predict_at(best).utilization < target:
                 return best
             guess = min(2 * low, (low + high) // 2)
         nearest = sorted(range(low, high + 1), key=lambda v, guess=guess: abs(v - guess))
@@ -93,21 +102,25 @@ def _smallest(
             return best
 
 
-def _bandwidth(
+def _suggest_bandwidth(
     cluster: Cluster, target: float, predict: Callable[[Cluster], Prediction]
 ) -> Suggestion:
-    """Find the bandwidth of the slowest link, scaling all links together."""
+    """Find the bandwidth that the slowest link needs for `target`, scaling all links together.
+
+    The secant method varies `cost`, the seconds per byte of that link. It starts from a very slow
+    link, and speeds it up until 1 / utilization is near `aim`, which is just past the target.
+    """
     lowest = lowest_bandwidth(cluster)
-    at = functools.cache(lambda cost: predict(scale_bandwidth(cluster, 1 / cost / lowest)))
-    unit = mean_seconds(cluster.compute) / parameter_count(cluster)
-    best = at(1e-9 * unit)
-    if best.utilization >= target:
+    predict_at = functools.cache(lambda cost: predict(scale_bandwidth(cluster, 1 / cost / lowest)))
+    unit = mean_seconds(cluster.compute) / parameter_count(cluster)  # The scale of `cost`.
+    unlimited = predict_at(1e-9 * unit)
+    if unlimited.utilization >= target:
         # 1 / utilization is convex in the seconds per byte, so secants approach from the slow side.
-        aim = 1 / min(1.001 * target, (target + best.utilization) / 2)
-        before, cost = 200 * unit / target, 100 * unit / target
-        while at(cost).utilization < target:
-            rise = 1 / at(before).utilization - 1 / at(cost).utilization
-            step = (1 / at(cost).utilization - aim) * (before - cost) / max(rise, 1e-12)
-            before, cost = cost, min(0.999 * cost, cost - step) if step < cost else cost / 2
-        return Suggestion("bandwidth", 1 / cost, at(cost), reached=True)
-    return Suggestion("bandwidth", math.inf, best, reached=False)
+        aim = 1 / min(1.001 * target, (target + unlimited.utilization) / 2)
+        previous, cost = 200 * unit / target, 100 * unit / target
+        while predict_at(cost).utilization < target:
+            rise = 1 / predict_at(previous).utilization - 1 / predict_at(cost).utilization
+            step = (1 / predict_at(cost).utilization - aim) * (previous - cost) / max(rise, 1e-12)
+            previous, cost = cost, min(0.999 * cost, cost - step) if step < cost else cost / 2
+        return Suggestion("bandwidth", 1 / cost, predict_at(cost), reached=True)
+    return Suggestion("bandwidth", math.inf, unlimited, reached=False)

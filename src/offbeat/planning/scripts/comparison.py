@@ -1,4 +1,8 @@
-"""Tune and run each method on a script, and predict the runs' times on the user's cluster."""
+"""Tune and run each method on a script, and predict the runs' times on the user's cluster.
+
+`offbeat compare --script` calls `train` for each method, which measures the losses on this machine.
+If the user describes a cluster, `retimed` then replaces the measured times with predicted ones.
+"""
 
 from __future__ import annotations
 
@@ -61,6 +65,7 @@ def with_balanced(methods: Mapping[str, Method]) -> dict[str, Method]:
 
 
 def trial_seeds(jobs: Jobs, seeds: Sequence[int]) -> Sequence[int]:
+    """Return the seeds for tuning, which differ from the final ones if the script takes a seed."""
     return tuning_seeds(seeds) if "{seed}" in jobs.command else seeds
 
 
@@ -83,6 +88,7 @@ def train(
         try:
             return jobs.run(result.label, rate, seed)
         except ScriptFailed as error:
+            # Give up if no job has worked yet, unless this one only diverged.
             if not jobs.finished and "non-finite" not in str(error):
                 raise
             errors.append(str(error))
@@ -100,32 +106,32 @@ def train(
 
     run_searches([search], score)
     result.rate, result.at_edge = search.selected.get("rate"), bool(search.edges)
-    found = [run(result.rate, seed) for seed in seeds]
+    final_runs = [run(result.rate, seed) for seed in seeds]
     result.warnings = [*jobs.warnings.get(result.label, {}).values()]
-    if None in found:
+    if None in final_runs:
         result.error = errors[-1]
     else:
-        pairs = zip(found, seeds, strict=True)
-        result.runs = [_described(each, jobs, result, seed) for each, seed in pairs if each]
+        pairs = zip(final_runs, seeds, strict=True)
+        result.runs = [_with_description(each, jobs, result, seed) for each, seed in pairs if each]
     return result
 
 
-def _described(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
+def _with_description(run: Run, jobs: Jobs, result: Result, seed: int) -> Run:
     """Replace the script's actual arguments, which differ between runs, with the command."""
-    about = run.description
-    rate = result.rate or about.learning_rate
-    config = about.config | {"problem": {"script": jobs.command}, "seed": seed}
-    config |= {"optimizer": about.config["optimizer"] | {"lr": rate}}
-    about = replace(about, config=config, label=result.label, seed=seed, learning_rate=rate)
-    experiment = SavedExperiment(jobs.directory / "experiment.yaml", about)
+    info = run.description
+    rate = result.rate or info.learning_rate
+    config = info.config | {"problem": {"script": jobs.command}, "seed": seed}
+    config |= {"optimizer": info.config["optimizer"] | {"lr": rate}}
+    info = replace(info, config=config, label=result.label, seed=seed, learning_rate=rate)
+    experiment = SavedExperiment(jobs.directory / "experiment.yaml", info)
     return _copy(run, experiment=experiment, notes=[*dict.fromkeys(run.notes + result.warnings)])
 
 
 def _copy(run: Run, **changes: object) -> Run:
     """Return a changed copy of a run. `replace` would try to import the experiment."""
-    made = copy.copy(run)
-    vars(made).update(changes)
-    return made
+    changed = copy.copy(run)
+    vars(changed).update(changes)
+    return changed
 
 
 def require_equal_steps(results: Sequence[Result]) -> None:
@@ -143,8 +149,8 @@ def add_gaps(results: Sequence[Result]) -> None:
     """Record each run's loss minus that of the first method at the same seed and step."""
     note = "the loss is the mean over the last tenth of the steps so far"
     for result in results:
-        for run, first in zip(result.runs, results[0].runs, strict=False):
-            steps, losses = zip(*((row.steps, row.loss) for row in first.metrics), strict=True)
+        for run, reference in zip(result.runs, results[0].runs, strict=False):
+            steps, losses = zip(*((row.steps, row.loss) for row in reference.metrics), strict=True)
             for k, row in enumerate(run.metrics):
                 gap = row.loss - float(np.interp(row.steps, steps, losses))
                 run.metrics[k] = replace(row, extra={**row.extra, "loss_gap": gap})
@@ -153,11 +159,12 @@ def add_gaps(results: Sequence[Result]) -> None:
 
 def resolved(goal: Target, results: Sequence[Result]) -> Target:
     """Fill in a missing target with the worst final value of the runs that improved."""
-    ends: list[Run] = []
+    # `resolve` uses each run's best value, so show it only the first and the last row.
+    endpoints: list[Run] = []
     for run in (run for result in results for run in result.runs):
         rows = [row for row in run.metrics if not math.isnan(row.get(goal.metric))]
-        ends.append(_copy(run, metrics=rows[:1] + rows[-1:]))
-    return goal.resolve(ends)
+        endpoints.append(_copy(run, metrics=rows[:1] + rows[-1:]))
+    return goal.resolve(endpoints)
 
 
 def depends_on_timing(method: Method) -> bool:
@@ -184,7 +191,7 @@ def retimed(
     # A plan has a balanced row only if that saves time.
     times = {name: planned.get(name, planned[name.removesuffix(BALANCED)]) for name in methods}
     return [
-        replace(r, runs=[_retimed(run, times[r.label]) for run in r.runs], is_predicted=True)
+        replace(r, runs=[_with_step_time(run, times[r.label]) for run in r.runs], is_predicted=True)
         if r.label in times
         else r
         for r in results
@@ -197,19 +204,22 @@ def _step_times(
     cluster: Cluster,
     seconds: float | str | None,
 ) -> dict[str, float]:
+    """Return each method's planned step time. The runs supply what `cluster` leaves unset."""
     if seconds is None and not clusters.has_compute(cluster):
         seconds = statistics.median(row["compute_seconds"] for run in runs for row in run.metrics)
     if not (cluster.parameters or cluster.shapes):
         dtype = str(runs[0].vector.dtype).removeprefix("torch.")
-        known = cluster.dtype or (dtype if dtype in get_args(DType) else None)
-        cluster = replace(cluster, shapes=runs[0].layout.shapes, dtype=known)
-    found = plan(methods, cluster=cluster, step_seconds=seconds, utilization=None, winner_map=False)
-    if found.failures:
-        raise ValueError("; ".join(f"{name}: {why}" for name, why in found.failures.items()))
-    return {row.name: row.prediction.step_seconds for row in found.rows}
+        model_dtype = cluster.dtype or (dtype if dtype in get_args(DType) else None)
+        cluster = replace(cluster, shapes=runs[0].layout.shapes, dtype=model_dtype)
+    result = plan(
+        methods, cluster=cluster, step_seconds=seconds, utilization=None, winner_map=False
+    )
+    if result.failures:
+        raise ValueError("; ".join(f"{name}: {why}" for name, why in result.failures.items()))
+    return {row.name: row.prediction.step_seconds for row in result.rows}
 
 
-def _retimed(run: Run, step_seconds: float) -> Run:
+def _with_step_time(run: Run, step_seconds: float) -> Run:
     rows = [
         replace(
             row,

@@ -1,4 +1,8 @@
-"""Run a script under `offbeat launch`, with a separate directory for each job."""
+"""Run a script under `offbeat launch`, with a separate directory for each job.
+
+A job is one run of the script for `offbeat compare --script`, with one method, learning rate and
+seed. A file named `finished` marks its directory, so that a repeated command can reuse it.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ def final_value(run: Run, metric: str = "loss") -> float:
 
 
 def _warnings(log: Path) -> dict[str, str]:
+    """Return offbeat's warnings in a log, keyed without their numbers to merge repetitions."""
     output = log.read_text(errors="replace") if log.exists() else ""
     texts = (text for text in re.findall("offbeat: (.*)", output) if not _ROUTINE.match(text))
     return {re.sub(r"[\d.,]+", "", text): text for text in texts}
@@ -107,18 +112,20 @@ class Jobs:
             )
         code = b"" if words[0] == "-m" else Path(words[0]).read_bytes()
         settings = {"--script": self.command, "--workers": self.workers}
-        self._require_same(
+        self._require_same_settings(
             settings | {"--metric": [*self.metrics], "the script's code": zlib.crc32(code)}
         )
 
-    def _require_same(self, settings: dict[str, Any]) -> None:
+    def _require_same_settings(self, settings: dict[str, Any]) -> None:
+        """Save the settings, or check that they match those of any jobs that have finished."""
         path = self.directory / MANIFEST
         if not any(self.directory.glob("jobs/*/finished")):
             with whole(path) as part:
                 part.write_text(json.dumps(stamp("script comparison") | settings, indent=2))
             return
         try:
-            take_format("script comparison", saved := json.loads(path.read_bytes()), path)
+            saved = json.loads(path.read_bytes())
+            take_format("script comparison", saved, path)
             changed = [name for name, value in settings.items() if saved[name] != value]
         except (OSError, TypeError, KeyError, json.JSONDecodeError) as error:
             raise ValueError(f"{path} cannot be read ({error}); choose another --out") from None
@@ -138,7 +145,8 @@ class Jobs:
         name += ",shared" if method in self.sharing else ""
         folder = self.directory / "jobs" / name
         if not (folder / "finished").exists():
-            shutil.rmtree(folder, ignore_errors=True)  # The script must not resume from it.
+            # Remove any interrupted attempt, so that the script cannot resume from it.
+            shutil.rmtree(folder, ignore_errors=True)
             (folder / "out").mkdir(parents=True)
             self._launch(method, folder, {"{lr}": f"{rate or 0:g}", "{seed}": str(seed)}, seed)
         run = load_run(folder / "run") if (folder / "run" / "run.json").exists() else None
@@ -160,28 +168,30 @@ class Jobs:
         """
         first = _first_loss(run)
         spans = ((_first_loss(other), final_value(other)) for other in self.finished)
+        # The other loss fell by over 20%, and this one starts within the last fifth of that fall.
         is_warm = any(end < start / 1.25 and first < (start + 4 * end) / 5 for start, end in spans)
         return RESUMED in run.notes or is_warm
 
     def _launch(self, method: str, folder: Path, values: dict[str, str], seed: int) -> None:
+        """Run the script once, in a copy of the working directory unless it takes {out}."""
         words = self._words
         for placeholder, value in (values | {"{out}": str(folder / "out")}).items():
             words = [word.replace(placeholder, value) for word in words]
-        plain = method.removesuffix(BALANCED)
-        options = [f"--method={plain}", f"--seed={seed}", f"--out={folder / 'run'}"]
+        method_spec = method.removesuffix(BALANCED)
+        options = [f"--method={method_spec}", f"--seed={seed}", f"--out={folder / 'run'}"]
         options += [f"--metric={metric}" for metric in self.metrics]
-        options += ["--balance-batches"] if plain != method else []
+        options += ["--balance-batches"] if method_spec != method else []
         options += ["--share-batches"] if method in self.sharing else []
         options += ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={self.workers}"]
         log = folder / "output.txt"
         with ExitStack() as stack:
-            place = None
+            cwd = None
             if "{out}" not in self.command:
-                place = stack.enter_context(working_copy(folder / "out", skipped=MANIFEST))
+                cwd = stack.enter_context(working_copy(folder / "out", skipped=MANIFEST))
                 words = [anchored(word) for word in words]
             command = [sys.executable, "-m", "offbeat", "launch", *options, *words]
             output = stack.enter_context(log.open("w"))
-            process = subprocess.Popen(command, cwd=place, stdout=output, stderr=output)
+            process = subprocess.Popen(command, cwd=cwd, stdout=output, stderr=output)
             stack.enter_context(process)
             stack.callback(process.terminate)  # Unlike a kill, this also ends the ranks.
             process.wait()

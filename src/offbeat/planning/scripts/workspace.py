@@ -1,4 +1,7 @@
-"""A private copy of the working directory, so that a script cannot overwrite the user's files."""
+"""A private copy of the working directory, so that a script cannot overwrite the user's files.
+
+`offbeat compare --script` runs each job in such a copy if the script has no {out} argument.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,8 @@ def _is_linked(path: Path) -> bool:
 def working_copy(place: Path, skipped: str) -> Generator[Path]:
     """Copy the working directory into `place`, and afterwards keep only new or changed files.
 
+    Directories that contain a file named `skipped`, such as earlier results, are not copied.
+
     Raises:
         ValueError: If the working directory is too large.
     """
@@ -45,7 +50,7 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
                 f"{MAX_FILES:,} files; send the script's output to {{out}}, or run the command "
                 "in a smaller directory with symbolic links to the data"
             )
-    copies: dict[Path, int] = {}
+    mtimes: dict[Path, int] = {}
     try:
         for path in entries:
             copy = place / path.relative_to(here)
@@ -55,10 +60,10 @@ def working_copy(place: Path, skipped: str) -> Generator[Path]:
                 copy.mkdir()
             else:
                 shutil.copy2(path, copy)
-            copies[copy] = copy.lstat().st_mtime_ns
+            mtimes[copy] = copy.lstat().st_mtime_ns
         yield place
     finally:
-        for copy, modified in reversed(copies.items()):
+        for copy, modified in reversed(mtimes.items()):
             with suppress(OSError):  # The script has removed it, or written into the directory.
                 if copy.is_dir() and not copy.is_symlink():
                     copy.rmdir()
