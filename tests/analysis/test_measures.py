@@ -86,7 +86,7 @@ def test_eigenvalues_trace_and_density_of_a_quadratic_match_closed_forms(curvatu
     assert np.trapezoid(result.density, result.grid) == pytest.approx(1, abs=0.01)
 
 
-def test_spectrum_matches_the_dense_hessian():
+def test_eigenvalues_and_trace_match_the_dense_hessian():
     arguments, dense = network()
     exact = np.linalg.eigvalsh(dense)[::-1]
     assert hessian_eigenvalues(*arguments, 4, tolerance=1e-6) == pytest.approx(exact[:4])
@@ -115,14 +115,14 @@ def test_ball_sharpness_of_an_isotropic_quadratic_matches_closed_forms(p, mean_s
     assert ball.verdict == "isotropic"
 
 
-def test_top_ratio_detects_a_sharp_direction_that_random_directions_miss():
+def test_ball_top_ratio_detects_a_sharp_direction_that_random_directions_miss():
     ball = ball_sharpness(*quadratic([10.0] + [1.0] * 9999), 1.0)
     assert ball.spread[0] < 0.05
     assert ball.top_ratio == pytest.approx([10], rel=0.02)
     assert ball.verdict == "anisotropic"
 
 
-def test_spread_detects_an_anisotropic_valley():
+def test_ball_spread_detects_an_anisotropic_valley():
     ball = ball_sharpness(*quadratic([1.0, 0.0]), 1.0, directions=300)
     assert ball.spread == pytest.approx([math.sqrt(math.pi**2 / 8 - 1)], rel=0.1)
     assert ball.verdict == "anisotropic"
@@ -173,7 +173,7 @@ def test_noise_scale_of_mean_estimation_matches_the_closed_form():
     assert gradient_noise_scale(Point(x.mean(0)), loss, x.split(7)).scale == math.inf
 
 
-def test_slices_move_each_filter_by_its_own_norm():
+def test_loss_slice_scales_its_direction_by_the_norm_of_each_filter():
     w = torch.tensor([[3.0, 4.0], [0.0, 100.0]])
     arguments = Point(w), lambda r, _: r[0].square().sum(), [w]
     line, plane = (loss_slice(*arguments, dimensions=n, points=5) for n in (1, 2))
@@ -271,13 +271,13 @@ def test_peak_memory_is_a_bounded_number_of_parameter_vectors():
         (sensitivity, {"model": nn.ReLU()}, "no parameters"),
     ],
 )
-def test_invalid_arguments_are_rejected(function, changes, message):
+def test_measures_reject_invalid_arguments(function, changes, message):
     arguments = dict(zip(("model", "loss_function", "batches"), quadratic([1, 2]), strict=True))
     with pytest.raises(ValueError, match=message):
         function(**arguments | changes)
 
 
-def test_repeated_eigenvalues_are_found():
+def test_hessian_eigenvalues_are_returned_with_their_multiplicity():
     x, y = torch.randn(256, 20), torch.randn(256, 4)
     block = torch.linalg.eigvalsh(2 * x.T @ x / y.numel()).flip(0)  # One for each output.
     found = hessian_eigenvalues(nn.Linear(20, 4, bias=False), F.mse_loss, [(x, y)], k=6)
@@ -317,7 +317,7 @@ def with_kinks(function):
 
 
 @pytest.mark.parametrize("function", [Squash.apply, lambda x: x + (x.round() - x).detach()])
-def test_a_wrong_second_derivative_is_refused(function):
+def test_hessian_measures_raise_if_the_second_derivative_is_wrong(function):
     for measure in (hessian_eigenvalues, partial(sensitivity, probes=1)):
         with pytest.raises(RuntimeError, match="differs from finite differences"):
             measure(*with_kinks(function))
@@ -350,7 +350,7 @@ def test_an_operator_without_a_second_derivative_uses_finite_differences():
         hessian_eigenvalues(model, loss, batches)
 
 
-def test_finite_differences_find_zero_curvature():
+def test_finite_difference_hessian_of_an_embedding_bag_includes_zero_eigenvalues():
     model, tokens = nn.EmbeddingBag(3, 2, mode="sum"), torch.tensor([[0], [1]])
     nn.init.zeros_(model.weight)
     with pytest.warns(FiniteDifferenceWarning, match="embedding_bag"):

@@ -106,7 +106,7 @@ def test_a_model_that_differentiates_in_its_inputs_is_trained_and_analyzed(kind)
         assert analyze(run).eigenvalues[0] == pytest.approx(top, rel=2e-3)
 
 
-def test_autograd_in_the_loss_raises_an_error_that_suggests_forward():
+def test_autograd_grad_in_the_loss_raises_an_error_that_suggests_moving_it_to_forward():
     class Both(Residual):
         def forward(self, t):
             return self.u(t := t.detach().requires_grad_()), t

@@ -33,7 +33,7 @@ def test_top_eigenvalue_with_class_weights_matches_the_dense_hessian():
     assert hessian_eigenvalues(model, loss, batches)[0] == pytest.approx(expected, rel=1e-4)
 
 
-def test_gradient_noise_with_class_weights_is_per_sample():
+def test_gradient_noise_with_class_weights_matches_per_sample_gradients():
     model, weights = linear(), WEIGHTS[CLASSES][:, None]
     errors = model(INPUTS).detach().softmax(1) - F.one_hot(CLASSES)
     gradients = (errors[:, :, None] * INPUTS[:, None]).flatten(1)
@@ -44,7 +44,7 @@ def test_gradient_noise_with_class_weights_is_per_sample():
     assert noise.variance == pytest.approx(variance.item(), rel=0.2)
 
 
-def test_a_loss_that_is_not_a_mean_gives_a_warning():
+def test_a_summed_loss_warns_that_the_analysis_depends_on_the_batch_size():
     with pytest.warns(BatchDependenceWarning, match="depends on the batch size: loss is"):
         gradient_noise_scale(linear(), nn.CrossEntropyLoss(reduction="sum"), BATCHES[:4])
 

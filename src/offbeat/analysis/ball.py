@@ -90,16 +90,17 @@ def ball_sharpness(
             point = _point_in_unit_ball(f.size, p, generator)
             lengths[k] = np.linalg.norm(point)
             losses[k], gradients[k] = changes(torch.from_numpy(point).to(f.center))
-        _, top = changes(float(lengths.mean()) * top_eigenpairs(f, 1, 1e-2)[1])
-    slopes, mean = gradients / lengths, gradients.mean(0)
+        # Random directions can miss a single sharp one, so also move along the top eigenvector.
+        _, top_change = changes(float(lengths.mean()) * top_eigenpairs(f, 1, 1e-2)[1])
+    slopes, mean_change = gradients / lengths, gradients.mean(0)
     with np.errstate(divide="ignore", invalid="ignore"):
         return BallSharpness(
             p=p,
             radii=radii,
             loss_change=losses.mean(0),
-            gradient_change=mean,
-            spread=np.where(mean == 0, 0.0, slopes.std(0, ddof=1) / slopes.mean(0)),
-            top_ratio=np.where(top + mean == 0, 1.0, top / mean),
+            gradient_change=mean_change,
+            spread=np.where(mean_change == 0, 0.0, slopes.std(0, ddof=1) / slopes.mean(0)),
+            top_ratio=np.where(top_change + mean_change == 0, 1.0, top_change / mean_change),
         )
 
 

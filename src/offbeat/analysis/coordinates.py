@@ -1,4 +1,4 @@
-"""Sensitivity of the gradient to each standardized coefficient."""
+"""Sensitivity of the gradient to each parameter, corrected for the scale of its input."""
 
 from __future__ import annotations
 
@@ -63,32 +63,38 @@ def sensitivity(
 
 
 def _inverse_scales(f: Objective) -> Tensor:
-    """Return `1 / s` of shape (d,), with 0 for weights whose input is always zero."""
+    """Return `1 / s` of shape (d,), with 0 for weights whose input is always zero.
+
+    `s` is the root mean square of the input that a weight multiplies. During one pass over the
+    batches, forward hooks add the squared inputs to `squares`, which has the parameters' shapes.
+    """
     names = {id(parameter): name for name, parameter in f.parameters.items()}
     squares = f.views(torch.zeros_like(f.center))
     counts: Counter[str] = Counter()
 
     def record(layer: Any, args: tuple[Tensor, ...], kwargs: dict[str, Tensor]) -> None:
         name, weight = names[id(layer.weight)], torch.atleast_2d(layer.weight)
+        # Move the channels last. They come before the spatial dimensions of a convolution.
         inputs = (*args, *kwargs.values())[0].detach().movedim(1 - weight.ndim, -1)
         rows = inputs.reshape(-1, inputs.shape[-1])  # (positions, channels)
         groups = getattr(layer, "groups", 1)
+        # The shape is (groups, outputs per group, inputs per group, kernel elements).
         grouped = squares[name].view(groups, len(weight) // groups, weight.shape[1], -1)
         grouped += rows.square().sum(0).view(groups, 1, -1, 1)
         counts[name] += len(rows)
 
     def record_sparse(layer: Any, args: tuple[Tensor, ...], scores: Tensor) -> None:
-        name, entries = names[id(layer.weights.weight)], args[0].reshape(-1, 2)
+        name, entries = names[id(layer.weights.weight)], args[0].reshape(-1, 2)  # (index, value)
         values = entries[:, 1:].square().expand(-1, squares[name].shape[1]).to(f.center)
         squares[name].index_add_(0, entries[:, 0].long(), values)
         counts[name] += len(scores)
 
     with ExitStack() as hooks:
         for layer in f.model.modules():
-            standard = isinstance(
+            is_dense = isinstance(
                 layer, LinearModel | nn.Linear | nn.Conv1d | nn.Conv2d | nn.Conv3d
             )
-            if standard and id(layer.weight) in names:
+            if is_dense and id(layer.weight) in names:
                 hooks.enter_context(layer.register_forward_pre_hook(record, with_kwargs=True))
             elif isinstance(layer, SparseLinear) and id(layer.weights.weight) in names:
                 hooks.enter_context(layer.register_forward_hook(record_sparse))

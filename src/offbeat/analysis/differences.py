@@ -28,7 +28,11 @@ PRODUCT_TOLERANCE = 1e-4
 
 
 def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | None:
-    """Return the relative error of one Hessian-vector product, or None if it cannot be measured."""
+    """Return the relative error of one Hessian-vector product, or None if it cannot be measured.
+
+    Autograd's product is compared with differences at each of `STEPS`. One step that agrees
+    confirms it. A contradiction takes two steps whose gap is far beyond their own uncertainty.
+    """
     generator = torch.Generator().manual_seed(0)
     scale = _scale(center)
 
@@ -40,7 +44,7 @@ def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | N
             loss(point), point, create_graph=create_graph, materialize_grads=True
         )[0]
 
-    # Zero biases and inputs would put `center` itself exactly on many kinks.
+    # Test a nearby point, because zero biases and inputs put `center` exactly on many kinks.
     point, direction = (center + 1e-3 * draw()).requires_grad_(), draw()
     middle, product = gradient(point, create_graph=True), torch.zeros_like(center)
     if middle.requires_grad:
@@ -51,8 +55,8 @@ def hessian_error(loss: Callable[[Tensor], Tensor], center: Tensor) -> float | N
             (gradient((point.detach() + h * direction).requires_grad_()) - middle) / h
             for h in (step, -step)
         )
-        mean = (ahead + behind) / 2
-        gap, size = float((product - mean).norm()), float(max(product.norm(), mean.norm()))
+        central = (ahead + behind) / 2
+        gap, size = float((product - central).norm()), float(max(product.norm(), central.norm()))
         if gap <= TOLERANCE * size:
             return gap / (size or 1.0)
         rounding = torch.finfo(center.dtype).eps * float(middle.norm()) / step
@@ -78,6 +82,7 @@ def difference_product(
         step = relative * _scale(center) / _scale(vector)
         ahead, behind = loss_and_gradient(step)[1], loss_and_gradient(-step)[1]
         change = ahead - behind
+        # Accept the step if the gradient changes equally on both sides, so it crosses no kink.
         if (ahead + behind - 2 * middle).norm() <= PRODUCT_TOLERANCE * change.norm() + rounding:
             return change / (2 * step)
     return None
@@ -110,6 +115,7 @@ class BatchLoss(nn.Module):
         return self.loss(call_model(self.model, self.batch[0]), self.batch[1]).sum()
 
     def at(self, parameters: dict[str, Tensor]) -> Tensor:
+        """Return the loss with these parameters, leaving the model unchanged."""
         tensors = {f"model.{name}": tensor for name, tensor in parameters.items()}
         others = dict((*self.named_parameters(), *self.named_buffers()))
         with self.mode:
@@ -142,7 +148,7 @@ class _Promoting(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         try:
             result = func(*args, **(kwargs or {}))
-        except RuntimeError:
+        except RuntimeError:  # The dtypes may be mixed, so convert them and retry.
             args, kwargs = converted((args, kwargs or {}), torch.float32, self._dtype)
             result = func(*args, **kwargs)
         if isinstance(result, Tensor) and result.grad_fn is not None:

@@ -71,20 +71,20 @@ def top_eigenpairs(f: Objective, k: int, tolerance: float = 1e-3) -> tuple[Array
     def multiply(vector: Array) -> Array:
         return f.hessian_product(torch.tensor(vector.ravel()).to(f.center)).cpu().double().numpy()
 
-    if f.size <= 2 * (2 * k + 8):
+    if f.size <= 2 * (2 * k + 8):  # The Hessian is small enough to build in full.
         values, vectors = np.linalg.eigh(np.stack([multiply(row) for row in np.eye(f.size)]))
     else:
         values, vectors = _lanczos(multiply, f.size, k, tolerance)
         # One Lanczos run may find only one eigenvector of a repeated eigenvalue. Search the
         # orthogonal complement of the eigenvectors found until it has no larger eigenvalue.
         for _ in range(k - 1):
-            least, scale = values.min(), np.abs(values).max()
-            deflated = partial(_deflated, multiply, vectors, least - scale)
+            smallest, scale = values.min(), np.abs(values).max()
+            deflated = partial(_deflated, multiply, vectors, smallest - scale)
             (value,), vector = _lanczos(deflated, f.size, 1, tolerance)
-            if value <= least + tolerance * max(abs(least), tolerance * scale):
+            if value <= smallest + tolerance * max(abs(smallest), tolerance * scale):
                 break
-            place = values.argmin()
-            values[place], vectors[:, place] = value, vector[:, 0]
+            index = values.argmin()
+            values[index], vectors[:, index] = value, vector[:, 0]
     order = np.argsort(-values)[:k]
     return values[order], torch.tensor(vectors[:, order[0]]).to(f.center)
 

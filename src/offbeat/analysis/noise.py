@@ -1,4 +1,4 @@
-"""The gradient noise scale."""
+"""Estimate the gradient noise scale: the batch size at which noise and signal are equal."""
 
 from __future__ import annotations
 
@@ -41,22 +41,26 @@ def gradient_noise_scale(
         raise ValueError(f"fraction must be between 0 and 1, not {fraction}")
     with objective(model, loss_function, batches) as f:
         mean, center = torch.zeros_like(f.center), torch.zeros_like(f.center)
-        squares, total, emphasis, samples, count = 0.0, 0.0, 0.0, 0.0, 0
+        squares, denominator, weight_sum, samples, batch_count = 0.0, 0.0, 0.0, 0.0, 0
         for batch in f.batch_means(f.center):
             gradient = f.differentiate(batch.value.sum())
-            total, samples, count = total + batch.weight, samples + batch.count, count + 1
-            mean.lerp_(gradient, batch.weight / total)
-            # The variance of a ratio estimator, by Welford's algorithm. Without class weights,
-            # `weight` is the number of samples and `center` equals `mean`. `emphasis` is the
-            # running sum of `weight`.
+            denominator += batch.weight
+            samples += batch.count
+            batch_count += 1
+            mean.lerp_(gradient, batch.weight / denominator)
+            # Welford's algorithm sums the weighted squared deviations from `center` in one pass.
+            # `weight` is that of a ratio estimator. Without class weights, it is the number of
+            # samples, and `center` equals `mean`.
             weight, deviation = batch.weight**2 / batch.count, gradient - center
-            squares += float(deviation.square().sum()) * weight * emphasis / (emphasis + weight)
-            emphasis += weight
-            center.add_(deviation, alpha=weight / emphasis)
-    if count < 2:
+            squares += float(deviation.square().sum()) * weight * weight_sum / (weight_sum + weight)
+            weight_sum += weight
+            center.add_(deviation, alpha=weight / weight_sum)
+    if batch_count < 2:
         raise ValueError("the gradient noise scale needs at least 2 batches; use smaller batches")
-    squares += emphasis * float((center - mean).square().sum())
-    variance = squares * (samples / total) ** 2 / (count - 1)
+    # Shift the sum, so that the deviations are from `mean` instead of `center`.
+    squares += weight_sum * float((center - mean).square().sum())
+    variance = squares * (samples / denominator) ** 2 / (batch_count - 1)
+    # Subtract the part of the mean's squared norm that is due to sampling noise.
     signal = max(float(mean.square().sum()) - (1 - fraction) * variance / samples, 0.0)
     scale = variance / signal if signal else math.inf
     return GradientNoise(variance=variance, squared_norm=signal, scale=scale)

@@ -1,4 +1,10 @@
-"""A model's mean loss over fixed batches, as a function of one flat parameter vector."""
+"""A model's mean loss over fixed batches, as a function of one flat parameter vector.
+
+Every measure of this package works on an `Objective`. To evaluate a point, it makes the `.data` of
+each parameter a view of that vector, and `objective` restores the model afterwards. Hessian-vector
+products come from double backward, which is checked once against finite differences. If an operator
+has no second derivative, finite differences replace it.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +80,10 @@ def noting(notes: list[str]) -> Generator[None]:
 
 
 class Objective:
-    """The loss, gradient and Hessian-vector product. Create one with `objective`."""
+    """The loss, gradient and Hessian-vector product. Create one with `objective`.
+
+    `center` is the (d,) vector of the model's original parameters, where the Hessian is taken.
+    """
 
     def __init__(self, model: nn.Module, loss_function: LossFunction, batches: Batches) -> None:
         self.model, self.loss_function = model, loss_function
@@ -90,15 +99,15 @@ class Objective:
         self.size = self.center.numel()
         self.batches = [as_batch(batch) for batch in batches]
         self._seed, self._gpus, self._is_checked = torch.initial_seed(), _gpus(model), False
-        self._underived: str | None = None
+        self._failed_op: str | None = None
         """The name of an operator found to have no second derivative, or None."""
         self.center_loss = self.loss(self.center)
         if not math.isfinite(self.center_loss):
             raise NotFinite(f"the loss is {self.center_loss}; a diverged model cannot be analyzed")
         on_device = (to_device(batch, str(self.center.device)) for batch in self.batches)
-        if len(self.batches) > 1 and (found := batch_dependence(model, loss_function, on_device)):
+        if len(self.batches) > 1 and (reason := batch_dependence(model, loss_function, on_device)):
             warnings.warn(
-                f"the analysis depends on the batch size: {found}; pass all samples as one batch",
+                f"the analysis depends on the batch size: {reason}; pass all samples as one batch",
                 BatchDependenceWarning,
                 stacklevel=2,
             )
@@ -106,8 +115,8 @@ class Objective:
     def views(self, vector: Tensor) -> dict[str, Tensor]:
         """Split a (d,) vector into views with the names and shapes of the parameters."""
         parts = vector.split([p.numel() for p in self.parameters.values()])
-        named = zip(self.parameters.items(), parts, strict=True)
-        return {name: part.view(p.shape) for (name, p), part in named}
+        pairs = zip(self.parameters.items(), parts, strict=True)
+        return {name: part.view(p.shape) for (name, p), part in pairs}
 
     def batch_losses(self, point: Tensor) -> Iterator[tuple[Tensor, float]]:
         """Yield each batch's mean loss at `point`, and the denominator of that mean."""
@@ -115,15 +124,16 @@ class Objective:
 
     def batch_means(self, point: Tensor) -> Iterator[BatchMean[Tensor]]:
         """Yield each batch's loss at `point`, skipping batches whose total weight is zero."""
-        return (mean for _, mean in self._numbered_means(point))
+        return (mean for _, mean in self._indexed_means(point))
 
-    def _numbered_means(self, point: Tensor) -> Iterator[tuple[int, BatchMean[Tensor]]]:
+    def _indexed_means(self, point: Tensor) -> Iterator[tuple[int, BatchMean[Tensor]]]:
+        """Move the model to `point`, and yield the index and loss of each batch that has weight."""
         for name, view in self.views(point).items():
             self.parameters[name].data = view.to(self.parameters[name].dtype)
         empty = True
         for index, batch in enumerate(self.batches):
             inputs, targets = to_device(batch, str(point.device))
-            # A model that samples in eval mode draws the same numbers at every point.
+            # Seed each batch, so that a model that samples draws the same numbers at every point.
             with _seeded(self._seed + 1 + index, self._gpus):
                 outputs = call_model(self.model, inputs)
                 mean = batch_mean(self.loss_function, outputs, targets, sample_count(batch))
@@ -153,11 +163,11 @@ class Objective:
         return total / count, gradient.div_(count)
 
     def hessian_product(self, vector: Tensor) -> Tensor:
-        if self._underived is None:
+        if self._failed_op is None:
             if (product := self._autograd_product(vector)) is not None:
                 return product
             warnings.warn(
-                f"PyTorch cannot differentiate {self._underived}, so the Hessian is computed from "
+                f"PyTorch cannot differentiate {self._failed_op}, so the Hessian is computed from "
                 "finite differences of the gradient in float64",
                 FiniteDifferenceWarning,
                 stacklevel=2,
@@ -165,8 +175,9 @@ class Objective:
         return self._difference_product(vector)
 
     def _difference_product(self, vector: Tensor) -> Tensor:
+        """Return the Hessian-vector product from finite differences of each batch's gradient."""
         with torch.no_grad():
-            weights = {index: mean.weight for index, mean in self._numbered_means(self.center)}
+            weights = {index: mean.weight for index, mean in self._indexed_means(self.center)}
         total = torch.zeros_like(self.center)
         for index, weight in weights.items():
             batch = to_device(self.batches[index], str(self.center.device))
@@ -178,7 +189,7 @@ class Objective:
                 if function.mode.has_rounded:
                     reason = "the model casts to a dtype narrower than float64"
                 raise RuntimeError(
-                    f"PyTorch cannot differentiate {self._underived}, and finite differences fail "
+                    f"PyTorch cannot differentiate {self._failed_op}, and finite differences fail "
                     f"because {reason}; replace that operator with elementary ones"
                 )
             total.add_(product, alpha=weight / sum(weights.values()))
@@ -191,7 +202,7 @@ class Objective:
     def _autograd_product(self, vector: Tensor) -> Tensor | None:
         """Return the Hessian-vector product, or None if autograd has no second derivative."""
         count, product = 0.0, torch.zeros_like(self.center)
-        # Fused attention has no second derivative.
+        # Avoid fused attention and weight norm, whose second derivatives are missing or wrong.
         with sdpa_kernel(SDPBackend.MATH), ElementaryWeightNorm():
             for loss, weight in self.batch_losses(self.center):
                 slope = self.differentiate(loss, create_graph=True) @ vector
@@ -201,9 +212,9 @@ class Objective:
                 except torch.OutOfMemoryError:
                     raise
                 except RuntimeError as error:
-                    line = str(error).partition("\n")[0]
-                    found = re.search(r"derivative for '?([\w:]+)", line)
-                    self._underived = found[1] if found else f"the gradient ({line})"
+                    first_line = str(error).partition("\n")[0]
+                    match = re.search(r"derivative for '?([\w:]+)", first_line)
+                    self._failed_op = match[1] if match else f"the gradient ({first_line})"
                     return None
                 count += weight
         if not product.isfinite().all():
@@ -215,6 +226,7 @@ class Objective:
 
     def _check_hessian(self) -> None:
         """Raise RuntimeError if the second derivative is not the derivative of the gradient."""
+        # Use the first conclusive check of two batches, each in float64 and the model's dtype.
         attempts = itertools.product(
             self.batches[:2], dict.fromkeys((torch.float64, self.center.dtype))
         )
@@ -235,6 +247,7 @@ class Objective:
             )
 
     def _hessian_error(self, batch: Batch, dtype: torch.dtype) -> float | None:
+        """Return autograd's relative error on part of a batch, or None if it is unmeasurable."""
         batch = first_samples(to_device(batch, str(self.center.device)))
         # The model may not support float64, a smaller batch or substituted parameters.
         with (
@@ -265,7 +278,8 @@ def objective(
     values are never overwritten.
     """
     require_at_least(0, seed=seed)
-    # Directions drawn with the seed that initialized the model would correlate with its weights.
+    # Hash the seed, because directions drawn with the seed that initialized the model would
+    # correlate with its weights.
     seed = zlib.crc32(f"analysis {seed}".encode())
     with ExitStack() as stack:
 
@@ -277,7 +291,7 @@ def objective(
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.enable_grad())
         for parameter in model.parameters():
-            override(parameter, "data", parameter.data)
+            override(parameter, "data", parameter.data)  # Only registers the restoration.
         for buffer in model.buffers():
             override(buffer, "data", buffer.data.clone())
         for module in model.modules():

@@ -1,4 +1,4 @@
-"""Apply every measure to the final model of a run."""
+"""Apply every measure to the final model of a run, for `offbeat analyze` and for studies."""
 
 from __future__ import annotations
 
@@ -144,12 +144,12 @@ def analyze(
     """
     settings = settings or Settings()
     problem, seed = run.experiment.problem, settings.seed
-    model, samples, size = _prepare(run, settings)
+    model, samples, batch_size = _prepare(run, settings)
     with torch.no_grad(), GlobalRandomState(seed).active():
-        loss = mean_metrics(problem, model, samples, size)["loss"]
+        loss = mean_metrics(problem, model, samples, batch_size)["loss"]
     if not math.isfinite(loss):
         raise NotFinite(f"the loss is {loss}; a diverged model cannot be analyzed")
-    batches = _batches(samples, size, seed)
+    batches = _batches(samples, batch_size, seed)
     notes: list[str] = []
 
     def measure(name: Measure, function: Callable[..., T], **options: Any) -> T | None:
@@ -158,10 +158,10 @@ def analyze(
         if progress:
             progress(name)
         data = batches
-        if name == "noise":
-            data = _batches(samples, min(size, math.ceil(len(samples) / NOISE_BATCHES)), seed)
+        if name == "noise":  # The noise scale needs many small batches.
+            data = _batches(samples, min(batch_size, math.ceil(len(samples) / NOISE_BATCHES)), seed)
         try:
-            return function(model, problem.loss, _widen(model, data), **options)
+            return function(model, problem.loss, _to_float32(model, data), **options)
         except (RuntimeError, NotFinite) as error:
             notes.append(f"skipped {name}: {' '.join(str(error).split())}")
             return None
@@ -190,7 +190,7 @@ def path_between(first: Run, second: Run, settings: Settings | None = None) -> L
     """Evaluate the first run's loss function on the line between the two runs' final models."""
     settings = settings or Settings()
     model, samples, size = _prepare(first, settings)
-    batches = _widen(model, _batches(samples, size, settings.seed))
+    batches = _to_float32(model, _batches(samples, size, settings.seed))
     return loss_path(model, first.experiment.problem.loss, batches, second.state_dict)
 
 
@@ -223,16 +223,17 @@ def _batch_size(problem: Problem, model: nn.Module, samples: Samples) -> int:
     is_uniform = isinstance(samples, DatasetSplit) and samples.collate_fn is None and size > 1
     if not is_uniform:
         return size
-    saved = sum(n * itemsize for n, itemsize in saved_sizes(model, next(samples.batches(size))))
-    larger = min(MAX_BATCH, size * (MAX_SAVED_BYTES // saved)) if saved else size
+    nbytes = sum(n * itemsize for n, itemsize in saved_sizes(model, next(samples.batches(size))))
+    larger = min(MAX_BATCH, size * (MAX_SAVED_BYTES // nbytes)) if nbytes else size
     if larger <= size:
         return size
+    # Larger batches must not change the loss, so check that it is a mean over samples.
     checked = samples.sample(CHECKED_BATCHES * size).batches(size)
     with torch.no_grad():
         return size if batch_dependence(model, problem.loss, checked) else larger
 
 
-def _widen(model: nn.Module, batches: list[Batch]) -> list[Batch]:
+def _to_float32(model: nn.Module, batches: list[Batch]) -> list[Batch]:
     """Convert 16-bit tensors to float32, in place for the model. Return the converted batches."""
     for dtype in (torch.bfloat16, torch.float16):
         for tensor in (*model.parameters(), *model.buffers()):
@@ -269,8 +270,8 @@ def sharpness(run: Run) -> dict[str, float]:
     model, samples, size = _prepare(run, settings)
     arguments = model, run.experiment.problem.loss, _batches(samples, size, settings.seed)
     with noting(analysis.notes):
-        lines = [loss_slice(*arguments, extent=0.25, points=3, seed=k).losses for k in range(32)]
+        slices = [loss_slice(*arguments, extent=0.25, points=3, seed=k).losses for k in range(32)]
     for note in analysis.notes:
         _log.warning("sharpness: %s", note)
-    normalized = fmean((left + right) / 2 - center for left, center, right in lines)
+    normalized = fmean((left + right) / 2 - center for left, center, right in slices)
     return {name: summary.get(name, math.nan) for name in names} | {"normalized": normalized}

@@ -80,6 +80,7 @@ def loss_slice(
 
 
 def _filter_normalized(f: Objective) -> Tensor:
+    """Return a random direction in which each filter has the norm of the model's filter."""
     direction, weights = torch.randn_like(f.center), f.views(f.center)
     has_filters = any(weight.ndim > 1 for weight in weights.values())
     for name, part in f.views(direction).items():
@@ -106,9 +107,11 @@ def loss_path(
     """
     require_at_least(3, points=points)
     state = other.state_dict() if isinstance(other, nn.Module) else other
-    own = dict[str, Tensor]([*model.named_parameters(), *model.named_buffers()])
-    for name, tensor in own.items():
-        if state[name].shape != tensor.shape if name in state else tensor.requires_grad:
+    tensors = dict[str, Tensor]([*model.named_parameters(), *model.named_buffers()])
+    for name, tensor in tensors.items():
+        # The other model may lack a tensor only if it is not trained.
+        differs = state[name].shape != tensor.shape if name in state else tensor.requires_grad
+        if differs:
             raise ValueError(
                 f"the other model has no {name} of shape {tuple(tensor.shape)}; "
                 "both models must have the same architecture"
@@ -118,7 +121,7 @@ def loss_path(
         end = torch.cat([state[name].detach().reshape(-1) for name in f.parameters]).to(f.center)
         untrained = [
             (tensor, tensor.data, state[name].detach().to(tensor))
-            for name, tensor in own.items()
+            for name, tensor in tensors.items()
             if name in state and name not in f.parameters and tensor.is_floating_point()
             if not torch.equal(tensor, state[name].to(tensor))
         ]
