@@ -77,12 +77,12 @@ def test_distant_regions_become_sites(fitted, each):
     assert ("equal share" in notes) == (each > 1)
 
 
-def test_one_worker_has_no_links(fitted):
+def test_fit_network_notes_that_one_worker_has_no_links_to_measure(fitted):
     assert "no links to measure" in fitted([[0]], None)[1]
 
 
 @pytest.mark.parametrize("count", [1, 2, 5, 8])
-def test_rounds_cover_every_pair_without_conflicts(count):
+def test_all_pairs_schedules_every_pair_once_and_no_rank_twice_in_a_round(count):
     rounds = links.all_pairs(range(count))
     assert sorted(p for pairs in rounds for p in pairs) == list(combinations(range(count), 2))
     assert all(len({r for pair in pairs for r in pair}) == 2 * len(pairs) for pairs in rounds)

@@ -17,7 +17,7 @@ def released_run(first_release, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("method", ["SyncSGD", "AsyncSGD", "DPSGD", "SyncSGD(colocated=True)"])
-def test_queueing_is_not_mistaken_for_low_bandwidth(method, tmp_path):
+def test_fit_run_recovers_the_bandwidth_despite_queued_messages(method, tmp_path):
     cluster = "{workers: 3, bandwidth: 1.0e+6, slow: {2: 2}, compute: {class_path: Constant}}"
     options = ["--method", method, "--cluster", cluster, "--budget.samples=960"]
     assert main(["simulate", *options, "--evaluate_every=960", f"--out={tmp_path}/run"]) == 0
@@ -52,7 +52,7 @@ def test_clock_offsets_and_warm_up_do_not_bias_the_fit():
     assert result.notes == ["Workers without traced gradients get the typical speed: 1."]
 
 
-def test_undetermined_settings_are_reported():
+def test_fit_run_notes_when_the_trace_cannot_determine_latency_or_bandwidth():
     one_size, no_tensors = traced([2000]), traced([0])
     assert (one_size.cluster.latency, one_size.cluster.bandwidth) == pytest.approx((0, 5e5))
     assert "about 2,000 bytes" in one_size.notes[0]

@@ -37,13 +37,13 @@ def model_settings(layout: Layout, dtype: torch.dtype) -> dict[str, Any]:
 
 def fit_compute(times: Mapping[int, Sequence[float]]) -> dict[str, Any]:
     """Fit the `Cluster` settings `compute` and `slow` to each worker's gradient times."""
-    means = {rank: fmean(own) for rank, own in times.items()}
-    middle = median_low(means.values())
+    means = {rank: fmean(worker_times) for rank, worker_times in times.items()}
+    median_seconds = median_low(means.values())
     sigma = fmean(map(_sigma, times.values()))
 
     def is_typical(rank: int) -> bool:
         noise = 3 * sigma * math.sqrt(2 / len(times[rank]))  # Three standard errors.
-        return abs(math.log(means[rank] / middle)) <= max(SPEED_TOLERANCE, noise)
+        return abs(math.log(means[rank] / median_seconds)) <= max(SPEED_TOLERANCE, noise)
 
     typical = set(filter(is_typical, times))
     seconds = fmean(means[rank] for rank in typical)
@@ -66,16 +66,16 @@ def _sigma(times: Sequence[float]) -> float:
 def find_regions(machines: Groups, latencies: Mapping[Pair, float]) -> list[list[int]]:
     """Group the machines' first ranks into regions, split at the widest gap between latencies."""
     leaders = [ranks[0] for ranks in machines]
-    between = _within([leaders], latencies)
+    delays = _within([leaders], latencies)
     gaps = [
         (high / low, high)
-        for low, high in pairwise(sorted(between.values()))
+        for low, high in pairwise(sorted(delays.values()))
         if high >= max(REGION_LATENCY, REGION_RATIO * low)
     ]
     if not gaps:
         return [leaders]
-    _, distant = max(gaps)
-    graph = networkx.Graph([pair for pair, seconds in between.items() if seconds < distant])
+    _, threshold = max(gaps)
+    graph = networkx.Graph([pair for pair, seconds in delays.items() if seconds < threshold])
     graph.add_nodes_from(leaders)
     return sorted(sorted(region) for region in networkx.connected_components(graph))
 
@@ -85,6 +85,10 @@ def fit_network(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the link settings and notes on what they approximate.
 
+    A `Cluster` has one kind of link within its sites, and a backbone between them. If there is one
+    region and a machine has several workers, the sites are the machines. Otherwise they are the
+    regions, which are groups of machines with low latencies to each other.
+
     Args:
         machines: the ranks on each machine. Links between machines join their first ranks.
     """
@@ -93,13 +97,14 @@ def fit_network(
             "One worker has no links to measure; latency and bandwidth keep their defaults."
         ]
     regions = find_regions(machines, latencies)
-    shared = any(len(ranks) > 1 for ranks in machines)
-    by_machine = shared and len(regions) == 1
+    has_shared_machine = any(len(ranks) > 1 for ranks in machines)
+    by_machine = has_shared_machine and len(regions) == 1
     groups = machines if by_machine else regions
+    # Links are near if they stay within a site, and far if they cross the backbone.
     near_latencies, near = _within(groups, latencies), _within(groups, bandwidths)
     latency = median(near_latencies.values())
     settings: dict[str, Any] = {"latency": latency}
-    settings |= {"bandwidth": median(near.values())} if by_machine else _access(machines, near)
+    settings |= {"bandwidth": median(near.values())} if by_machine else _fit_access(machines, near)
     notes: list[str] = []
     if len(groups) == 1:
         return settings, notes
@@ -114,7 +119,7 @@ def fit_network(
     else:
         kind, ranks_of = "region", {ranks[0]: ranks for ranks in machines}
         sites = [sorted(rank for first in region for rank in ranks_of[first]) for region in regions]
-        if shared:
+        if has_shared_machine:
             notes.append(
                 "Each worker gets an equal share of its machine's bandwidth. The faster links "
                 "within a machine are not modelled."
@@ -126,31 +131,33 @@ def fit_network(
             f"{8e-6 * max(far):,.0f} Mbit/s; the backbone has the lowest."
         )
     # Unlisted nodes form a site, so leaving out the first puts parameter servers next to rank 0.
-    named = [Site(name=f"{kind}-{k}", nodes=tuple(ranks)) for k, ranks in enumerate(sites)]
-    extra = max(0.0, fmean(_across(sites, latencies)) - latency)
-    backbone = Backbone(latency=extra, bandwidth=min(far))
-    return settings | {"sites": tuple(named[1:]), "backbone": backbone}, notes
+    named_sites = [Site(name=f"{kind}-{k}", nodes=tuple(ranks)) for k, ranks in enumerate(sites)]
+    extra_latency = max(0.0, fmean(_across(sites, latencies)) - latency)
+    backbone = Backbone(latency=extra_latency, bandwidth=min(far))
+    return settings | {"sites": tuple(named_sites[1:]), "backbone": backbone}, notes
 
 
-def _access(machines: Groups, bandwidths: Mapping[Pair, float]) -> dict[str, Any]:
+def _fit_access(machines: Groups, bandwidths: Mapping[Pair, float]) -> dict[str, Any]:
     """Return the settings `bandwidth` and `access`, from each link's fastest transfer."""
     rates: dict[tuple[int, str], float] = {}
     for ranks in machines:
+        # A machine uploads as the sender of a pair, and downloads as the receiver.
         for end, direction in enumerate(("up", "down")):
-            if own := [rate for pair, rate in bandwidths.items() if pair[end] == ranks[0]]:
-                rates |= {(rank, direction): max(own) / len(ranks) for rank in ranks}
+            if measured := [rate for pair, rate in bandwidths.items() if pair[end] == ranks[0]]:
+                rates |= {(rank, direction): max(measured) / len(ranks) for rank in ranks}
     typical = median_high(rates.values())
     unusual: dict[int, dict[str, float]] = {}
     for (rank, direction), rate in rates.items():
         if abs(rate / typical - 1) > BANDWIDTH_TOLERANCE:
             unusual.setdefault(rank, {})[direction] = rate
-    access = {rank: Access(**own) for rank, own in unusual.items()}
+    access = {rank: Access(**directions) for rank, directions in unusual.items()}
     return {"bandwidth": typical} | ({"access": access} if access else {})
 
 
 def _within(groups: Groups, links: Mapping[Pair, float]) -> dict[Pair, float]:
-    home = {rank: index for index, ranks in enumerate(groups) for rank in ranks}
-    return {(a, b): value for (a, b), value in links.items() if home.get(a, -1) == home.get(b)}
+    """Return the links whose two ranks are in the same group."""
+    group = {rank: index for index, ranks in enumerate(groups) for rank in ranks}
+    return {(a, b): value for (a, b), value in links.items() if group.get(a, -1) == group.get(b)}
 
 
 def _across(groups: Groups, links: Mapping[Pair, float]) -> list[float]:

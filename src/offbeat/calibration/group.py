@@ -23,7 +23,7 @@ from ..util.torch_private import gloo_options
 class Group:
     """Sends tensors over NCCL if each rank has its own GPU, and over Gloo otherwise.
 
-    The default process group is not used or changed.
+    Barriers and means always use Gloo. The default process group is not used or changed.
 
     Args:
         address: the IP address at which the other ranks reach this rank.
@@ -83,7 +83,7 @@ class Group:
         """Return each rank's JSON-serializable value. Use each key only once."""
         with self._communicating():
             self._store.set(f"{key}/{self.rank}", json.dumps(value))
-            self.barrier()  # Unlike the store, this notices a rank that has exited.
+            self.barrier()  # Wait here, because the store would not notice a rank that has exited.
             values = self._store.multi_get([f"{key}/{rank}" for rank in range(self.size)])
         self.barrier()  # Rank 0 may host the store, so it must not exit before all have read.
         return [json.loads(text) for text in values]

@@ -1,4 +1,8 @@
-"""Run a calibration on the ranks of a launcher or in local processes."""
+"""Run `offbeat calibrate` on the ranks of a launcher or in local processes.
+
+In both cases, every rank runs `_measure`, which times the links and then the training steps. The
+ranks exchange their measurements, so each of them fits the same `Calibration`.
+"""
 
 from __future__ import annotations
 
@@ -97,12 +101,12 @@ def calibrate_locally(experiment: Experiment, options: Options) -> Calibration:
             readers.append(stack.enter_context(reader))
             arguments = (shared_experiment, options, rank, f"{folder}/store", writer)
             with writer:
-                process = context.Process(target=_local_rank, args=arguments, daemon=True)
+                process = context.Process(target=_run_local_rank, args=arguments, daemon=True)
                 process.start()
             stack.callback(remove_process_files, process.pid or 0)
             stack.callback(process.join)
             stack.callback(process.kill)
-        # All ranks have the same result, and the first error is the cause of any others.
+        # Take the first reply. All ranks have the same result, and the first error causes the rest.
         ready = wait(readers)
         outcomes = [_receive(k, reader) for k, reader in enumerate(readers) if reader in ready]
     if isinstance(outcomes[0], RunError):
@@ -119,17 +123,18 @@ def _receive(rank: int, reader: Connection) -> Calibration | RunError:
         ) from None
 
 
-def _local_rank(
+def _run_local_rank(
     experiment: Experiment, options: Options, rank: int, store: str, writer: Connection
 ) -> None:
+    """Calibrate in a child process, and send the result or the error to the parent."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_exit_with_parent, daemon=True).start()
-    own = torchrun.Rank(rank=rank, size=experiment.cluster.workers, store=FileStore(store))
+    this_rank = torchrun.Rank(rank=rank, size=experiment.cluster.workers, store=FileStore(store))
     try:
-        writer.send(_measure(experiment, options, own, rank, LOOPBACK))
+        writer.send(_measure(experiment, options, this_rank, rank, LOOPBACK))
     except Exception as error:
         writer.send(_failure(rank, error))
-        _exit_with_parent()  # Closing the connections would make the other ranks fail too.
+        _exit_with_parent()  # Stay alive, or closed connections would fail the other ranks too.
 
 
 def _exit_with_parent() -> None:
@@ -148,6 +153,7 @@ def _failure(rank: int, error: Exception) -> RunError:
 def _measure(
     experiment: Experiment, options: Options, rank: torchrun.Rank, local: int, address: str
 ) -> Calibration:
+    """Calibrate together with the other ranks. `local` is this rank's index on its machine."""
     device = own_device(experiment.device, local)
     set_current_device(device)
     torch.set_num_threads(experiment.threads)
@@ -175,14 +181,15 @@ def _measure(
     settings = {
         "workers": group.size,
         **fit_compute(dict(enumerate(group.all_gather("times", times)))),
-        **{name: max(0.0, fmean(own[name] for own in all_costs)) for name in costs},
+        **{name: max(0.0, fmean(rank_costs[name] for rank_costs in all_costs)) for name in costs},
         **network,
         "network": "measured",
         **model_settings(setup.layout, setup.initial.dtype),
     }
+    plural = "s" if len(machines) > 1 else ""
     source = (
         f"Measured {len(times):,} steps per worker of {type(experiment.problem).__name__} with "
-        f"batch size {experiment.batch_size} on {len(machines)} machine{'s' * (len(machines) > 1)} "
+        f"batch size {experiment.batch_size} on {len(machines)} machine{plural} "
         f"({experiment.device}, {'NCCL' if group.uses_nccl else 'Gloo'})."
     )
     return Calibration(settings=settings, source=source, notes=notes)
@@ -191,13 +198,13 @@ def _measure(
 def _require_same_job(group: Group, setup: ExperimentSetup, options: Options) -> None:
     shapes = setup.layout.shapes
     digest = hashlib.sha256(repr((shapes, setup.initial.dtype)).encode()).hexdigest()[:8]
-    own = {
+    settings = {
         "the model": f"{sum(map(math.prod, shapes)):,} parameters (layout {digest})",
         "--seconds": options.seconds,
         "--compressor": label(options.compressor),
         "--device": setup.initial.device.type,
     }
-    jobs = group.all_gather("job", own)
+    jobs = group.all_gather("job", settings)
     for rank, job in enumerate(jobs):
         for name, value in job.items():
             if value != jobs[0][name]:

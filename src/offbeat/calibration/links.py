@@ -1,4 +1,9 @@
-"""Measure latency and bandwidth between the ranks of a job."""
+"""Measure latency and bandwidth between the ranks of a job, for `offbeat calibrate`.
+
+The pairs of ranks in one round are measured at once. One pair is measured within each machine, and
+its first rank represents it to the others. Latency is measured between all machines, but bandwidth
+only between neighbors in a region and between neighboring regions.
+"""
 
 from __future__ import annotations
 
@@ -24,24 +29,24 @@ def measure_links(
     group: Group, machines: Groups, seconds: float
 ) -> tuple[dict[Pair, float], dict[Pair, float]]:
     """Measure one-way latencies and bandwidths for about `seconds`. All ranks get the result."""
-    local = [(ranks[0], ranks[1]) for ranks in machines if len(ranks) > 1]
-    first = [local] if local else []
-    rounds = first + all_pairs([ranks[0] for ranks in machines])
+    local_pairs = [(ranks[0], ranks[1]) for ranks in machines if len(ranks) > 1]
+    local_rounds = [local_pairs] if local_pairs else []
+    rounds = local_rounds + all_pairs([ranks[0] for ranks in machines])
     latencies = _measure(group, "latency", rounds, probe_latency, 0.1 * seconds)
     regions = find_regions(machines, latencies)
     rings = [*regions, [region[0] for region in regions]]
     # One transfer at a time, because pairs may share a link.
-    rounds = first + [[pair] for ring in rings for pair in neighbors(ring)]
+    rounds = local_rounds + [[pair] for ring in rings for pair in neighbors(ring)]
     return latencies, _measure(group, "bandwidth", rounds, probe_bandwidth, 0.9 * seconds)
 
 
 def all_pairs(ranks: Sequence[int]) -> Rounds:
     """Schedule every pair once, with no rank twice in a round."""
     count = len(ranks)
-    rounds = (
-        [(ranks[i], ranks[j]) for i in range(count) if i < (j := (total - i) % count)]
-        for total in range(count)
-    )
+    rounds: Rounds = []
+    for total in range(count):  # Each round pairs the positions that sum to `total` modulo `count`.
+        partners = ((i, (total - i) % count) for i in range(count))
+        rounds.append([(ranks[i], ranks[j]) for i, j in partners if i < j])
     return [pairs for pairs in rounds if pairs]
 
 
@@ -65,7 +70,7 @@ def probe_bandwidth(fetch: Fetch, seconds: float) -> float:
     round_trip = min(fetch(1) for _ in range(MIN_PINGS))
     long_enough = max(seconds / (2 * REPEATS), 4 * round_trip)
     size = MIN_BYTES
-    # The second attempt keeps a single stall from ending the search.
+    # Double the size until two transfers take long enough, since one could be a mere stall.
     while size < MAX_BYTES and any(fetch(size) < long_enough for _ in range(2)):
         size *= 2
     elapsed = median(fetch(size) for _ in range(REPEATS))
@@ -98,13 +103,13 @@ def _measure(
             group.send(payload(size), to)
             group.recv(request, to)
 
-    found: list[tuple[int, int, float]] = []
+    results: list[tuple[int, int, float]] = []
     for pairs in rounds:
         group.barrier()
         for source, to in pairs:
             if group.rank == source:
                 serve(to)
             elif group.rank == to:
-                found.append((source, to, probe(partial(fetch, source), seconds / len(rounds))))
+                results.append((source, to, probe(partial(fetch, source), seconds / len(rounds))))
                 group.send(request.zero_(), source)
-    return {(a, b): value for own in group.all_gather(name, found) for a, b, value in own}
+    return {(a, b): value for rows in group.all_gather(name, results) for a, b, value in rows}

@@ -1,4 +1,4 @@
-"""Fit a cluster to the trace of a real run."""
+"""Fit a cluster to the trace of a real run, for `offbeat calibrate RUN`."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def fit_run(run: Run) -> Calibration:
     Raises:
         ValueError: if the run was not real or computed no gradients.
     """
-    about, gradients = run.description, run.trace.gradients
-    if run.mode != "processes" and not about.is_script:
+    description, gradients = run.description, run.trace.gradients
+    if run.mode != "processes" and not description.is_script:
         raise ValueError(
             f"the run's mode is {run.mode!r}, so its times are not measurements; "
             "use a directory saved by `offbeat run` or `offbeat launch --out`"
@@ -37,29 +37,31 @@ def fit_run(run: Run) -> Calibration:
         raise ValueError("the run's trace has no gradients; use a run that trained for longer")
     times: dict[int, list[float]] = {}
     for rank in np.unique(gradients["node"]).tolist():
-        own = gradients[gradients["node"] == rank]
-        own = own[min(WARM_UP, len(own) // 2) :]
-        times[rank] = ((own["end_ns"] - own["start_ns"]) / 1e9).tolist()
+        rows = gradients[gradients["node"] == rank]
+        rows = rows[min(WARM_UP, len(rows) // 2) :]
+        times[rank] = ((rows["end_ns"] - rows["start_ns"]) / 1e9).tolist()
     link, notes = _fit_link(run)
-    if absent := [str(rank) for rank in range(about.workers) if rank not in times]:
+    if absent := [str(rank) for rank in range(description.workers) if rank not in times]:
         notes.append(
             f"Workers without traced gradients get the typical speed: {', '.join(absent)}."
         )
-    if about.config.get("inject") or any(
-        fault["kind"] == "slow" for fault in about.config["cluster"].get("faults", ())
+    if description.config.get("inject") or any(
+        fault["kind"] == "slow" for fault in description.config["cluster"].get("faults", ())
     ):
         notes.append("Compute times include the delays that the run injected.")
-    if about.is_script:
+    if description.is_script:
         notes.append("Compute times include the optimizer, data loading and any evaluation.")
     settings = {
-        "workers": about.workers,
+        "workers": description.workers,
         **fit_compute(times),
-        **({} if about.is_script else _fit_optimizer(run)),
+        **({} if description.is_script else _fit_optimizer(run)),
         **link,
         "network": "measured",
         **model_settings(run.layout, run.vector.dtype),
     }
-    source = f"Fitted to {len(gradients):,} gradients of {about.label} on {about.problem}."
+    source = (
+        f"Fitted to {len(gradients):,} gradients of {description.label} on {description.problem}."
+    )
     return Calibration(settings=settings, source=source, notes=notes)
 
 
@@ -68,7 +70,7 @@ def _fit_optimizer(run: Run) -> dict[str, float]:
 
     The trace does not record when an optimizer step ends.
     """
-    trace, about = run.trace, run.description
+    trace, description = run.trace, run.description
     seconds: dict[int, float] = {}
     for rank in np.unique(trace.steps["node"]).tolist():
         starts = trace.steps["at_ns"][trace.steps["node"] == rank]
@@ -80,7 +82,7 @@ def _fit_optimizer(run: Run) -> dict[str, float]:
             seconds[rank] = float(np.median(events[events.searchsorted(starts)] - starts)) / 1e9
     if not seconds:
         return {}
-    workers = [value for rank, value in seconds.items() if rank < about.workers]
+    workers = [value for rank, value in seconds.items() if rank < description.workers]
     # Each server steps one shard.
     return {"optimizer_seconds": fmean(workers) if workers else sum(seconds.values())}
 
@@ -90,18 +92,20 @@ def _fit_link(run: Run) -> tuple[dict[str, Any], list[str]]:
 
     Clocks differ between machines. Averaging over both directions cancels the offsets.
     """
-    about, messages = run.description, run.trace.messages.copy()
-    nodes = np.arange(about.workers + about.servers)
-    hosts = nodes % about.workers if about.colocated else nodes
+    description, messages = run.description, run.trace.messages.copy()
+    # Address the messages by process instead of by node, since a server may share a worker's.
+    nodes = np.arange(description.workers + description.servers)
+    hosts = nodes % description.workers if description.colocated else nodes
     for end in ("source", "to"):
         messages[end] = hosts[messages[end]]
     messages = messages[(messages["outcome"] == DELIVERED) & (messages["source"] != messages["to"])]
     small, large = messages[messages["bytes"] <= SMALL], messages[messages["bytes"] > SMALL]
     latency = _latency(small)
-    # Workers wait for a server's link, so their own transfers understate the bandwidth.
-    busiest = hosts[about.workers :] if about.servers else hosts
-    sides = [large[large[end] == host] for host in busiest for end in ("source", "to")]
-    periods = [_busy_periods(side) for side in sides if len(side)]
+    # Measure at the servers if there are any. Workers wait for a server's link, so their own
+    # transfers understate the bandwidth.
+    measured_hosts = hosts[description.workers :] if description.servers else hosts
+    directions = [large[large[end] == host] for host in measured_hosts for end in ("source", "to")]
+    periods = [_busy_periods(transfers) for transfers in directions if len(transfers)]
 
     def seconds_per_byte(delay: float) -> float:
         return fmean(np.median((seconds - delay) / sizes) for seconds, sizes in periods)
@@ -111,6 +115,7 @@ def _fit_link(run: Run) -> tuple[dict[str, Any], list[str]]:
         note = f"The trace times no transfers of tensors between processes, so {unknown}."
         return {"latency": latency} if latency else {}, [note]
     notes: list[str] = []
+    # If the latency explains over three quarters of a transfer, the rest is too noisy to use.
     if not latency or seconds_per_byte(latency) < seconds_per_byte(0.0) / 4:
         latency = 0.0
         notes.append(
@@ -127,13 +132,15 @@ def _latency(messages: NDArray[np.void]) -> float:
     messages = np.sort(messages, order=["source", "to"])
     _, firsts = np.unique(messages[["source", "to"]], return_index=True)
     delays = np.split((messages["end_ns"] - messages["sent_ns"]) / 1e9, firsts[1:])
-    return max(0.0, fmean(np.quantile(own, 0.1) for own in delays))
+    # Use the first decile of each sender and receiver, because slower messages were queued.
+    return max(0.0, fmean(np.quantile(pair_delays, 0.1) for pair_delays in delays))
 
 
 def _busy_periods(messages: NDArray[np.void]) -> tuple[NDArray[np.float64], NDArray[np.int64]]:
     """Merge overlapping transfers, which share a link, and return their seconds and bytes."""
     messages = messages[np.argsort(messages["sent_ns"])]
     sent, arrived = messages["sent_ns"], messages["end_ns"]
+    # A period starts with a message that is sent after all earlier ones have arrived.
     firsts = np.flatnonzero(np.r_[True, sent[1:] > np.maximum.accumulate(arrived)[:-1]])
     seconds = (np.maximum.reduceat(arrived, firsts) - sent[firsts]) / 1e9
     return seconds, np.add.reduceat(messages["bytes"], firsts)

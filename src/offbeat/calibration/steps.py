@@ -1,4 +1,4 @@
-"""Time the training steps of one worker while all others train too."""
+"""Time the training steps of one worker while all others train too, for `offbeat calibrate`."""
 
 from __future__ import annotations
 
@@ -80,15 +80,19 @@ def measure_steps(
         bandwidth: the slowest link's bytes per second, or 0 for a single worker.
     """
     trainer = Trainer(setup, group.rank)
-    warm = [trainer.step() for _ in range(WARM_UP)][-1]
+    warm_step = [trainer.step() for _ in range(WARM_UP)][-1]
+    # The bytes that a rank receives in a ring all-reduce, per byte of the tensor.
     received_per_byte = 2 * (group.size - 1) / group.size
     # The all-reduce should end within the gradient, so that all of its cost is observed.
-    size = min(MAX_TRAFFIC, 0.8 * group.mean(warm.gradient) * bandwidth / (received_per_byte or 1))
-    traffic = torch.zeros(int(size) // 4, dtype=torch.float32, device=group.device)
+    traffic_bytes = min(
+        MAX_TRAFFIC, 0.8 * group.mean(warm_step.gradient) * bandwidth / (received_per_byte or 1)
+    )
+    traffic = torch.zeros(int(traffic_bytes) // 4, dtype=torch.float32, device=group.device)
     steps: list[Step] = []
     averages: list[float] = []
     delays: list[float] = []
     start = time.monotonic()
+    # Compare the mean elapsed time, so that all ranks stop after the same step.
     while len(steps) < MAX_STEPS and (
         group.mean(time.monotonic() - start) < seconds or len(steps) < MIN_STEPS
     ):
@@ -105,8 +109,8 @@ def measure_steps(
         "average_seconds": median(averages),
     }
     if delays:
-        models = received_per_byte * traffic.nbytes / setup.initial.nbytes
-        costs["transfer_seconds"] = median(delays) / models
+        models_received = received_per_byte * traffic.nbytes / setup.initial.nbytes
+        costs["transfer_seconds"] = median(delays) / models_received
     return times, costs
 
 
