@@ -55,13 +55,14 @@ def _trimmed(config: Config, workers: int) -> Config:
             config[key] = {node: value for node, value in config[key].items() if node < workers}
     if "faults" in config:
         config["faults"] = [fault for fault in config["faults"] if fault["rank"] < workers]
-    for key, nodes in (("sites", "nodes"), ("outages", "isolated")):
+    # Sites and outages list ranks. Trim each list, and drop the entries that become empty.
+    for key, ranks_key in (("sites", "nodes"), ("outages", "isolated")):
         kept = [
-            entry | {nodes: [node for node in entry[nodes] if node < workers]}
+            entry | {ranks_key: [node for node in entry[ranks_key] if node < workers]}
             for entry in config.get(key, [])
         ]
         if key in config:
-            config[key] = [entry for entry in kept if entry[nodes]]
+            config[key] = [entry for entry in kept if entry[ranks_key]]
     if not config.get("sites"):
         config.pop("backbone", None)
     return config

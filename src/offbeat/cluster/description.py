@@ -1,4 +1,9 @@
-"""The description of a cluster's machines and network."""
+"""The description of a cluster's machines and network.
+
+The simulator derives all timing from a `Cluster`. By default, it times messages at the size of the
+model that it trains. With `parameters` or `shapes`, it trains the same model but times the messages
+as those of another, usually larger one: the *timed model*.
+"""
 
 from __future__ import annotations
 
@@ -160,6 +165,7 @@ class Cluster:
             )
 
     def _check_timing(self) -> None:
+        """Validate the settings of the timed model, of overlap and of the workers' own costs."""
         for name in WORK_FIELDS:
             require_seconds(f"cluster.{name}", getattr(self, name))
         if self.parameters is not None and not 1 <= self.parameters <= MAX_PARAMETERS:
@@ -170,7 +176,8 @@ class Cluster:
         for shape in self.shapes:
             if min(shape, default=0) < 0:
                 raise ValueError(f"cluster.shapes contains {shape}; sizes must not be negative")
-        if self.shapes and not 1 <= (size := sum(map(math.prod, self.shapes))) <= MAX_PARAMETERS:
+        size = sum(map(math.prod, self.shapes))
+        if self.shapes and not 1 <= size <= MAX_PARAMETERS:
             raise ValueError(f"cluster.shapes has {size} parameters; it must have from 1 to 10T")
         if (batch_size := self.timed_batch_size) is not None and batch_size < 1:
             raise ValueError(f"cluster.timed_batch_size is {batch_size}; it must be at least 1")
@@ -220,15 +227,16 @@ class Cluster:
             )
 
     def _require_backbone(self, nodes: int) -> None:
+        """Check that a backbone has sites, and that nodes in several sites have a backbone."""
         if self.backbone is not None:
             if not self.sites:
                 raise ValueError("cluster.backbone requires cluster.sites")
             return
-        places = {self.site_of(node) for node in range(nodes if self.sites else 0)}
-        places |= {self.site_of(node) for site in self.sites for node in site.nodes}
-        if len(places) > 1:
+        used_sites = {self.site_of(node) for node in range(nodes if self.sites else 0)}
+        used_sites |= {self.site_of(node) for site in self.sites for node in site.nodes}
+        if len(used_sites) > 1:
             raise ValueError(
-                f"cluster.sites defines {len(places)} unconnected sites; set the latency and "
+                f"cluster.sites defines {len(used_sites)} unconnected sites; set the latency and "
                 "bandwidth of cluster.backbone"
             )
 
@@ -238,10 +246,10 @@ class Cluster:
         Raises:
             ValueError: if a setting refers to a node that does not exist.
         """
-        named = [("access", node) for node in self.access]
-        named += [(f"sites: {site.name}", node) for site in self.sites for node in site.nodes]
-        named += [("outages", node) for outage in self.outages for node in outage.isolated]
-        for what, node in named:
+        references = [("access", node) for node in self.access]
+        references += [(f"sites: {site.name}", node) for site in self.sites for node in site.nodes]
+        references += [("outages", node) for outage in self.outages for node in outage.isolated]
+        for what, node in references:
             if not 0 <= node < nodes:
                 raise ValueError(
                     f"cluster.{what} refers to node {node}; valid ranks are 0 to {nodes - 1} "
@@ -269,8 +277,8 @@ class Cluster:
 
     def begins_absent(self, rank: int) -> bool:
         """Return whether a node is absent at the start of the run."""
-        own = comings_and_goings(self.faults, rank)
-        return bool(own) and own[0].kind == "join"
+        events = comings_and_goings(self.faults, rank)
+        return bool(events) and events[0].kind == "join"
 
     def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:
         """Yield a worker's seconds for `share` of a batch, excluding slowdowns caused by faults."""

@@ -61,8 +61,8 @@ class Fault:
 
 def comings_and_goings(faults: Sequence[Fault], rank: int) -> list[Fault]:
     """Return a node's crashes, departures and joins in chronological order."""
-    own = [fault for fault in faults if fault.rank == rank and fault.kind != "slow"]
-    return sorted(own, key=lambda fault: fault.at)
+    events = [fault for fault in faults if fault.rank == rank and fault.kind != "slow"]
+    return sorted(events, key=lambda fault: fault.at)
 
 
 def require_sense(faults: Sequence[Fault]) -> None:
@@ -72,17 +72,18 @@ def require_sense(faults: Sequence[Fault]) -> None:
         ValueError: for the first impossible fault.
     """
     for rank in sorted({fault.rank for fault in faults}):
-        before: Fault | None = None
+        previous: Fault | None = None
         for fault in comings_and_goings(faults, rank):
-            if before is not None and fault.at == before.at:
+            if previous is not None and fault.at == previous.at:
                 raise ValueError(
-                    f"cluster.faults: node {rank} has both a {before.kind} and a {fault.kind} at "
+                    f"cluster.faults: node {rank} has both a {previous.kind} and a {fault.kind} at "
                     f"{fault.at:g} s; use different times"
                 )
-            if before is not None and (before.kind == "join") == (fault.kind == "join"):
-                there = "already present" if fault.kind == "join" else "already absent"
+            # Joins and departures must alternate.
+            if previous is not None and (previous.kind == "join") == (fault.kind == "join"):
+                state = "already present" if fault.kind == "join" else "already absent"
                 raise ValueError(
                     f"cluster.faults: node {rank} cannot {fault.kind} at {fault.at:g} s; it is "
-                    f"{there} after its {before.kind} at {before.at:g} s"
+                    f"{state} after its {previous.kind} at {previous.at:g} s"
                 )
-            before = fault
+            previous = fault

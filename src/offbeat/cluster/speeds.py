@@ -1,4 +1,8 @@
-"""The workers' mean speeds, and batch sizes that balance them."""
+"""The workers' mean speeds, and batch sizes that balance them.
+
+With `Cluster.balance_batches`, the simulator scales each worker's compute time by its entry in
+`batch_shares`. `offbeat plan` also uses the mean times.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from .description import Cluster
 
 
 def mean_seconds(compute: ComputeTime) -> float:
-    """Return the mean time per gradient."""
+    """Return the mean time per gradient, estimated by sampling if `compute` has no `seconds`."""
     seconds = getattr(compute, "seconds", None)
     return float(np.mean(seconds or compute.sample(np.random.default_rng(0), 4096)))
 
@@ -20,8 +24,10 @@ def mean_seconds(compute: ComputeTime) -> float:
 def worker_seconds(cluster: Cluster) -> list[float]:
     """Return each worker's mean time per gradient, with equal batches."""
     usual = mean_seconds(cluster.compute)
-    own = {rank: mean_seconds(compute) for rank, compute in cluster.computes.items()}
-    return [own.get(rank, usual) * cluster.slow.get(rank, 1.0) for rank in range(cluster.workers)]
+    custom = {rank: mean_seconds(compute) for rank, compute in cluster.computes.items()}
+    return [
+        custom.get(rank, usual) * cluster.slow.get(rank, 1.0) for rank in range(cluster.workers)
+    ]
 
 
 def balanced_sizes(seconds: Sequence[float], batch_size: int) -> list[int]:

@@ -18,6 +18,7 @@ else:
 
 Units = Mapping[str, Decimal | int]
 
+# Group 1 is the number, and group 2 is the optional unit.
 _QUANTITY = re.compile(r"([+-]?(?:\d+(?:_\d+)*\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?)\s*([^\d\s.,].*)?")
 _DECIMAL = {"": 1, "k": 10**3, "K": 10**3, "M": 10**6, "G": 10**9, "T": 10**12}
 _PREFIXES = _DECIMAL | {"Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40}
@@ -78,6 +79,7 @@ def convert_fields(
 
 
 def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
+    """Multiply the number in `value` by its unit's factor. Numbers are returned unchanged."""
     if not isinstance(value, str):
         return value
     if value.strip().lower() in ("inf", ".inf"):
@@ -93,7 +95,7 @@ def _parse(value: float | str, what: str, units: Units, expected: str) -> float:
     if unit in units:
         # Decimal arithmetic makes `0.1ms` the same float as 1e-4.
         return float(Decimal(number) * units[unit])
-    if readings := _readings(unit, units):
+    if readings := _possible_units(unit, units):
         choices = " or ".join(f"{number}{reading}" for reading in readings)
         raise ValueError(f"{what} is {value!r}; the unit {unit!r} is ambiguous, so write {choices}")
     raise ValueError(f"{what} is {value!r}; unknown unit {unit!r}, expected {expected}")
@@ -107,7 +109,7 @@ def _standard_bandwidth(unit: str) -> str:
     return f"{words[1].upper()}{words[2].lower()}{'bit' if words[3] else 'B'}/s"
 
 
-def _readings(unit: str, units: Units) -> list[str]:
+def _possible_units(unit: str, units: Units) -> list[str]:
     """Return the supported units that an ambiguous one could mean."""
     if units is _SECONDS:
         return ["ms", "min"] if unit.lower() == "m" else []

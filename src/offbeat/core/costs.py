@@ -1,5 +1,9 @@
 """Report a method's work and message sizes to the simulator's timing model.
 
+A cluster can have a small model trained while its messages are timed as those of a larger *timed
+model* (`Cluster.parameters`). A method needs `timed_model` only if its message sizes are not
+proportional to the model's size, as with compression.
+
 These functions have no effect in real runs, or on a cluster without timing settings.
 """
 

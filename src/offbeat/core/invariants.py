@@ -1,4 +1,8 @@
-"""Conservation invariants that a method can declare for testing."""
+"""Conservation invariants that a method can declare for testing.
+
+A method sets `Method.ledger`, and `offbeat.testing.check_ledger` then verifies the equation below
+after every simulated event. For example, push-sum conserves the sum of its weights.
+"""
 
 from __future__ import annotations
 

@@ -38,8 +38,9 @@ DTYPES: tuple[torch.dtype, ...] = (
     torch.bool,
 )
 _DTYPE_CODES: Mapping[torch.dtype, int] = {dtype: code for code, dtype in enumerate(DTYPES)}
-_NO_EXTENTS = [(0,) * (MAX_DIMENSIONS - dimensions) for dimensions in range(MAX_DIMENSIONS + 1)]
-_NUMBERS: Mapping[type, str] = {int: "q", float: "d", bool: "?"}
+_SHAPE_PADDING = [(0,) * (MAX_DIMENSIONS - dimensions) for dimensions in range(MAX_DIMENSIONS + 1)]
+"""The zeros that extend a shape to `MAX_DIMENSIONS`, indexed by its number of dimensions."""
+_SCALAR_FORMATS: Mapping[type, str] = {int: "q", float: "d", bool: "?"}
 _ACCEPTED: Mapping[type, tuple[type, ...]] = {
     Tensor: (Tensor,),
     int: (int,),
@@ -47,7 +48,9 @@ _ACCEPTED: Mapping[type, tuple[type, ...]] = {
     bool: (bool,),
 }
 _TENSOR_FORMAT = f"BB{MAX_DIMENSIONS}q"
+"""A tensor's entry in the header: dtype code, number of dimensions and padded shape."""
 _KIND = struct.Struct("<I")
+"""The first entry of every header: the message type, as the CRC-32 of the class's name."""
 ATTACHMENT = "_attachment"
 """An attribute with bytes that the runtime carries with a message. Methods never see it."""
 
@@ -81,7 +84,7 @@ class Codec:
         self.numbers = tuple(name for name, hint in hints.items() if hint is not Tensor)
         self.header = struct.Struct(
             "<I"
-            + "".join(_NUMBERS[hints[name]] for name in self.numbers)
+            + "".join(_SCALAR_FORMATS[hints[name]] for name in self.numbers)
             + _TENSOR_FORMAT * len(self.tensors)
         )
         self._accepted = tuple((name, _ACCEPTED[hint]) for name, hint in hints.items())
@@ -105,7 +108,7 @@ class Codec:
         duplicate = object.__new__(self.cls)
         values = duplicate.__dict__
         values.update(message.__dict__)
-        self._require_declared(values)
+        self._check_field_types(values)
         for name in self.tensors:
             values[name] = clone(values[name])
         return duplicate  # pyright: ignore[reportReturnType]
@@ -131,9 +134,9 @@ class Codec:
             MessageError: if a value does not have the declared type or cannot be serialized.
         """
         values = message.__dict__
-        self._require_declared(values)
+        self._check_field_types(values)
         tensors: list[Tensor] = []
-        described: list[int] = []
+        tensor_entries: list[int] = []
         for name in self.tensors:
             tensor: Tensor = values[name]
             code, dimensions = _DTYPE_CODES.get(tensor.dtype), tensor.dim()
@@ -143,14 +146,14 @@ class Codec:
                     f"messages support at most {MAX_DIMENSIONS} dimensions and the dtypes "
                     f"{', '.join(map(str, DTYPES))}"
                 )
-            described += (code, dimensions, *tensor.shape, *_NO_EXTENTS[dimensions])
+            tensor_entries += (code, dimensions, *tensor.shape, *_SHAPE_PADDING[dimensions])
             tensors.append(_sendable(tensor, pool))
         numbers = [*map(values.__getitem__, self.numbers)]
         try:
-            packed = self.header.pack(self.kind, *numbers, *described)
+            packed = self.header.pack(self.kind, *numbers, *tensor_entries)
         except struct.error as error:
-            held = ", ".join(f"{n} = {v}" for n, v in zip(self.numbers, numbers, strict=True))
-            raise MessageError(f"{self.name}: {error} ({held})") from None
+            listed = ", ".join(f"{n} = {v}" for n, v in zip(self.numbers, numbers, strict=True))
+            raise MessageError(f"{self.name}: {error} ({listed})") from None
         return (packed, *tensors)
 
     def unpack(self, parts: Sequence[Buffer], at: int = 0) -> Any:
@@ -171,11 +174,11 @@ class Codec:
             )
         _, *values = self.header.unpack_from(packed, at)
         contents: dict[str, Any] = dict(zip(self.numbers, values, strict=False))
-        first = len(self.numbers)
+        offset = len(self.numbers)
         for name, body in zip(self.tensors, bodies, strict=True):
-            code, dimensions = values[first], values[first + 1]
-            shape = values[first + 2 : first + 2 + dimensions]
-            first += 2 + MAX_DIMENSIONS
+            code, dimensions = values[offset], values[offset + 1]
+            shape = values[offset + 2 : offset + 2 + dimensions]
+            offset += 2 + MAX_DIMENSIONS
             if code >= len(DTYPES) or dimensions > MAX_DIMENSIONS or min(shape, default=0) < 0:
                 raise MessageError(f"{self.name}.{name}: invalid dtype {code} or shape {shape}")
             dtype, count = DTYPES[code], math.prod(shape)
@@ -193,7 +196,7 @@ class Codec:
         message.__dict__.update(contents)
         return message
 
-    def _require_declared(self, values: Mapping[str, Any]) -> None:
+    def _check_field_types(self, values: Mapping[str, Any]) -> None:
         for name, accepted in self._accepted:
             if not isinstance(values[name], accepted):
                 raise MessageError(
@@ -218,12 +221,14 @@ def message(cls: type[T]) -> type[T]:
     """
     record = dataclasses.dataclass(frozen=True, eq=False)(cls)
     codec = _register(record, f"{cls.__module__}:{cls.__qualname__}", _field_types(record))
-    # A class from a notebook is pickled with its attributes: this one registers it in the child.
+    # A class defined in a notebook reaches a child process by pickling, with its attributes.
+    # Attach the codec, because unpickling it registers the class there (see `Codec.__reduce__`).
     record.__codec__ = codec  # pyright: ignore[reportAttributeAccessIssue]
     return record
 
 
 def _register(record: type, name: str, hints: dict[str, type]) -> Codec:
+    """Create the codec of a message class, and index it by class and by wire ID."""
     codec = Codec(record, name, hints)
     known = _BY_KIND.get(codec.kind)
     if known is not None and known.name != codec.name:
@@ -266,6 +271,7 @@ def unpack(parts: Sequence[Buffer], at: int = 0) -> Any:
 
 
 def _sendable(tensor: Tensor, pool: Allocator | None) -> Tensor:
+    """Return `tensor` as a contiguous CPU tensor, copying it only if necessary."""
     # Detach only if necessary: the transport checks this same tensor for later modifications.
     if tensor.is_cpu and tensor.is_contiguous():
         return tensor.detach() if tensor.requires_grad else tensor
@@ -276,12 +282,14 @@ def _sendable(tensor: Tensor, pool: Allocator | None) -> Tensor:
 
 
 def _field_types(cls: type) -> dict[str, type]:
-    # A method may be written inside a function (a test, a notebook), where its names are local.
+    """Return the type of each field. A nested message is flattened into `field.name` entries."""
+    # Resolve annotations with the locals of the code that applied `@message`, because a message
+    # may be declared inside a function.
     frame = sys._getframe(2)
     hints: dict[str, Any] = get_type_hints(cls, localns={**frame.f_locals, "Tensor": Tensor})
     flat: dict[str, type] = {}
     for field in dataclasses.fields(cls):
-        if (hint := hints[field.name]) is Tensor or hint in _NUMBERS:
+        if (hint := hints[field.name]) is Tensor or hint in _SCALAR_FORMATS:
             flat[field.name] = hint
         elif (inner := _BY_TYPE.get(hint)) is not None:
             flat |= {f"{field.name}.{name}": kind for name, kind in inner._hints.items()}

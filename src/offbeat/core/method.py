@@ -1,4 +1,9 @@
-"""Base classes for training methods, which are written once and run in every runtime."""
+"""Base classes for training methods, which are written once and run in every runtime.
+
+A runtime calls `Method.roles` for each node. A *role* is a coroutine that calls `step`, `serve` or
+a background method in an endless loop, and each call is one *round*. The class variables declare
+the method's properties to the runtimes and to `offbeat.testing`.
+"""
 
 from __future__ import annotations
 
@@ -124,17 +129,16 @@ class Method(ABC):
 
     def __init_subclass__(cls, **arguments: Any) -> None:
         super().__init_subclass__(**arguments)
-        first = next(base for base in cls.__mro__ if vars(base).keys() & {"step", "replicated"})
-        if "replicated" not in vars(first):
+        # Reset `replicated` if `step` was overridden more recently than the flag was set.
+        nearest = next(base for base in cls.__mro__ if vars(base).keys() & {"step", "replicated"})
+        if "replicated" not in vars(nearest):
             cls.replicated = False
         cls.supports_replicas = vars(cls).get("supports_replicas", False)
 
     def __post_init__(self) -> None:
         for field in dataclasses.fields(self):
-            kind, value = (
-                getattr(field.type, "__name__", field.type),
-                getattr(self, field.name, None),
-            )
+            kind = getattr(field.type, "__name__", field.type)
+            value = getattr(self, field.name, None)
             if kind in _EXAMPLES and isinstance(value, str | type):
                 raise ValueError(
                     f"{field.name} is {getattr(value, '__name__', None) or repr(value)}; pass a "
@@ -291,10 +295,10 @@ class ServerMethod(Method):
 
     def model(self, nodes: Sequence[Holder]) -> Tensor:
         """Concatenate the servers' shards in rank order."""
-        held = sorted((n for n in nodes if n.is_server), key=lambda n: n.rank)
-        if len(held) < self.servers:
-            raise ModelLost(f"{self.servers - len(held)} of {self.servers} servers were lost")
-        return torch.cat([self.part_of_model(node) for node in held])
+        live = sorted((n for n in nodes if n.is_server), key=lambda n: n.rank)
+        if len(live) < self.servers:
+            raise ModelLost(f"{self.servers - len(live)} of {self.servers} servers were lost")
+        return torch.cat([self.part_of_model(node) for node in live])
 
     def part_of_model(self, server: Holder) -> Tensor:
         """Return a server's shard of the model to evaluate. Defaults to its parameters."""

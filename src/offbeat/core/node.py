@@ -64,11 +64,12 @@ class Recorded:
 
 def mean_recorded(nodes: Iterable[Any]) -> dict[str, float]:
     """Return each recorded quantity's mean over the nodes, or snapshots, that have it."""
-    found: dict[str, list[float]] = {}
+    by_name: dict[str, list[float]] = {}
     for node in nodes:
-        for name, value in node.states[Recorded].values.items() if Recorded in node.states else ():
-            found.setdefault(name, []).append(value)
-    return {name: sum(values) / len(values) for name, values in sorted(found.items())}
+        if Recorded in node.states:
+            for name, value in node.states[Recorded].values.items():
+                by_name.setdefault(name, []).append(value)
+    return {name: sum(values) / len(values) for name, values in sorted(by_name.items())}
 
 
 @dataclass(kw_only=True, eq=False)
@@ -108,7 +109,7 @@ class Node:
     part: slice | None = None
     """The slice that this worker updates when the workers of a machine share one replica."""
     free: bool = False
-    """Whether this worker updates its own parameters asynchronously."""
+    """Whether this worker runs freely: it updates its own parameters asynchronously."""
     survives_loss: bool = True
     """Whether the method tolerates node failure. If not, `peers` includes departed nodes."""
     dtypes: Sequence[torch.dtype] = ()
@@ -124,10 +125,14 @@ class Node:
     def __post_init__(self) -> None:
         self.versions = [0] * (1 if self.is_server else max(1, len(self.shards)))
         self.requests = 0
+        """Number of gradients requested so far."""
         self.samples = 0
+        """The position in the learning rate schedule, in samples."""
         self.changes = 0
+        """Number of writes to `parameters`. It reveals a write between a call and its `await`."""
         self.departed: set[int] = set()
         self.first_round: dict[int, int] = {}
+        """The first round of each worker that joins late or rejoins."""
         self.rounds_of: dict[int, int] = {}
         """Number of rounds completed by each peer that has left, once known."""
         self.states: dict[type, Any] = {}
@@ -135,12 +140,14 @@ class Node:
         """Set by the runtime if the method has `min_workers`."""
         self.in_step = False
         """Whether `apply_mean` is in progress."""
+        # The number of `mix` calls in total, and at the time of the latest gradient request.
         self._mixes = 0
         self._mixes_at_snapshot = 0
         self._outer: dict[str, OuterOptimizer] = {}
         self.saved_outer: dict[str, OuterState] = {}
         """Restored states of outer optimizers that the method has not requested yet."""
         self._collectives: dict[tuple[Group, int | None], int] = {}
+        """Number of collectives issued so far, by group and key."""
         self._optimizer: ParameterOptimizer | None = None
         # A gradient counts as one minibatch on a server, on shared parameters or on an asynchronous
         # worker. On a synchronous worker it counts as one minibatch per worker.
@@ -264,15 +271,15 @@ class Node:
 
     def make_optimizer(self) -> ParameterOptimizer:
         """Create a new inner optimizer over all parameters."""
-        given = self.parameters, self.layout, self.optimizer_factory
+        arguments = self.parameters, self.layout, self.optimizer_factory
         dtypes = self.dtypes
         if self.skips_missing:
-            own = [self.parameters.dtype] * len(self.layout.names)
-            optimizer = SkippingOptimizer(*given, dtypes or own)
+            vector_dtypes = [self.parameters.dtype] * len(self.layout.names)
+            optimizer = SkippingOptimizer(*arguments, dtypes or vector_dtypes)
         elif dtypes:
-            optimizer = MixedPrecisionOptimizer(*given, dtypes)
+            optimizer = MixedPrecisionOptimizer(*arguments, dtypes)
         else:
-            optimizer = ParameterOptimizer(*given)
+            optimizer = ParameterOptimizer(*arguments)
         optimizer.scale(self.schedule.factor(self.samples))
         return optimizer
 
@@ -307,7 +314,7 @@ class Node:
                 that the update was based on. The trace then records a step and its staleness.
         """
         if self.replicated:
-            self._refuse_own("load")
+            self._reject_local_change("load")
         if taken_at is not None:
             self.runtime.stepped(self, self.versions[0] - taken_at, 0)
         self.changes += 1
@@ -328,7 +335,7 @@ class Node:
         Use this to average with peers. It does not count as an optimizer step.
         """
         if self.replicated:
-            self._refuse_own("mix")
+            self._reject_local_change("mix")
         x = self.parameters
         if part is not None:
             x = x[part.span if isinstance(part, Shard) else part]
@@ -357,7 +364,7 @@ class Node:
             TypeError: if a vector is passed without `taken_at`.
         """
         if self.replicated:
-            self._refuse_own("apply")
+            self._reject_local_change("apply")
         if isinstance(gradient, Gradient):
             taken_at = gradient.versions[0] if taken_at is None else taken_at
             values = gradient.dense
@@ -399,10 +406,11 @@ class Node:
         if self.clip_norm is not None:
             values = clipped_dense(values, self.clip_norm)
         optimizer.step(values, self.schedule.factor(self.samples) * lr_scale)
-        # A synchronous method's averaging is part of its step. Otherwise it is another update.
-        late = optimizer.delay + (mixes if self.free else 0)
+        # On an asynchronous worker, count each `mix` since the gradient's request as one step of
+        # staleness. A synchronous method's averaging is part of its step, so it does not count.
+        extra_staleness = optimizer.delay + (mixes if self.free else 0)
         for version in contributions:
-            self.runtime.stepped(self, self.versions[0] - version + late, mixes)
+            self.runtime.stepped(self, self.versions[0] - version + extra_staleness, mixes)
         self.versions[0] += 1
         self.samples += self._samples_per_gradient * len(contributions)
         if self.shared is not None:
@@ -415,7 +423,7 @@ class Node:
         """
         self.samples += self._samples_per_gradient * gradients
 
-    def _refuse_own(self, name: str) -> NoReturn:
+    def _reject_local_change(self, name: str) -> NoReturn:
         raise RuntimeError(
             f"node.{name}() changes only one worker's parameters, but a method that is "
             "`replicated` must change them only through node.apply_mean()"
@@ -623,7 +631,7 @@ class Node:
 
 
 class Runtime(Protocol):
-    """The operations that every runtime provides to its nodes."""
+    """The operations that every runtime provides to its nodes. `Executor` implements them."""
 
     def now(self, node: Node) -> float: ...
     def send(self, node: Node, to: int, message: Any) -> None: ...

@@ -1,4 +1,8 @@
-"""A random number generator with lazy state snapshots."""
+"""The type of `node.rng`: a random number generator that can be rewound cheaply.
+
+`distribute` may save a synchronous worker in the middle of a round, as if the round had not begun.
+It therefore calls `keep()` at the start of every round, and saves the state `kept`.
+"""
 
 from __future__ import annotations
 
@@ -13,34 +17,35 @@ class Draws(random.Random):
     therefore made at the first draw after `keep()`, and skipped if there is no draw.
     """
 
-    _kept: Any = None
-    _keeps = False
+    _snapshot: Any = None
+    _copy_pending = False
 
     def keep(self) -> None:
         """Mark the current state as the one that `kept` returns."""
-        self._kept, self._keeps = None, True
+        self._snapshot, self._copy_pending = None, True
 
     @property
     def kept(self) -> Any:
         """The `getstate()` result at the last `keep()`, or the current state if there was none."""
-        return self.getstate() if self._kept is None else self._kept
+        return self.getstate() if self._snapshot is None else self._snapshot
 
-    # All other methods draw through `random` and `getrandbits`. `gauss` may return a cached value.
+    # Overriding these three catches every draw. All other methods call `random` or `getrandbits`,
+    # but `gauss` may consume a cached value without calling either.
 
     def random(self) -> float:
-        if self._keeps:
-            self._copy()
+        if self._copy_pending:
+            self._take_snapshot()
         return super().random()
 
     def getrandbits(self, k: int, /) -> int:
-        if self._keeps:
-            self._copy()
+        if self._copy_pending:
+            self._take_snapshot()
         return super().getrandbits(k)
 
     def gauss(self, mu: float = 0.0, sigma: float = 1.0) -> float:
-        if self._keeps:
-            self._copy()
+        if self._copy_pending:
+            self._take_snapshot()
         return super().gauss(mu, sigma)
 
-    def _copy(self) -> None:
-        self._kept, self._keeps = self.getstate(), False
+    def _take_snapshot(self) -> None:
+        self._snapshot, self._copy_pending = self.getstate(), False

@@ -1,4 +1,7 @@
-"""An append-only table that moves to a temporary file when it grows large."""
+"""An append-only table that moves to a temporary file when it grows large.
+
+`Trace` keeps each type of event in a `Rows`, so that long runs need bounded memory.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ class Rows:
     def clear(self) -> None:
         self._file: _File | None = None
         self._stored = 0
-        """The number of rows in the file."""
+        """The number of rows in the file. `_packed` and then `_latest` hold the later rows."""
         self._packed: list[NDArray[np.void]] = []
         self._latest: list[tuple[float, ...]] = []
 
@@ -39,13 +42,13 @@ class Rows:
         self._latest.append(row)
         if len(self._latest) >= PACKED:
             self._pack()
-            self._store(MAX_BYTES)
+            self._spill(MAX_BYTES)
 
     def extend(self, table: NDArray[np.void]) -> None:
         """Append the rows of a structured array with the same columns."""
         self._pack()
         self._packed.append(table.astype(self.dtype))
-        self._store(MAX_BYTES)
+        self._spill(MAX_BYTES)
 
     def since(self, start: int) -> NDArray[np.void]:
         """Return the rows from index `start` on, without copying earlier ones."""
@@ -75,9 +78,10 @@ class Rows:
         """Return all rows as a read-only array, which is memory-mapped if it is large."""
         self._pack()
         if self._stored:
-            self._store(0)
+            self._spill(0)
             if not self._packed:
                 return self._mapped()
+        # The table is small or the disk is full, so merge all rows into one array in memory.
         if self._stored or len(self._packed) != 1:
             self._packed = [np.concatenate([self._mapped(), *self._packed])]
             self._file, self._stored = None, 0
@@ -101,11 +105,12 @@ class Rows:
             file.write(piece)
 
     def _pack(self) -> None:
+        """Convert the newest rows from tuples to one array."""
         if self._latest:
             self._packed.append(np.array(self._latest, dtype=self.dtype))
             self._latest.clear()
 
-    def _store(self, limit: int) -> None:
+    def _spill(self, limit: int) -> None:
         """Move the packed rows to the file if they exceed `limit` bytes and the disk has room."""
         if sum(part.nbytes for part in self._packed) > limit:
             with suppress(OSError):

@@ -1,4 +1,9 @@
-"""The awaitable requests that a method makes through `Node`, and their results."""
+"""The awaitable requests that a method makes through `Node`, and their results.
+
+Awaiting a request suspends the method's coroutine (its *role*) and yields the request to the
+scheduler. The runtime carries it out, in virtual or real time, and the scheduler then resumes the
+coroutine with the result.
+"""
 
 from __future__ import annotations
 
@@ -96,12 +101,15 @@ class Gradient:
 
 @dataclass(slots=True, eq=False)
 class GradientRequest(Suspension[Gradient]):
+    """The request that `Node.gradient` returns."""
+
     node: Requester
     snapshot: Tensor
     """The point at which to compute the gradient. The runtime copies it if it could change."""
     batch: Tensor | None
     cancel_on: type | None
     step: int
+    """The number of gradients that the node requested before this one."""
     versions: tuple[int, ...]
     changes: int
     """The node's `changes` counter at the time of the request."""
@@ -140,7 +148,7 @@ class Reduction:
 
     def _unchanged_operand(self) -> Tensor:
         if self.operand._version != self.version or (
-            self.node.changes != self.changes and _overlap(self.operand, self.node.parameters)
+            self.node.changes != self.changes and _share_storage(self.operand, self.node.parameters)
         ):
             raise RuntimeError(
                 f"node {self.node.rank}: the input of all_reduce() was changed between the "
@@ -150,12 +158,14 @@ class Reduction:
         return self.operand
 
 
-def _overlap(x: Tensor, y: Tensor) -> bool:
+def _share_storage(x: Tensor, y: Tensor) -> bool:
     return x.untyped_storage().data_ptr() == y.untyped_storage().data_ptr()
 
 
 @dataclass(slots=True, eq=False)
 class Receive(Suspension[tuple[int, M]]):
+    """The request that `Node.recv` returns. Its result is `(sender, message)`."""
+
     message_type: type[M]
     source: int | None
     tag: tuple[int, int] | None

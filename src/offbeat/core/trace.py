@@ -1,4 +1,7 @@
-"""The event trace of a run, with one table per event type."""
+"""The event trace of a run, with one table per event type.
+
+The runtimes record it during a run. Users and reports read it as `Run.trace`.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +117,8 @@ class Trace:
         self.until = until
         for name, columns in TABLES.items():
             table, rows = self.table(name), Rows(columns)
-            rows.extend(table[table["end_ns" if ("end_ns", "i8") in columns else "at_ns"] <= until])
+            time_column = "end_ns" if ("end_ns", "i8") in columns else "at_ns"
+            rows.extend(table[table[time_column] <= until])
             self.rows[name] = rows
 
     def merge(self, other: Trace) -> None:
@@ -147,13 +151,13 @@ class Trace:
         trace = cls()
         for name, columns in TABLES.items():
             try:
-                held = [tables[name][column] for column, _ in columns]
+                arrays = [tables[name][column] for column, _ in columns]
             except KeyError as error:
                 raise ValueError(f"trace table {name} is missing {error}") from None
-            if len({column.shape for column in held}) > 1 or held[0].ndim != 1:
+            if len({column.shape for column in arrays}) > 1 or arrays[0].ndim != 1:
                 raise ValueError(f"the columns of trace table {name} differ in length")
-            rows = np.empty(len(held[0]), dtype=columns)
-            for (column, _), values in zip(columns, held, strict=True):
+            rows = np.empty(len(arrays[0]), dtype=columns)
+            for (column, _), values in zip(columns, arrays, strict=True):
                 rows[column] = values
             trace.rows[name].extend(rows)
         for kind in kinds:
@@ -176,10 +180,11 @@ class Trace:
             arrays["until"] = np.array(self.until)
         with open(f"{str(path).removesuffix('.npz')}.npz", "w+b") as file:
             if self.size <= MAX_CACHED_ROWS:
-                # Replicas differ only in this table, so the others are compressed once.
-                own = {"gradients": arrays.pop("gradients")}
+                # Runs that share one simulation (replicas) differ only in `gradients`. Reuse the
+                # compressed form of the other tables, and append that table to it.
+                uncached = {"gradients": arrays.pop("gradients")}
                 file.write(_cached_archive(arrays))
-                arrays = own
+                arrays = uncached
             _append_arrays(file, arrays)
 
     @classmethod
@@ -200,6 +205,7 @@ _last_archive = b"", b""
 
 
 def _cached_archive(arrays: Mapping[str, Rows | NDArray[np.generic]]) -> bytes:
+    """Return `arrays` as .npz bytes, reusing the previous result if they are unchanged."""
     global _last_archive
     digest = hashlib.sha256()
     for name, array in arrays.items():

@@ -1,4 +1,4 @@
-"""Serialization of Python values without pickle.
+"""Serialization of Python values without pickle, for checkpoints and state transfers.
 
 The format is a safetensors file. Each tensor is named by its path in the value. Everything else is
 stored in the metadata as JSON, where the first key of an object gives its type:

@@ -16,6 +16,7 @@ NATIVE = (
     *(torch.float64, torch.float32, torch.float16, torch.bfloat16),
     *(torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8, torch.bool),
 )
+"""Dtypes that safetensors stores directly."""
 AS_BYTES = {
     name: cast(torch.dtype, getattr(torch, name))
     for name in (

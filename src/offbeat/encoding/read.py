@@ -31,7 +31,8 @@ from .form import (
     type_name,
 )
 
-_STORED = ("bytes", "tensor", "array", "scalar")
+_TENSOR_TAGS = ("bytes", "tensor", "array", "scalar")
+"""The tags of values whose contents are stored in a tensor instead of the JSON tree."""
 
 
 def decode(
@@ -100,6 +101,7 @@ def _is_available(device: torch.device) -> bool:
 
 
 def _metadata(data: bytes | memoryview) -> Mapping[str, str]:
+    """Read the metadata from the safetensors header: an 8-byte length, followed by JSON."""
     (length,) = struct.unpack_from("<Q", data)
     return json.loads(bytes(data[8 : 8 + length]))["__metadata__"]
 
@@ -108,7 +110,12 @@ _IMPORTED_ON_USE = ("offbeat.methods.", "offbeat.collectives.", "offbeat.compres
 
 
 class _Decoder:
-    """Rebuilds a value from its JSON tree and the stored tensors."""
+    """Rebuilds a value from its JSON tree and the stored tensors.
+
+    The first key of each JSON object is a tag that selects a function in `_readers`. The tag's
+    value is the function's first argument, and the other keys are its keyword arguments. `apart`
+    collects the tensors that `decode_apart` returns, each with its dimension order.
+    """
 
     def __init__(
         self,
@@ -120,19 +127,21 @@ class _Decoder:
         self._tensors, self._apart = tensors, apart
         self._device = device
         self._types = {type_name(cls): cls for cls in types}
-        self._made: dict[tuple[str, str], Tensor] = {}
+        self._decoded: dict[tuple[str, str], Tensor] = {}
         self._readers: dict[str, Callable[..., Any]] = {
-            "int": lambda digits: int(_of(str, digits), 16),
-            "float": lambda bits: struct.unpack(">d", bytes.fromhex(_of(str, bits)))[0],
+            "int": lambda digits: int(_expect(str, digits), 16),
+            "float": lambda bits: struct.unpack(">d", bytes.fromhex(_expect(str, bits)))[0],
             "tuple": lambda items: tuple(self._items(items)),
             "set": lambda items: set(self._items(items)),
             "frozenset": lambda items: frozenset(self._items(items)),
             "deque": lambda items, maxlen: deque(self._items(items), maxlen),
-            "dict": lambda held: {key: self.value(v) for key, v in _of(dict, held).items()},
-            "items": lambda items: {self.value(key): self.value(v) for key, v in _of(list, items)},
-            "counter": lambda counts: Counter[Any](_of(dict, self.value(counts))),
-            "path": lambda text: Path(_of(str, text)),
-            "bytes": lambda name: self._named(name, torch.uint8).numpy().tobytes(),
+            "dict": lambda held: {key: self.value(v) for key, v in _expect(dict, held).items()},
+            "items": lambda items: {
+                self.value(key): self.value(v) for key, v in _expect(list, items)
+            },
+            "counter": lambda counts: Counter[Any](_expect(dict, self.value(counts))),
+            "path": lambda text: Path(_expect(str, text)),
+            "bytes": lambda name: self._stored_tensor(name, torch.uint8).numpy().tobytes(),
             "tensor": self._tensor,
             "apart": self._allocate,
             "array": self._array,
@@ -155,13 +164,13 @@ class _Decoder:
         return reader(tree.pop(tag), **tree)
 
     def _items(self, trees: Any) -> list[Any]:
-        return [self.value(tree) for tree in _of(list, trees)]
+        return [self.value(tree) for tree in _expect(list, trees)]
 
-    def _named(self, name: str, dtype: torch.dtype) -> Tensor:
-        held = self._tensors[name]
-        if held.dtype != dtype:
-            raise EncodingError(f"invalid encoded data: tensor {name} is {held.dtype}")
-        return held
+    def _stored_tensor(self, name: str, dtype: torch.dtype) -> Tensor:
+        tensor = self._tensors[name]
+        if tensor.dtype != dtype:
+            raise EncodingError(f"invalid encoded data: tensor {name} is {tensor.dtype}")
+        return tensor
 
     def _tensor(
         self,
@@ -171,31 +180,34 @@ class _Decoder:
         device: str = "cpu",
         order: list[int] | None = None,
     ) -> Tensor:
-        made = self._made.get((name, device))
-        if made is None:
-            made = self._tensors[name]
+        """Restore a tensor's dtype, memory layout and device. Repeated names give one object."""
+        tensor = self._decoded.get((name, device))
+        if tensor is None:
+            tensor = self._tensors[name]
             if dtype is not None and shape is not None:
-                made = self._named(name, torch.uint8).view(AS_BYTES[dtype]).reshape(shape)
-            # A copy has PyTorch's alignment, on which a matrix product's rounding depends.
+                tensor = self._stored_tensor(name, torch.uint8).view(AS_BYTES[dtype]).reshape(shape)
+            # Copy to get PyTorch's usual alignment, which affects how matrix products round.
             if order is not None:
-                made = torch.empty_permuted(made.shape, order, dtype=made.dtype).copy_(made)
-            elif made.is_floating_point():
-                made = made.clone()
-            made = self._made[name, device] = made.to(self._target(device))
-        return made
+                tensor = torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype).copy_(tensor)
+            elif tensor.is_floating_point():
+                tensor = tensor.clone()
+            tensor = self._decoded[name, device] = tensor.to(self._target(device))
+        return tensor
 
     def _allocate(
         self, index: int, dtype: str, shape: list[int], order: list[int], device: str = "cpu"
     ) -> Tensor:
+        """Return an uninitialized tensor in place of one that `encode_apart` left out."""
         if self._apart is None:
             raise EncodingError("invalid encoded data: a tensor is stored elsewhere")
         if index not in self._apart:
-            kind, target = _of(torch.dtype, vars(torch)[dtype]), self._target(device)
-            made = torch.empty_permuted(shape, order, dtype=kind, device=target)
-            self._apart[index] = made, order
+            kind, target = _expect(torch.dtype, vars(torch)[dtype]), self._target(device)
+            tensor = torch.empty_permuted(shape, order, dtype=kind, device=target)
+            self._apart[index] = tensor, order
         return self._apart[index][0]
 
     def _target(self, saved: str) -> torch.device | str:
+        """Return the device on which to load a tensor that was saved from device `saved`."""
         if (kind := torch.device(saved).type) == "cpu":
             return "cpu"
         target = torch.device(self._device or kind)
@@ -204,65 +216,68 @@ class _Decoder:
     def _array(self, name: str, dtype: str, shape: list[int]) -> Any:
         if ARRAY_TYPE.fullmatch(dtype) is None:
             raise EncodingError(f"invalid encoded data: unsupported array dtype {dtype!r}")
-        octets = self._tensors[name].reshape(-1).view(torch.uint8).numpy().tobytes()
-        held = np.frombuffer(octets, np.dtype(dtype)) if octets else np.empty(0, np.dtype(dtype))
-        if held.dtype.kind == "U":
-            codes = np.frombuffer(octets, f"{held.dtype.str[0]}u4")
+        raw = self._tensors[name].reshape(-1).view(torch.uint8).numpy().tobytes()
+        array = np.frombuffer(raw, np.dtype(dtype)) if raw else np.empty(0, np.dtype(dtype))
+        if array.dtype.kind == "U":
+            codes = np.frombuffer(raw, f"{array.dtype.str[0]}u4")
             if (codes > sys.maxunicode).any():
                 raise EncodingError("invalid encoded data: a string array is not Unicode")
-        return held.reshape(shape).copy()
+        return array.reshape(shape).copy()
 
     def _enum(self, name: str, member: str) -> Any:
-        return self._type(name, lambda cls: issubclass(cls, enum.Enum)).__members__[member]
+        return self._find_class(name, lambda cls: issubclass(cls, enum.Enum)).__members__[member]
 
     def _named_tuple(self, name: str, fields: dict[str, Any]) -> Any:
-        cls = self._type(name, is_named_tuple)
-        held = self._fields(name, cls._fields, fields)
-        return tuple.__new__(cls, [held[field] for field in cls._fields])
+        cls = self._find_class(name, is_named_tuple)
+        values = self._fields(name, cls._fields, fields)
+        return tuple.__new__(cls, [values[field] for field in cls._fields])
 
     def _dataclass(self, name: str, fields: dict[str, Any]) -> Any:
-        cls = self._type(name, is_plain_dataclass)
+        cls = self._find_class(name, is_plain_dataclass)
         declared = [field.name for field in dataclasses.fields(cls)]
+        # Also restore attributes that are not fields, unless they would shadow the class's own.
         extra = [field for field in fields if field not in declared and not hasattr(cls, field)]
-        made = object.__new__(cls)
-        for field, held in self._fields(name, [*declared, *extra], fields).items():
-            object.__setattr__(made, field, held)
-        return made
+        instance = object.__new__(cls)
+        for field, value in self._fields(name, [*declared, *extra], fields).items():
+            object.__setattr__(instance, field, value)
+        return instance
 
     def _fields(self, name: str, declared: Iterable[str], fields: Any) -> dict[str, Any]:
-        found, wanted = _of(dict, fields), list(declared)
-        for field in (*wanted, *found):
-            if field not in found or field not in wanted:
-                lacks = "lacks" if field in wanted else "has"
+        """Decode the saved fields, which must be exactly the `declared` ones."""
+        saved, expected = _expect(dict, fields), list(declared)
+        for field in (*expected, *saved):
+            if field not in saved or field not in expected:
+                lacks = "lacks" if field in expected else "has"
                 raise EncodingError(f"{name} has changed: the saved value {lacks} field {field!r}")
-        return {field: self.value(held) for field, held in found.items()}
+        return {field: self.value(tree) for field, tree in saved.items()}
 
-    def _type(self, name: str, is_such: Callable[[type], bool]) -> Any:
-        found: Any = self._types.get(name)
-        if found is None:
-            module, _, qualname = _of(str, name).partition(":")
+    def _find_class(self, name: str, is_expected: Callable[[type], bool]) -> Any:
+        """Look up `module:qualname` in the caller's `types`, and then in imported modules."""
+        cls: Any = self._types.get(name)
+        if cls is None:
+            module, _, qualname = _expect(str, name).partition(":")
             module = current_path(module)
             # Methods, and the packages that define their messages, are imported only when used.
             if module.startswith(_IMPORTED_ON_USE):
                 with contextlib.suppress(ImportError):
                     importlib.import_module(module)
-            found = sys.modules.get(module)
+            cls = sys.modules.get(module)
             for part in qualname.split("."):
                 # Avoid getattr, because a module's __getattr__ may import other modules.
-                found = vars(found).get(part) if hasattr(found, "__dict__") else None
-        if not isinstance(found, type) or not _has_name(found, name) or not is_such(found):
+                cls = vars(cls).get(part) if hasattr(cls, "__dict__") else None
+        if not isinstance(cls, type) or not _has_name(cls, name) or not is_expected(cls):
             raise EncodingError(
                 f"cannot find a matching class {name!r}; import its module first, "
                 "or pass the class in `types`"
             )
-        return found
+        return cls
 
 
 class _TypeChecker(_Decoder):
     """Decodes every value that is stored in a tensor as None."""
 
     def value(self, tree: Any) -> Any:
-        is_stored = isinstance(tree, dict) and next(iter(cast("Any", tree)), None) in _STORED
+        is_stored = isinstance(tree, dict) and next(iter(cast("Any", tree)), None) in _TENSOR_TAGS
         return None if is_stored else super().value(tree)
 
 
@@ -274,7 +289,7 @@ def _has_name(cls: type, name: str) -> bool:
     return type_name(cls) == name
 
 
-def _of(kind: type, value: Any) -> Any:
+def _expect(kind: type, value: Any) -> Any:
     if not isinstance(value, kind):
         raise EncodingError(f"invalid encoded data: expected {kind.__name__}, got {value!r:.40}")
     return value

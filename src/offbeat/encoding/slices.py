@@ -1,4 +1,9 @@
-"""Send the large tensors of a value in slices, so that neither side holds a second copy."""
+"""Send the large tensors of a value in slices, so that neither side holds a second copy.
+
+This serves state transfers, such as to a worker that joins a job. The sender cuts the tensors from
+`encode_apart` and sends each `read_slice`. The receiver cuts the empty tensors from `decode_apart`
+in the same way, and fills them with `write_slice`.
+"""
 
 from __future__ import annotations
 
@@ -19,18 +24,18 @@ def byte_view(tensor: Tensor) -> Tensor:
 
 def slices(tensors: Iterable[Tensor], size: int) -> list[Slice]:
     """Cut contiguous tensors into slices of `size` bytes. Only the last may be shorter."""
-    found: list[list[Tensor]] = []
+    result: list[list[Tensor]] = []
     room = 0
     for tensor in tensors:
         rest = byte_view(tensor)
         while len(rest):
             if not room:
-                found.append([])
+                result.append([])
                 room = size
             piece, rest = rest[:room], rest[room:]
-            found[-1].append(piece)
+            result[-1].append(piece)
             room -= len(piece)
-    return [*found]
+    return [*result]
 
 
 def read_slice(pieces: Slice) -> Tensor:
@@ -39,5 +44,6 @@ def read_slice(pieces: Slice) -> Tensor:
 
 
 def write_slice(pieces: Slice, data: Tensor) -> None:
+    """Copy received bytes into the tensors that a slice views."""
     for piece, values in zip(pieces, data.split([len(piece) for piece in pieces]), strict=True):
         piece.copy_(values)

@@ -87,6 +87,7 @@ def encode_spooled(value: Any, replace: Callable[[Any], Any] = lambda value: val
 
 
 def _split(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors and metadata that make up the safetensors file of `value`."""
     try:
         tree = encoder.tree(value, "")
         text = json.dumps(tree, allow_nan=False, separators=(",", ":"))
@@ -96,16 +97,21 @@ def _split(value: Any, encoder: _Encoder) -> tuple[dict[str, Tensor], dict[str, 
 
 
 class _Encoder:
-    """Converts a value to a JSON tree and collects its tensors."""
+    """Converts a value to a JSON tree and collects its tensors.
+
+    In every method, `at` is the value's path, such as `states.0.vector`. It names stored tensors
+    and appears in errors. Tensors that exceed the remaining `inline` bytes go to `apart` instead of
+    `tensors`. `_names` and `_apart_indices` map a tensor's `id` to its place in those two.
+    """
 
     def __init__(self, replace: Callable[[Any], Any], inline: float = math.inf) -> None:
-        self._replace, self._inline = replace, inline
+        self._replace, self._inline_budget = replace, inline
         self.apart: list[Tensor] = []
-        self._indices: dict[int, int] = {}
+        self._apart_indices: dict[int, int] = {}
         self.tensors: dict[str, Tensor] = {}
         self._names: dict[int, str] = {}
         self._storages: set[int] = set()
-        self._kept: list[Any] = []
+        self._keep_alive: list[Any] = []
         """Keeps temporary objects alive, so that their ids are not reused."""
 
     def tree(self, value: Any, at: str) -> Any:
@@ -133,7 +139,7 @@ class _Encoder:
         if kind is Tensor:
             return self._tensor(value, at)
         if kind is bytes:
-            return {"bytes": self._add(_octets(value), at)}
+            return {"bytes": self._add(_byte_tensor(value), at)}
         if kind is memoryview and isinstance(value.obj, mmap.mmap):
             return {"bytes": self._add(torch.frombuffer(value, dtype=torch.uint8), at)}
         if isinstance(value, Path):
@@ -159,6 +165,7 @@ class _Encoder:
         return {"items": items}
 
     def _record(self, value: Any, kind: type, at: str) -> Any:
+        """Encode an enum, a named tuple or a dataclass. Pass any other value to `replace`."""
         where = f"{at or 'the value'}: "
         if isinstance(value, enum.Enum):
             if kind.__members__.get(str(value.name)) is not value:
@@ -168,9 +175,9 @@ class _Encoder:
             fields = {name: getattr(value, name) for name in kind._fields}
             return {"namedtuple": type_name(kind), "fields": self._fields(fields, at)}
         if not is_plain_dataclass(kind):
-            other = self._replace(value)
-            if other is not value:
-                return self.tree(other, at)
+            substitute = self._replace(value)
+            if substitute is not value:
+                return self.tree(substitute, at)
             raise EncodingError(
                 f"{where}{kind.__module__}.{kind.__qualname__} cannot be encoded; use tensors, "
                 "numbers, strings, built-in containers or dataclasses"
@@ -179,20 +186,21 @@ class _Encoder:
             fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         except AttributeError as error:
             raise EncodingError(f"{where}{error}") from None
-        for name, held in getattr(value, "__dict__", {}).items():
-            beside = getattr(kind, name, None)
+        for name, attribute in getattr(value, "__dict__", {}).items():
+            class_attribute = getattr(kind, name, None)
             # A cached property can be recomputed from the fields.
-            if name in fields or isinstance(beside, cached_property):
+            if name in fields or isinstance(class_attribute, cached_property):
                 continue
-            if beside is not None:
+            if class_attribute is not None:
                 raise EncodingError(f"{where}{name} shadows a class attribute; rename it")
-            fields[name] = held
+            fields[name] = attribute
         return {"dataclass": type_name(kind), "fields": self._fields(fields, at)}
 
     def _fields(self, fields: dict[str, Any], at: str) -> dict[str, Any]:
         return {name: self.tree(held, _below(at, name)) for name, held in fields.items()}
 
     def _tensor(self, value: Tensor, at: str) -> Any:
+        """Store a tensor on its first occurrence, and return the JSON object that refers to it."""
         if value.layout is not torch.strided or value.is_quantized or value.device.type == "meta":
             raise EncodingError(
                 f"{at or 'the value'}: a tensor of layout {value.layout} on {value.device} "
@@ -202,29 +210,30 @@ class _Encoder:
             raise EncodingError(f"{at or 'the value'}: the tensor requires grad; detach it")
         device = {} if value.device.type == "cpu" else {"device": str(value.device)}
         name = self._names.get(id(value))
-        if name is None and value.dim() and value.numel() and value.nbytes > self._inline:
+        if name is None and value.dim() and value.numel() and value.nbytes > self._inline_budget:
             return self._apart(value) | device
-        plain = value.dtype in NATIVE
-        form = {} if plain else {"dtype": str(value.dtype)[6:], "shape": list(value.shape)}
+        is_native = value.dtype in NATIVE
+        raw_form = {} if is_native else {"dtype": _dtype_name(value), "shape": list(value.shape)}
         if name is None:
-            held = value.detach().resolve_conj().resolve_neg().cpu().contiguous()
-            if not plain:
-                if str(value.dtype)[6:] not in AS_BYTES:
+            stored = value.detach().resolve_conj().resolve_neg().cpu().contiguous()
+            if not is_native:
+                if _dtype_name(value) not in AS_BYTES:
                     raise EncodingError(f"{at or 'the value'}: {value.dtype} cannot be encoded")
-                held = held.reshape(-1).view(torch.uint8)
-            name = self._names[id(value)] = self._add(held, at)
-            self._kept.append(value)
-            self._inline -= value.nbytes
-        return {"tensor": name} | form | device | _order(value)
+                stored = stored.reshape(-1).view(torch.uint8)
+            name = self._names[id(value)] = self._add(stored, at)
+            self._keep_alive.append(value)
+            self._inline_budget -= value.nbytes
+        return {"tensor": name} | raw_form | device | _order(value)
 
     def _apart(self, value: Tensor) -> dict[str, Any]:
+        """Add a tensor to `apart`, and return what the decoder needs to allocate its place."""
         order = _order(value).get("order", [*range(value.dim())])
-        if id(value) not in self._indices:
-            self._indices[id(value)] = len(self.apart)
+        if id(value) not in self._apart_indices:
+            self._apart_indices[id(value)] = len(self.apart)
             self.apart.append(value.resolve_conj().resolve_neg().permute(order).contiguous())
-            self._kept.append(value)
-        form = {"dtype": str(value.dtype)[6:], "shape": list(value.shape), "order": order}
-        return {"apart": self._indices[id(value)]} | form
+            self._keep_alive.append(value)
+        form = {"dtype": _dtype_name(value), "shape": list(value.shape), "order": order}
+        return {"apart": self._apart_indices[id(value)]} | form
 
     def _array(self, value: np.ndarray | np.generic, at: str) -> Any:
         array = np.array(value, order="C", copy=True)
@@ -234,14 +243,15 @@ class _Encoder:
             raise EncodingError(f"{at or 'the value'}: an array of {array.dtype} cannot be encoded")
         form = {"dtype": kind, "shape": list(array.shape)}
         try:
-            held = torch.from_numpy(array)
+            stored = torch.from_numpy(array)
         except (TypeError, ValueError):  # Strings, dates or a non-native byte order.
-            held = None
-        if held is None or held.dtype not in NATIVE:
-            held = _octets(array.tobytes())
-        return {tag: self._add(held, at)} | form
+            stored = None
+        if stored is None or stored.dtype not in NATIVE:
+            stored = _byte_tensor(array.tobytes())
+        return {tag: self._add(stored, at)} | form
 
     def _add(self, tensor: Tensor, at: str) -> str:
+        """Add a tensor to the file under a unique name based on `at`, and return that name."""
         storage = tensor.untyped_storage().data_ptr()
         if storage and storage in self._storages:
             tensor = tensor.clone()  # safetensors refuses tensors that share memory.
@@ -255,13 +265,17 @@ class _Encoder:
         return name
 
 
+def _dtype_name(x: Tensor) -> str:
+    return str(x.dtype).removeprefix("torch.")
+
+
 def _order(x: Tensor) -> dict[str, list[int]]:
     """Record a permuted layout, which affects how matrix products round."""
     order = sorted(range(x.ndim), key=x.stride, reverse=True)
     return {"order": order} if not x.is_contiguous() and x.permute(order).is_contiguous() else {}
 
 
-def _octets(data: bytes) -> Tensor:
+def _byte_tensor(data: bytes) -> Tensor:
     return torch.tensor(np.frombuffer(data, np.uint8))
 
 

@@ -1,4 +1,4 @@
-"""Read edge lists."""
+"""Read the file of an `EdgeList` topology: a table with one edge per row."""
 
 from __future__ import annotations
 
@@ -12,28 +12,31 @@ from ..textio.text import DataError, read_text
 def read_edges(path: Path) -> tuple[tuple[int, int], ...]:
     """Return the (source, target) ranks in a file, or raise DataError with the invalid line."""
     text = re.sub(r"\{.*\}", "", read_text(path, "edge list"))  # Drop networkx attributes.
+    # Treat lines that start with % as comments too.
     text = without_comments(re.sub(r"(?m)^([ \t]*)%", r"\1#", text))
-    count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
-    if count:
-        text = text[: count.start(1)] + text[count.end() :]
+    # The file may begin with the number of nodes on a line of its own.
+    node_count = re.match(r"\s*(\d+)[ \t,;]*(?=[\r\n])", text)
+    if node_count:
+        text = text[: node_count.start(1)] + text[node_count.end() :]
+    # Files typed by hand mix separators, so unify them. The header ",0,1" marks a CSV from pandas.
     if re.fullmatch(r"[\d,\s]*", text) and not text.startswith(",0,1\n"):
-        text = re.sub(r"[,\t]", " ", text)  # Files typed by hand mix separators.
+        text = re.sub(r"[,\t]", " ", text)
     table = parse_table(text, str(path))
     if not len(table):
         raise DataError(f"edge list {path} has no edges: expected lines such as `0 1`")
     source, target = table.find("source", "src", "from"), table.find("target", "dst", "to")
     if source is None or target is None:
-        named = [k for k, name in enumerate(table.names) if name]
-        if len(named) != 2:
+        columns = [k for k, name in enumerate(table.names) if name]
+        if len(columns) != 2:
             raise table.error(
                 0, "expected two ranks such as `0 1`, or columns named source and target"
             )
-        source, target = named
+        source, target = columns
     edges = list(zip(table.numbers(source).tolist(), table.numbers(target).tolist(), strict=True))
     for row, (i, j) in enumerate(edges):
         if min(i, j) < 0 or i % 1 or j % 1:
             raise table.error(row, f"expected two ranks such as `0 1`, got {i:g} and {j:g}")
-        if count and max(i, j) >= int(count[1]):
-            reason = f"rank {max(i, j):g} does not fit the node count {count[1]} at the start"
+        if node_count and max(i, j) >= int(node_count[1]):
+            reason = f"rank {max(i, j):g} does not fit the node count {node_count[1]} at the start"
             raise table.error(row, f"{reason}; ranks begin at 0")
     return tuple((int(i), int(j)) for i, j in edges)

@@ -39,7 +39,8 @@ class Listed(Topology):
         edges = list(self._directed_edges())
         return _adjacent(edges), _adjacent((j, i) for i, j in edges)
 
-    # `neighbors` hashes the topology at every step, and tuples do not cache their hash.
+    # Cache the hash, because `neighbors` hashes the topology at every step. Subclasses assign
+    # `__hash__` again, since `@dataclass` would otherwise generate one.
     @cached_property
     def _hash(self) -> int:
         return hash(self._key())
@@ -173,15 +174,16 @@ class WeightedGraph(Listed):
 
 def _without_rounding(W: NDArray[np.float64]) -> NDArray[np.float64]:
     """Rescale W (n, n) so that column and row sums within 1e-6 of 1 become 1."""
-    columns, rows = 1 - W.sum(axis=0), 1 - W.sum(axis=1)
-    column_error, row_error = np.abs(columns).max(), np.abs(rows).max()
+    column_gaps, row_gaps = 1 - W.sum(axis=0), 1 - W.sum(axis=1)
+    column_error, row_error = np.abs(column_gaps).max(), np.abs(row_gaps).max()
     if column_error <= 1e-6 and row_error <= 1e-6 and max(column_error, row_error) > 1e-9:
-        # Solve for W_ij (1 + a_i + b_j), which keeps zeros and symmetry.
-        system = np.block([[np.diag(1 - rows), W], [W.T, np.diag(1 - columns)]])
-        a, b = np.split(np.linalg.lstsq(system, np.r_[rows, columns], rcond=1e-6)[0], 2)
+        # Find a and b such that the rows and columns of W_ij (1 + a_i + b_j) sum to 1. This form
+        # keeps zeros and symmetry.
+        system = np.block([[np.diag(1 - row_gaps), W], [W.T, np.diag(1 - column_gaps)]])
+        a, b = np.split(np.linalg.lstsq(system, np.r_[row_gaps, column_gaps], rcond=1e-6)[0], 2)
         scaled = W * (1 + a[:, None] + b)
         return (scaled + scaled.T) / 2 if np.array_equal(W, W.T) else scaled
-    return W / (1 - columns) if 1e-9 < column_error <= 1e-6 else W
+    return W / (1 - column_gaps) if 1e-9 < column_error <= 1e-6 else W
 
 
 def node_order(graph: nx.Graph[Any]) -> list[Any]:
@@ -197,12 +199,16 @@ def require_column_stochastic(W: NDArray[np.float64], tolerance: float = 1e-9) -
     if W.ndim != 2 or W.shape[0] != W.shape[1]:
         raise ValueError(f"mixing matrix has shape {W.shape}: expected a square (n, n) matrix")
     sums = W.sum(axis=0)
-    for i, j in np.argwhere(~(W >= 0)):  # nan too
+    invalid_weights = np.argwhere(~(W >= 0))  # Unlike `W < 0`, this also finds NaN.
+    if len(invalid_weights):
+        i, j = invalid_weights[0]
         raise ValueError(
             f"column {j} of the mixing matrix has weight {float(W[i, j])} in row {i} (the column "
             f"sums to {float(sums[j])}): weights must be >= 0"
         )
-    for j in np.flatnonzero(~(np.abs(sums - 1) <= tolerance)):
+    invalid_columns = np.flatnonzero(~(np.abs(sums - 1) <= tolerance))
+    if len(invalid_columns):
+        j = invalid_columns[0]
         raise ValueError(
             f"column {j} of the mixing matrix sums to {float(sums[j])}, not 1: divide it by its "
             "sum (W[i][j] is the weight that worker i applies to worker j's vector)"

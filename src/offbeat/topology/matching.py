@@ -67,10 +67,10 @@ class RandomMatching(Matching):
     """
 
     def partners(self, size: int, round: int) -> NDArray[np.int32]:
-        return _any(self.seed, size, round)
+        return _unrestricted(self.seed, size, round)
 
 
-# Asynchronous workers are at different rounds, so many matchings are in use at once.
+# The cache is large because asynchronous workers are at many different rounds at once.
 @lru_cache(maxsize=1024)
 def _bipartite(seed: int, size: int, round: int) -> NDArray[np.int32]:
     even = np.arange(0, size, 2, dtype=np.int32)
@@ -85,7 +85,7 @@ def _bipartite(seed: int, size: int, round: int) -> NDArray[np.int32]:
 
 
 @lru_cache(maxsize=1024)
-def _any(seed: int, size: int, round: int) -> NDArray[np.int32]:
+def _unrestricted(seed: int, size: int, round: int) -> NDArray[np.int32]:
     partners = np.arange(size, dtype=np.int32)
     order = _shuffled(partners, seed, round)
     first, second = order[0 : size - 1 : 2], order[1:size:2]
@@ -94,6 +94,6 @@ def _any(seed: int, size: int, round: int) -> NDArray[np.int32]:
 
 
 def _shuffled(ranks: NDArray[np.int32], seed: int, round: int) -> NDArray[np.int32]:
-    # NumPy guarantees the same raw bits in every version, but not the same `permutation`.
+    # Sort by raw random bits, which, unlike `permutation`, are the same in every NumPy version.
     bits = np.asarray(np.random.PCG64([seed, round]).random_raw(len(ranks)))
     return ranks[np.argsort(bits, kind="stable")]

@@ -71,7 +71,9 @@ def require_doubly_stochastic(W: Matrix, tolerance: float = 1e-9) -> None:
     """Raise ValueError unless W (n, n) is non-negative and its columns and rows sum to 1."""
     require_column_stochastic(W, tolerance)
     sums = W.sum(axis=1)
-    for i in np.flatnonzero(np.abs(sums - 1) > tolerance):
+    invalid_rows = np.flatnonzero(np.abs(sums - 1) > tolerance)
+    if len(invalid_rows):
+        i = invalid_rows[0]
         raise ValueError(
             f"row {i} of the mixing matrix sums to {float(sums[i])}, not 1: use "
             "MetropolisHastings(topology=...), or a push-sum method, which only needs a "

@@ -1,5 +1,7 @@
 """How well gossip averages the gradient noise of its workers.
 
+Study files can use both functions in their expressions; see `studies/probes.py`.
+
 Reference: Vogels, Hendrikx and Jaggi, "Beyond spectral gap: the role of the topology in
 decentralized learning", NeurIPS 2022.
 """
@@ -41,11 +43,13 @@ def quadratic_rate(topology: Topology, size: int, lr: float, noise: float) -> fl
     """
     matrices = _matrices(topology, size)
 
+    # One period maps the (n, n) second moments of the workers' errors linearly to new ones. The
+    # largest eigenvalue of that map is the factor by which the squared error changes.
     def period(vector: Matrix) -> Matrix:
         moments = vector.reshape(size, size)
         for W in matrices:
-            own = (noise - 1) * lr**2 * np.diag(moments.diagonal())
-            moments = W @ ((1 - lr) ** 2 * moments + own) @ W.T
+            gradient_noise = (noise - 1) * lr**2 * np.diag(moments.diagonal())
+            moments = W @ ((1 - lr) ** 2 * moments + gradient_noise) @ W.T
         return moments.ravel()
 
     start = np.ones(size**2)

@@ -39,7 +39,9 @@ class TwoCliques(Topology):
     def out_neighbors(self, rank: int, size: int, round: int) -> tuple[int, ...]:
         half = size // 2
         peers = set(range(half) if rank < half else range(half, size))
-        return tuple(sorted((peers | {0, half} if rank in (0, half) else peers) - {rank}))
+        if rank in (0, half):
+            peers |= {0, half}
+        return tuple(sorted(peers - {rank}))
 
     in_neighbors = out_neighbors
 

@@ -39,7 +39,7 @@ def second_eigenvalue(W: Matrix | Sequence[Matrix]) -> float:
         period = period[None]
     for factor in period:
         require_column_stochastic(factor)
-    return _second([Sparse(factor) for factor in period])
+    return _second_of_product([Sparse(factor) for factor in period])
 
 
 def spectral_gap(W: Matrix | Sequence[Matrix]) -> float:
@@ -62,13 +62,13 @@ def contraction(topology: Topology, size: int) -> float:
     Reference: Boyd et al., "Randomized Gossip Algorithms", IEEE Transactions on Information Theory
     2006.
     """
-    found = contraction_of(first_matrices(topology, size), random=topology.period(size) is None)
-    if found is None:
+    factor = contraction_of(first_matrices(topology, size), random=topology.period(size) is None)
+    if factor is None:
         raise ValueError(
             f"cannot compute the contraction of {type(topology).__name__}: it has random matrices "
             "whose rows do not sum to 1"
         )
-    return found
+    return factor
 
 
 def first_matrices(topology: Topology, size: int) -> list[Sparse]:
@@ -81,7 +81,7 @@ def first_matrices(topology: Topology, size: int) -> list[Sparse]:
 def contraction_of(matrices: Sequence[Sparse], *, random: bool) -> float | None:
     """Return the contraction factor given `first_matrices`, or None if it is unknown."""
     if not random:
-        return _second(matrices) ** (1 / len(matrices))
+        return _second_of_product(matrices) ** (1 / len(matrices))
     if not are_doubly_stochastic(matrices):
         return None
     return math.sqrt(_second_moment(matrices[::2], matrices[1::2]))
@@ -97,12 +97,12 @@ def sampled_rounds(size: int) -> int:
     return max(20, min(2000, 200_000 // size // 2 * 2))
 
 
-def _second(factors: Sequence[Sparse]) -> float:
+def _second_of_product(factors: Sequence[Sparse]) -> float:
     """Return the second-largest eigenvalue modulus of the product, applied first to last."""
     size = _size(factors[0])
 
-    # 1^T is a left eigenvector, so subtracting J/n turns its eigenvalue 1 into 0 and keeps the
-    # rest.
+    # The all-ones vector is a left eigenvector with eigenvalue 1. Subtracting the mean turns that
+    # eigenvalue into 0 and keeps the others, so the largest one of `deflated` is the answer.
     def deflated(x: Matrix) -> Matrix:
         y = x
         for factor in factors:
@@ -117,12 +117,12 @@ def _second(factors: Sequence[Sparse]) -> float:
         symmetric = len(factors) == 1 and abs(factors[0] - factors[0].T).max() < 1e-15
         solve = SCIPY.eigsh if symmetric else SCIPY.eigs
         with contextlib.suppress(linalg.ArpackNoConvergence):
-            found = solve(
+            largest = solve(
                 operator, k=1, v0=start, ncv=80, maxiter=100, tol=1e-9, return_eigenvectors=False
             )
-            return float(np.abs(found).max())
-    found = float(np.abs(np.linalg.eigvals(deflated(np.eye(size)))).max())
-    return found if found > 1e-14 else 0.0
+            return float(np.abs(largest).max())
+    largest = float(np.abs(np.linalg.eigvals(deflated(np.eye(size)))).max())
+    return largest if largest > 1e-14 else 0.0
 
 
 def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
@@ -136,6 +136,7 @@ def _second_moment(first: Sequence[Sparse], second: Sequence[Sparse]) -> float:
         return 0.0
     stacked = [scipy.sparse.vstack(drawn, format="csr") for drawn in (first, second)]
 
+    # Multiply x by the mean W^T W of sample k, leaving out the all-ones direction.
     def moment(k: int, x: Matrix) -> Matrix:
         centred = x - x.mean(axis=0)
         y = stacked[k].T @ (stacked[k] @ centred) / len((first, second)[k])

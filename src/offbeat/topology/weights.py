@@ -86,9 +86,9 @@ class SelfWeight(_Reweighted):
         others = sum(weight for peer, weight in column.items() if peer != rank)
         if others == 0:
             return {rank: 1.0}
-        kept = self.weight[rank] if isinstance(self.weight, Sequence) else self.weight
-        shares = {peer: (1 - kept) * weight / others for peer, weight in column.items()}
-        return shares | {rank: kept}
+        self_weight = self.weight[rank] if isinstance(self.weight, Sequence) else self.weight
+        shares = {peer: (1 - self_weight) * weight / others for peer, weight in column.items()}
+        return shares | {rank: self_weight}
 
     def require_size(self, size: int) -> None:
         super().require_size(size)
@@ -99,18 +99,19 @@ class SelfWeight(_Reweighted):
             )
 
 
-# Asynchronous workers are at different rounds at once, and random topologies never repeat one.
+# Cache many rounds, because asynchronous workers are at different ones. The cache is bounded
+# because a random topology never repeats a round.
 @lru_cache(maxsize=256)
 def _degrees(topology: Topology, size: int, round: int) -> tuple[int, ...]:
     """Return each worker's degree in a round, or raise ValueError if an edge has no reverse."""
     degrees: list[int] = []
     for rank in range(size):
         out = topology.out_neighbors(rank, size, round)
-        back = set(topology.in_neighbors(rank, size, round))
-        if lost := sorted(set(out) - back):
+        senders = set(topology.in_neighbors(rank, size, round))
+        if one_way := sorted(set(out) - senders):
             raise ValueError(
                 f"MetropolisHastings needs an undirected topology, but {type(topology).__name__} "
-                f"has an edge {rank} -> {lost[0]} with no reverse edge"
+                f"has an edge {rank} -> {one_way[0]} with no reverse edge"
             )
         degrees.append(len(out))
     return tuple(degrees)
