@@ -28,6 +28,7 @@ def as_batch(collated: Any) -> Batch:
     if isinstance(collated, Mapping):
         entries = dict[str, Any](collated)
         return entries, next((entries[key] for key in TARGET_KEYS if key in entries), entries)
+    # A `PackedSequence`, recognized by `batch_sizes`, is a tuple but counts as one value.
     if not isinstance(collated, tuple | list) or hasattr(collated, "batch_sizes"):
         return collated, collated
     if len(collated) > 2:
@@ -57,13 +58,15 @@ def call_model(model: nn.Module, inputs: Any) -> Any:
 
 
 def _forward(model: nn.Module, inputs: Any) -> Any:
+    """Call the model with `inputs`, unpacked as `call_model` describes."""
     if isinstance(inputs, Tensor):
         return model(inputs)
-    # torch.compile hides the signature behind *args and **kwargs.
+    # Inspect the uncompiled model, because torch.compile hides the signature behind *args.
     signature = _signature(type(uncompiled(model)).forward)
     names = [*signature.args[1:], *signature.kwonlyargs]
     if type(inputs) in (tuple, list):
-        return model(*inputs) if signature.varargs or len(signature.args) > 2 else model(inputs)
+        takes_several = signature.varargs or len(signature.args) > 2  # `args` includes self.
+        return model(*inputs) if takes_several else model(inputs)
     if not isinstance(inputs, Mapping):
         return model(inputs)
     if accepted := {key: inputs[key] for key in inputs if signature.varkw or key in names}:

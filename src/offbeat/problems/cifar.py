@@ -304,17 +304,17 @@ class CIFARFiles(ImageFiles):
         return [name for name in names if not (folder / name).is_file()]
 
     def _require_all(self, folder: Path) -> None:
+        """Raise DataError if a file is missing. Suggest using the training files before it."""
         lacking = self._lacking(folder)
         if not lacking:
             return
-        here = [(folder / name).is_file() for name, _ in self._train]
-        first = here.index(False) if False in here else 0
-        less = (
-            f"set batches to {first}, or " if first and lacking[0] != self.published.test[0] else ""
-        )
+        exists = [(folder / name).is_file() for name, _ in self._train]
+        usable = exists.index(False) if False in exists else 0
+        fewer_would_help = usable and lacking[0] != self.published.test[0]
+        hint = f"set batches to {usable}, or " if fewer_would_help else ""
         archive = self.published.archive
         raise DataError(
-            f"{self.published.name} in {folder} is missing {', '.join(lacking)}: {less}get "
+            f"{self.published.name} in {folder} is missing {', '.join(lacking)}: {hint}get "
             f"{archive.wanted} from {archive.urls[0]}"
         )
 

@@ -26,6 +26,8 @@ MAX_COUNTED = 1_000_000
 
 
 class _LazySplit(Samples):
+    """Base class for splits that collate samples from `dataset` when a batch is requested."""
+
     def __init__(self, dataset: Any, collate_fn: Collate | None, num_workers: int) -> None:
         _check_workers(num_workers)
         self.dataset = dataset
@@ -135,8 +137,10 @@ class StreamSplit(_LazySplit):
             raise ValueError(f"length must be at least 1, not {length}")
         self._length = length
         self._start = 0
+        """The position in the stream of this split's first sample."""
         self._seed = 0
         self._passes: list[_Pass] = []
+        """The open iterations, kept so that the next batch need not reread earlier samples."""
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_passes": []}
@@ -205,7 +209,8 @@ class _Pass:
 
 
 def _iterate(dataset: Any, epoch: int) -> Iterator[Any]:
-    # Datasets may keep their position in an attribute or shuffle a list in place.
+    """Iterate over a shallow copy of `dataset`, so that several passes can be open at once."""
+    # Copy the dataset and its lists, because it may store its position or shuffle in place.
     dataset = copy.copy(dataset)
     attributes: dict[str, Any] = getattr(dataset, "__dict__", {})
     attributes.update({key: held[:] for key, held in attributes.items() if type(held) is list})
@@ -215,6 +220,7 @@ def _iterate(dataset: Any, epoch: int) -> Iterator[Any]:
 
 
 def _first(indices: Tensor) -> int:
+    """Return the first of `indices`, which must be consecutive."""
     if not bool((indices.diff() == 1).all()):
         raise DataError("an IterableDataset can only be read in order; use a map-style Dataset")
     return int(indices[0])

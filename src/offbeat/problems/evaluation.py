@@ -1,4 +1,8 @@
-"""Evaluate a model on a split in bounded memory."""
+"""Evaluate a model on a split in bounded memory.
+
+The model runs in batches. `Problem.evaluate` turns the outputs into means, which `means.combine`
+weights so that the result does not depend on the batch size.
+"""
 
 from collections.abc import Iterable, Iterator
 from typing import Any
@@ -74,7 +78,7 @@ def mean_metrics(
             if isinstance(accumulator, nn.Module):
                 accumulator.to(device_of(outputs))
             accumulator.update(outputs, targets)
-        if count == len(samples):  # Weight 1 leaves the means of a single part exact.
+        if count == len(samples):  # A single part gets weight 1, to avoid rounding its means.
             parts.append(BatchMean(problem.evaluate(outputs, targets), 1, 1))
         else:
             parts.append(batch_mean(problem.evaluate, outputs, targets, count))
@@ -86,9 +90,9 @@ def mean_metrics(
         )
     if notes is not None and len(parts) > 1:
         checked = samples.sample(CHECKED_BATCHES * batch_size).batches(batch_size)
-        if found := batch_dependence(model, problem.evaluate, checked):
+        if reason := batch_dependence(model, problem.evaluate, checked):
             notes.append(
-                f"evaluation depends on the batch size: {found}; return a mean instead of a sum, "
+                f"evaluation depends on the batch size: {reason}; return a mean instead of a sum, "
                 "override Problem.evaluation_weight, or use an accumulator"
             )
     return means
@@ -109,18 +113,19 @@ def as_number(name: str, value: Any) -> float:
 def _outputs(model: nn.Module, samples: Samples, size: int) -> Iterator[tuple[Any, Any, int]]:
     """Yield outputs, targets and sample counts; small outputs of a `Split` are concatenated."""
     pending: list[Any] = []
-    start = stop = held = 0
+    start = stop = pending_bytes = 0
     for inputs, targets in samples.batches(size):
         stop = min(stop + size, len(samples))
         outputs = call_model(model, inputs)
         if isinstance(samples, Split) and (nbytes := _concatenable_bytes(outputs)) is not None:
             pending.append(outputs)
-            held += nbytes
-            if held + nbytes <= MAX_OUTPUT_BYTES and stop < len(samples):
+            pending_bytes += nbytes
+            # Keep collecting while another batch of this size would fit.
+            if pending_bytes + nbytes <= MAX_OUTPUT_BYTES and stop < len(samples):
                 continue
             outputs = tree_map(lambda *parts: torch.cat(parts), *pending)
             targets = samples.targets[start:stop].clone()
-            pending, held = [], 0
+            pending, pending_bytes = [], 0
         yield outputs, targets, stop - start
         start = stop
 

@@ -79,7 +79,7 @@ def obtain(
     found = [(file, find(file, folders)) for file in files]
     missing = [file for file, path in found if path is None]
     if missing:
-        raise DataError(_missing(data_set, missing, folders))
+        raise DataError(_missing_message(data_set, missing, folders))
     return [path for _, path in found if path is not None]
 
 
@@ -107,7 +107,7 @@ def find(file: PublishedFile, folders: Sequence[Path]) -> Path | None:
     if located is None:
         return None
     path, expected = located
-    _check(path, expected or _recorded(path), file.urls)
+    _check(path, expected or _recorded_checksum(path), file.urls)
     return path
 
 
@@ -157,13 +157,13 @@ def _download(url: str, file: PublishedFile, folder: Path) -> None:
         if announced is not None and size != announced:
             raise DataError(f"received {size} of {announced} bytes")
         if file.sha256 is None:
-            _record(digest.hexdigest(), url, folder / file.name)
+            _record_checksum(digest.hexdigest(), url, folder / file.name)
         elif digest.hexdigest() != file.sha256:
             raise DataError(f"received {size} bytes with sha256 {digest.hexdigest()}")
         part.replace(folder / file.name)
 
 
-def _record(sha256: str, url: str, path: Path) -> None:
+def _record_checksum(sha256: str, url: str, path: Path) -> None:
     path.with_name(path.name + RECORDED).write_text(f"{sha256}  {path.name}\n", encoding="utf-8")
     warnings.warn(
         f"{url} has no published checksum, so the download is unverified; its sha256 {sha256} "
@@ -172,7 +172,7 @@ def _record(sha256: str, url: str, path: Path) -> None:
     )
 
 
-def _recorded(path: Path) -> str | None:
+def _recorded_checksum(path: Path) -> str | None:
     beside = path.with_name(path.name + RECORDED)
     return beside.read_text(encoding="utf-8").split()[0] if beside.is_file() else None
 
@@ -201,9 +201,9 @@ def _below(root: str, subfolders: Sequence[str]) -> list[Path]:
     return [Path(root).expanduser() / subfolder for subfolder in subfolders]
 
 
-def _missing(data_set: str, files: Sequence[PublishedFile], folders: Sequence[Path]) -> str:
-    wanted = "; ".join(f"{file.wanted} from {' or '.join(file.urls)}" for file in files)
+def _missing_message(data_set: str, files: Sequence[PublishedFile], folders: Sequence[Path]) -> str:
+    downloads = "; ".join(f"{file.wanted} from {' or '.join(file.urls)}" for file in files)
     first, *others = folders
     where = f"{first}" if first.is_dir() else f"{first}, which is not a directory"
     also = f" (also searched {', '.join(map(str, others))})" if others and first.is_dir() else ""
-    return f"{data_set} is incomplete in {where}{also}: get {wanted}"
+    return f"{data_set} is incomplete in {where}{also}: get {downloads}"

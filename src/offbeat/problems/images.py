@@ -120,6 +120,7 @@ def crop_and_flip(images: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     padding = height // 8
     top, left = torch.randint(2 * padding + 1, (2, count))
     flipped = (torch.rand(count, 1, 1, 1) < 0.5).to(images.device)
+    # `windows[n, :, i, j]` is a view of the crop of image n whose top left corner is (i, j).
     windows = F.pad(images, [padding] * 4).unfold(2, height, 1).unfold(3, width, 1)
     crops = windows[torch.arange(count), :, top, left]
     return torch.where(flipped, crops.flip(-1), crops), targets

@@ -1,4 +1,10 @@
-"""Combine per-batch means into the mean that the loss would compute over all samples at once."""
+"""Combine per-batch means into the mean that the loss would compute over all samples at once.
+
+Evaluation and full-batch gradients process a split in batches. Weighting each batch by its sample
+count would be wrong for cross-entropy with ignored targets or class weights, which divides by
+something else. `LossObserver` finds that denominator by intercepting the call, `batch_mean`
+attaches it to the batch's value, and `combine` takes the weighted mean.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ class LossObserver(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self._calls: list[tuple[torch.Size, Tensor, dict[str, Any]]] = []
+        """The shape of the logits, the targets and the keyword arguments of each call."""
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
@@ -37,15 +44,19 @@ class LossObserver(TorchFunctionMode):
 
     def denominator(self) -> float | None:
         """Return the total weight that the calls divided by, or None if none took a mean."""
-        means = [call for call in self._calls if call[2]["reduction"] == "mean"]
-        return sum(_denominator(*call) for call in means) if means else None
+        weights = [
+            _denominator(shape, targets, options)
+            for shape, targets, options in self._calls
+            if options["reduction"] == "mean"
+        ]
+        return sum(weights) if weights else None
 
     def masked(self, targets: Any) -> Any:
         """Return `targets` with -100 in place of the loss's `ignore_index`."""
         if isinstance(targets, Tensor) and not targets.is_floating_point():
-            for _, given, options in self._calls:
+            for _, seen, options in self._calls:
                 index = options["ignore_index"]
-                if index != IGNORED and given.flatten().equal(targets.flatten().to(given)):
+                if index != IGNORED and seen.flatten().equal(targets.flatten().to(seen)):
                     return targets.long().masked_fill(targets.long() == index, IGNORED)
         return targets
 
@@ -80,11 +91,13 @@ def batch_mean(
     counter = problem.evaluation_weight if isinstance(problem, Problem) else count_targets
     if (count := counter(outputs, targets)) == 0:
         return None
-    if getattr(counter, "__func__", None) not in (None, Problem.evaluation_weight):
+    is_overridden = getattr(counter, "__func__", None) not in (None, Problem.evaluation_weight)
+    if is_overridden:  # The problem's own weight applies to the loss too.
         count = samples if count is None else count
         return BatchMean(function(outputs, targets), count, count)
     with LossObserver() as observer:
         value = function(outputs, targets)
+    # Count again if the loss turned out to use another `ignore_index` than -100.
     if (masked := observer.masked(targets)) is not targets:
         count = counter(outputs, masked)
     count = samples if count is None else count
@@ -118,9 +131,10 @@ def sample_count(batch: Batch) -> int:
 def batch_dependence(
     model: nn.Module, function: Callable[[Any, Any], Any], batches: Iterable[Batch]
 ) -> str | None:
-    """Compare the first few batches with their parts, and describe the first disagreement.
+    """Detect a loss or metric that `combine` cannot merge, such as a sum instead of a mean.
 
-    Batches that cannot be sliced, and values that are random, are not compared.
+    Each of the first few batches is evaluated whole and in parts. The result describes the first
+    disagreement, or is None. Batches that cannot be sliced, and random values, are not compared.
     """
     dtypes = [p.dtype for p in model.parameters() if p.is_floating_point()]
     tolerance = max([1e-4, *(4 * torch.finfo(dtype).eps for dtype in dtypes)])
@@ -133,6 +147,7 @@ def batch_dependence(
         size = sample_count(batch)
         if size < 2 or any(getattr(x, "shape", ())[:1] != (size,) for x in leaves(batch)):
             continue
+        # Use parts of unequal size. Avoid a first part of one sample, which batch norm rejects.
         cuts = sorted({0, size // 8, size // 2, size} - ({1} if size > 3 else set[int]()))
         try:
             parts = combine(mean_of(batch, *span) for span in pairwise(cuts))
@@ -142,6 +157,7 @@ def batch_dependence(
         for name, value in whole.items():
             other = parts.get(name, value)
             agree = math.isclose(value, other, rel_tol=tolerance, abs_tol=tolerance / 100)
+            # Evaluate the whole batch again, to rule out a value that is random.
             if not agree and combine([mean_of(batch, 0, size)]).get(name) == value:
                 return f"{name} is {value:.6g} on one batch but averages {other:.6g} over its parts"
     return None

@@ -109,22 +109,23 @@ class ByLabel(Partition):
             )
 
     def shards(self, targets: Tensor, workers: int, seed: int) -> list[Tensor]:
-        generator, each = _generator(seed), self.classes_per_worker
+        generator, per_worker = _generator(seed), self.classes_per_worker
         classes = _by_class(self, targets, generator)
-        if each > len(classes):
+        if per_worker > len(classes):
             raise ValueError(
-                f"classes_per_worker is {each}, but there are only {len(classes)} classes"
+                f"classes_per_worker is {per_worker}, but there are only {len(classes)} classes"
             )
-        if workers * each < len(classes):
+        if workers * per_worker < len(classes):
             raise ValueError(
-                f"{workers} workers with {each} classes each cannot cover all {len(classes)} "
+                f"{workers} workers with {per_worker} classes each cannot cover all {len(classes)} "
                 f"classes: classes_per_worker must be at least "
                 f"{-(-len(classes) // workers)}"
             )
-        turns = generator.permutation(len(classes)).tolist()
+        class_order = generator.permutation(len(classes)).tolist()
         holders: list[list[int]] = [[] for _ in classes]
-        for place in range(workers * each):
-            holders[turns[place % len(classes)]].append(place // each)
+        # Each worker has `per_worker` consecutive slots, which the classes fill in turn.
+        for slot in range(workers * per_worker):
+            holders[class_order[slot % len(classes)]].append(slot // per_worker)
         parts: list[list[Tensor]] = [[] for _ in range(workers)]
         for samples, held_by in zip(classes, holders, strict=True):
             if len(samples) < len(held_by):
@@ -170,6 +171,7 @@ def group_numbers(ids: Any, samples: int) -> Tensor:
         raise ValueError(
             f"groups has shape {values.shape}; pass one ID for each of {samples} samples"
         )
+    # `id != id` is true for NaN.
     if missing := [k for k, id in enumerate(values.tolist()) if id is None or id != id]:
         raise ValueError(f"groups has no ID for sample {missing[0]}; every sample needs one")
     comparable = values.astype(str) if values.dtype == object else values
@@ -204,20 +206,21 @@ def shard(
             "each worker needs a sample"
         )
     _check_seed(seed)
-    known = {
+    available = {
         "indices": torch.arange(len(targets)) if indices is None else indices,
         "groups": groups,
     }
-    wanted = {name: known[name] for name in identifiers_of(partition)}
-    for name, values in wanted.items():
+    accepted = {name: available[name] for name in identifiers_of(partition)}
+    for name, values in accepted.items():
         if values is not None and len(values) != len(targets):
             raise ValueError(f"the data has {len(values)} {name} for {len(targets)} samples")
-    shards = partition.shards(targets, workers, seed, **wanted)
+    shards = partition.shards(targets, workers, seed, **accepted)
     return _checked(partition, shards, workers, len(targets))
 
 
-def _checked(partition: Partition, given: Any, workers: int, samples: int) -> list[Tensor]:
-    name, shards = type(partition).__name__, [torch.as_tensor(part) for part in given]
+def _checked(partition: Partition, returned: Any, workers: int, samples: int) -> list[Tensor]:
+    """Validate the result of `partition.shards`, and convert it to int64 tensors."""
+    name, shards = type(partition).__name__, [torch.as_tensor(part) for part in returned]
     if len(shards) != workers:
         raise ValueError(f"partition {name} returned {len(shards)} shards for {workers} workers")
     for part in shards:
@@ -227,10 +230,10 @@ def _checked(partition: Partition, given: Any, workers: int, samples: int) -> li
                 "return a vector of integer indices for each worker"
             )
     shards = [part.long() for part in shards]
-    every = torch.cat(shards)
-    if len(wrong := every[(every < 0) | (every >= samples)]):
+    all_indices = torch.cat(shards)
+    if len(invalid := all_indices[(all_indices < 0) | (all_indices >= samples)]):
         raise ValueError(
-            f"partition {name} returned index {int(wrong[0])}, but there are {samples} training "
+            f"partition {name} returned index {int(invalid[0])}, but there are {samples} training "
             "samples after any validation split is held out; return positions in `targets`, and "
             "use a parameter `indices` of shards() only to look up the samples' IDs"
         )
@@ -254,17 +257,17 @@ def top_up(shards: Sequence[Tensor], least: int) -> tuple[list[Tensor], list[int
     short = [worker for worker, size in enumerate(sizes) if size < least]
     if sum(sizes) < least * len(sizes) or not short:
         return list(shards), []
-    given: list[list[Tensor]] = [[] for _ in shards]
+    extra: list[list[Tensor]] = [[] for _ in shards]
     largest = [(-size, worker) for worker, size in enumerate(sizes) if size > least]
     heapq.heapify(largest)
     for worker in short:
         for _ in range(least - len(shards[worker])):
-            _, giver = heapq.heappop(largest)
-            sizes[giver] -= 1
-            given[worker].append(shards[giver][sizes[giver] : sizes[giver] + 1])
-            heapq.heappush(largest, (-sizes[giver], giver))
+            _, donor = heapq.heappop(largest)
+            sizes[donor] -= 1
+            extra[worker].append(shards[donor][sizes[donor] : sizes[donor] + 1])
+            heapq.heappush(largest, (-sizes[donor], donor))
     kept = (part[:size] for part, size in zip(shards, sizes, strict=True))
-    return [torch.cat([own, *more]) for own, more in zip(kept, given, strict=True)], short
+    return [torch.cat([own, *more]) for own, more in zip(kept, extra, strict=True)], short
 
 
 class Batches:
@@ -333,6 +336,7 @@ class _Shuffler(threading.local):
     def shuffled(
         self, indices: NDArray[np.int64], key: tuple[int, int], epoch: int
     ) -> NDArray[np.int64]:
+        """Return a permutation of `indices` that depends only on `key` and `epoch`."""
         self._state["state"] = {"counter": (0, 0, 0, epoch), "key": key}
         self._bits.state = self._state
         order = indices.copy()

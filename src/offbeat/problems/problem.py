@@ -38,6 +38,7 @@ class Data(Generic[S]):
     def to(self, device: str) -> "Data":
         """Return the same data on `device`."""
         splits = (self.train, self.validation, self.test)
+        # Key by identity, so that splits that are one object remain one object.
         moved = {id(split): split.to(device) for split in splits}
         train, validation, test = (moved[id(split)] for split in splits)
         return Data(train, validation, test, self.augment, self.indices, self.groups)

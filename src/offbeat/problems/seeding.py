@@ -1,4 +1,8 @@
-"""Control of the global generators that datasets use for augmentation."""
+"""Run user code with seeded global generators, without disturbing the caller's random state.
+
+Datasets, augmentation and models draw from the global generators. Running them inside
+`GlobalRandomState(seed).active()` makes their results independent of whatever ran before.
+"""
 
 from collections.abc import Generator
 from contextlib import contextmanager

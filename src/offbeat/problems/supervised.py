@@ -74,11 +74,11 @@ class Supervised(Problem):
             made = self.loss_function.__name__
             raise ValueError(f"loss_function is the class {made}; pass an instance, as in {made}()")
         for name in ("train", "validation", "test"):
-            given = getattr(self, name)
-            if name == "validation" and isinstance(given, Real):
-                check_fraction(float(given))
+            source = getattr(self, name)
+            if name == "validation" and isinstance(source, Real):
+                check_fraction(float(source))
             else:
-                wrapped = as_samples(name, given, self.collate_fn, self.num_workers)
+                wrapped = as_samples(name, source, self.collate_fn, self.num_workers)
                 object.__setattr__(self, name, wrapped)
         if self.groups is not None:
             object.__setattr__(self, "groups", group_numbers(self.groups, len(vars(self)["train"])))
@@ -143,10 +143,13 @@ def _on_device_of(outputs: Any, function: Callable[..., Tensor]) -> Callable[...
     """Return `function`, or a moved copy if it is a module with tensors on another device."""
     if not isinstance(function, nn.Module):
         return function
-    own = [*function.buffers(), *function.parameters()]
-    if not own or own[0].device == (device := device_of(outputs) or own[0].device):
+    tensors = [*function.buffers(), *function.parameters()]
+    if not tensors:
         return function
-    return _moved(function, device, *((id(tensor), tensor._version) for tensor in own))
+    device = device_of(outputs) or tensors[0].device
+    if tensors[0].device == device:
+        return function
+    return _moved(function, device, *((id(tensor), tensor._version) for tensor in tensors))
 
 
 @lru_cache(maxsize=4)
@@ -169,6 +172,7 @@ def _has_classes(logits: object, targets: object) -> bool:
 # The cache is small because it keeps the user's tensors alive.
 @lru_cache(maxsize=2)
 def _divide(train: Samples, test: Samples, validation: float | Samples) -> Data:
+    """Return the three splits. If `validation` is a fraction, hold it out from `train`."""
     if isinstance(validation, Samples):
         return Data(train, validation, test)
     kept, held = hold_out_indices(train, validation)

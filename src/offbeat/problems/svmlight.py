@@ -1,4 +1,8 @@
-"""The text format of SVMlight and LIBSVM, with errors that name the line."""
+"""Read the text format of SVMlight and LIBSVM, with errors that name the line.
+
+Each line is a sample, such as `-1 3:0.5 17:1`: a label, then `index:value` pairs. `as_split` turns
+the rows into a split for the `LIBSVM` problem.
+"""
 
 import io
 import math
@@ -77,16 +81,20 @@ def read_svmlight_files(
     parsed = [_parse(path) for path in paths]
     base = 0 if any((matrix.indices == 0).any() for matrix, _ in parsed) else 1
     labels = labels or _labels(paths[0], parsed[0][1], binary)
-    most = min(features or _MOST_FEATURES, _MOST_FEATURES)
+    max_features = min(features or _MOST_FEATURES, _MOST_FEATURES)
     parts: list[SparseRows] = []
     for path, (matrix, targets) in zip(paths, parsed, strict=True):
-        if (k := _first(matrix.indices - base >= most)) is not None:
-            row = int(np.searchsorted(matrix.indptr, k, side="right")) - 1
-            start = "" if base else ", which are numbered from 0"
-            raise _error(path, row, f"index {matrix.indices[k]} exceeds the {most} features{start}")
-        if (row := _first(~np.isin(targets, labels))) is not None:
+        if (entry := _first_true(matrix.indices - base >= max_features)) is not None:
+            row = int(np.searchsorted(matrix.indptr, entry, side="right")) - 1
+            numbering = "" if base else ", which are numbered from 0"
+            raise _error(
+                path,
+                row,
+                f"index {matrix.indices[entry]} exceeds the {max_features} features{numbering}",
+            )
+        if (row := _first_true(~np.isin(targets, labels))) is not None:
             raise _error(path, row, f"label {targets[row]:g} does not occur in the training data")
-        if not empty and (row := _first(np.diff(matrix.indptr) == 0)) is not None:
+        if not empty and (row := _first_true(np.diff(matrix.indptr) == 0)) is not None:
             raise _error(path, row, "the sample has no features")
         shape = (len(targets), features or max(matrix.shape[1] - base, 1))
         shifted = csr_matrix((matrix.data, matrix.indices - base, matrix.indptr), shape=shape)
@@ -147,16 +155,17 @@ def pack(rows: SparseRows) -> Split:
     """
     matrix = rows.matrix
     lengths = np.diff(matrix.indptr)
-    most = max(int(lengths.max()), 1)
-    places = np.arange(most)
+    longest = max(int(lengths.max()), 1)
+    places = np.arange(longest)
     last = np.maximum(lengths - 1, 0)[:, None]
-    where = np.minimum(places, last) + matrix.indptr[:-1, None]
-    where = np.minimum(where, max(matrix.nnz - 1, 0))
-    inside = places < lengths[:, None]
-    packed = np.zeros((len(lengths), most, 2), dtype=np.float32)
+    # For each padded position, find its index in the CSR arrays. Padding repeats the last one.
+    entries = np.minimum(places, last) + matrix.indptr[:-1, None]
+    entries = np.minimum(entries, max(matrix.nnz - 1, 0))
+    is_real = places < lengths[:, None]
+    packed = np.zeros((len(lengths), longest, 2), dtype=np.float32)
     if matrix.nnz:
-        packed[..., 0] = np.where(lengths[:, None] > 0, matrix.indices[where], 0)
-        packed[..., 1] = np.where(inside, matrix.data[where], 0)
+        packed[..., 0] = np.where(lengths[:, None] > 0, matrix.indices[entries], 0)
+        packed[..., 1] = np.where(is_real, matrix.data[entries], 0)
     return Split(torch.from_numpy(packed), torch.from_numpy(rows.classes))
 
 
@@ -174,7 +183,7 @@ def _parse(path: Path) -> tuple[Any, Any]:
     except (ValueError, OverflowError) as error:
         # scikit-learn does not report the line.
         for number, words in _samples(path):
-            if fault := _fault(words):
+            if fault := _syntax_error(words):
                 raise DataError(f"{path}, line {number}: {fault}") from error
         raise DataError(f"{path}: {' '.join(str(error).split())}") from error
     if not len(targets):
@@ -183,6 +192,7 @@ def _parse(path: Path) -> tuple[Any, Any]:
 
 
 def _labels(path: Path, targets: Any, binary: bool) -> tuple[float, ...]:
+    """Return the sorted distinct labels, or raise DataError if they cannot be classes."""
     labels, firsts = np.unique(targets, return_index=True)
     if len(labels) == 1:
         raise DataError(f"{path} has only one label, {labels[0]:g}; expected at least two classes")
@@ -190,14 +200,14 @@ def _labels(path: Path, targets: Any, binary: bool) -> tuple[float, ...]:
         rows = np.sort(firsts)[:3]
         a, b, c = targets[rows]
         raise _error(path, rows[2], f"label {c:g} is neither {a:g} nor {b:g}: expected two classes")
-    if len(labels) > 2 and (row := _first(targets % 1 != 0)) is not None:
+    if len(labels) > 2 and (row := _first_true(targets % 1 != 0)) is not None:
         raise _error(
             path, row, f"label {targets[row]:g} is not an integer; regression is not supported"
         )
     return tuple(labels.tolist())
 
 
-def _first(mask: Any) -> int | None:
+def _first_true(mask: Any) -> int | None:
     return int(mask.argmax()) if mask.any() else None
 
 
@@ -213,7 +223,7 @@ def _error(path: Path, row: int, message: str) -> DataError:
     return DataError(f"{path}, line {number}: {message}")
 
 
-def _fault(words: list[str]) -> str | None:
+def _syntax_error(words: list[str]) -> str | None:
     """Return what is wrong with the syntax of a line, if anything."""
     try:
         label = float(words[0])
@@ -221,7 +231,7 @@ def _fault(words: list[str]) -> str | None:
         return f"{words[0][:40]!r} is not a label: a line must start with a number"
     if not math.isfinite(label):
         return f"label {label:g} is not finite"
-    before = -1
+    previous = -1
     for word in words[1:]:
         if word.startswith("qid:"):
             continue
@@ -232,12 +242,12 @@ def _fault(words: list[str]) -> str | None:
             return f"{word[:40]!r} is not an index:value pair"
         if index < 0:
             return f"index {index} is negative"
-        if index <= before:
-            order = "is repeated" if index == before else f"comes after {before}"
+        if index <= previous:
+            order = "is repeated" if index == previous else f"comes after {previous}"
             return f"index {index} {order}: indices must increase"
         if index > _MOST_FEATURES:
             return f"index {index} exceeds the {_MOST_FEATURES} features"
         if not math.isfinite(value):
             return f"{word[:40]!r} has a non-finite value"
-        before = index
+        previous = index
     return None

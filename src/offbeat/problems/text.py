@@ -147,6 +147,7 @@ def read_corpus(text: str | None, data_dir: str | None, *, verbatim: bool = Fals
 
 def shuffled(text: str) -> str:
     """Reorder the paragraphs of a text, or its lines if none is blank."""
+    # The result alternates between a paragraph and the blank lines after it.
     pieces = re.split(r"(?<=\n)(\s*\n)", text)
     paragraphs = ["".join(pieces[k : k + 2]) for k in range(0, len(pieces), 2)]
     if not "".join(paragraphs[1:]):
@@ -160,7 +161,7 @@ def _read(
     text: str | None, data_dir: str | None, corpus: Corpus, shuffle: bool
 ) -> tuple[str, Tensor]:
     """Return the sorted alphabet, and the text as indices (n,) into it."""
-    # The characters determine the model's shape, so dropping any would invalidate saved runs.
+    # Read verbatim: the alphabet sets the model's shape, so a change would invalidate saved runs.
     content = read_addresses() if corpus == "sotu" else read_corpus(text, data_dir, verbatim=True)
     content = shuffled(content) if shuffle else content
     points = np.frombuffer(content.encode("utf-32-le"), dtype="<u4")
@@ -192,17 +193,17 @@ def split_corpus(
     unit: str,
 ) -> tuple[Split, Split, Split]:
     """Cut tokens (n,) into training, validation and test sequences, in that order."""
-    test = round(TEST_FRACTION * len(numbers))
-    held = round(validation * (len(numbers) - test))
-    parts = numbers.split([len(numbers) - test - held, held, test])
+    test_size = round(TEST_FRACTION * len(numbers))
+    validation_size = round(validation * (len(numbers) - test_size))
+    parts = numbers.split([len(numbers) - test_size - validation_size, validation_size, test_size])
     if min(map(len, parts)) <= length:
         raise DataError(
             f"{text or 'Tiny Shakespeare'} has {len(numbers)} {unit}, "
             f"{min(map(len, parts))} of them in its smallest split, too few for a sequence of "
             f"{length} plus its target: use a shorter length or a longer text"
         )
-    train, kept, tested = (windows(part, length) for part in parts)
-    return train, _thinned(kept, evaluated), _thinned(tested, evaluated)
+    train, held_out, test_split = (windows(part, length) for part in parts)
+    return train, _thinned(held_out, evaluated), _thinned(test_split, evaluated)
 
 
 def windows(numbers: Tensor, length: int) -> Split:
@@ -213,6 +214,7 @@ def windows(numbers: Tensor, length: int) -> Split:
 
 
 def _thinned(split: Split, most: int | None) -> Split:
+    """Return at most `most` evenly spaced samples."""
     if most is None or len(split) <= most:
         return split
     return split.take(torch.arange(most) * len(split) // most)

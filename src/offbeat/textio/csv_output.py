@@ -11,7 +11,8 @@ from ..util.files import whole
 from .tables import read_table
 from .text import DataError
 
-# Leading apostrophes are matched so that escaping can be undone exactly.
+# Text such as '=x, which already looks escaped, gets another apostrophe. `unescape` can then
+# always remove exactly one.
 _FORMULA = re.compile(r"'*(\s*[-+=@]|[\t\r])")
 _SIGNED_NUMBER = re.compile(r"[-+](\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|-inf")
 

@@ -1,4 +1,7 @@
-"""Numbers as people write them, with either decimal separator and grouped digits."""
+"""Parse numbers with either decimal separator and grouped digits, such as 1.234,5 or 1'234.5.
+
+The table readers use this for cells that pandas does not recognize as numbers.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ Decimal = Literal[".", ","]
 
 MISSING = frozenset({"", "?", "-", "na", "n/a", "#n/a", "<na>", "nan", "null", "none"})
 """Spellings of a missing number, in lower case."""
+# This and `_TO_PYTHON` are keyed by the decimal separator. The latter deletes group separators.
 _NUMBER = {
     ".": re.compile(r"[-+]?(([1-9]\d{0,2}([, ']\d{3})+|\d+)(\.\d*)?|\.\d+)([eE][-+]?\d+)?"),
     ",": re.compile(r"[-+]?(([1-9]\d{0,2}([. ']\d{3})+|\d+)(,\d*)?|,\d+)([eE][-+]?\d+)?"),

@@ -1,4 +1,8 @@
-"""Detect the delimiter, titles and header of a table from its first rows."""
+"""Detect the delimiter, titles and header of a table from its first rows.
+
+`read_table` calls `detect_layout` before pandas parses the data. *Titles* are rows above the table,
+such as a report's name. `extended` enables further heuristics, which the `CSV` problem uses.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +44,7 @@ def detect_layout(
     text = normalized(text)
     if hint := re.match(r'"?sep=(.)"?(?=\n)', text):  # Excel's declaration of the delimiter.
         text, delimiter = text[hint.end() :], delimiter or hint[1]
+    # The parsers need a one-character delimiter, so replace `::` with a tab.
     if delimiter == "::" or (not delimiter and re.search(r"(?m)^\w+::\w+::", text[:4096])):
         text, delimiter = text.replace("::", "\t"), "\t"
     delimiter = "\t" if delimiter == r"\t" else delimiter or _detect_delimiter(text, extended)
@@ -52,19 +57,17 @@ def detect_layout(
         header = _is_header(rows[0].cells) or (extended and _is_numbered_header(rows))
     has_header = bool(rows and header)
     if has_header:
+        # Remove NumPy's comment prefix, and the names that pandas gives to unnamed columns.
         names = [re.sub(r"^(# |Unnamed: \d+$)", "", name) for name in rows.pop(0).cells]
-        if (
-            delimiter.isspace()
-            and len(names) == width - 1
-            and len({row.cells[0] for row in rows}) == len(rows) > 1
-        ):
-            names.insert(0, "")  # R's write.table omits the name of the index.
+        # R's write.table omits the name of the index, a first column of distinct values.
+        lacks_one_name = delimiter.isspace() and len(names) == width - 1
+        if lacks_one_name and len(rows) > 1 and len({row.cells[0] for row in rows}) == len(rows):
+            names.insert(0, "")
     else:
         names = [str(k) for k in range(max(width, len(rows[0].cells) if rows else 0))]
     body = text.split("\n", rows[0].line - 1)[-1] if rows else ""
-    return Layout(
-        tuple(numbered_repeats(names) if extended else names), has_header, delimiter, rows
-    ), body
+    column_names = tuple(numbered_repeats(names) if extended else names)
+    return Layout(column_names, has_header, delimiter, rows), body
 
 
 def numbered_repeats(names: Iterable[str]) -> Iterator[str]:
@@ -94,7 +97,8 @@ def split_rows(text: str, delimiter: str, source: str, first_line: int = 1) -> I
         yield from map(str.expandtabs, _lines(text)) if delimiter == " " else _lines(text)
         exhausted = True
 
-    # Strict mode would detect an unclosed quote too, but it rejects a space after a closing one.
+    # A row that arrives after the last line has an unclosed quote. Strict mode would detect that
+    # too, but it rejects a space after a closing quote.
     reader = csv.reader(lines(), delimiter=delimiter, skipinitialspace=True)
     line = first_line
     try:
@@ -117,6 +121,7 @@ def _detect_delimiter(text: str, extended: bool) -> str:
     lines = re.sub(r'"[^"]*"', "x", sample).strip("\n").split("\n")
 
     def score(delimiter: str) -> int:
+        # Count the lines with the most common width, if at least half have this delimiter.
         counts = Counter(line.count(delimiter) for line in lines if delimiter in line)
         return max(counts.values()) if 2 * counts.total() >= len(lines) else 0
 
@@ -126,6 +131,7 @@ def _detect_delimiter(text: str, extended: bool) -> str:
         return " "
     if score(best):
         return best
+    # Fall back to spaces if most lines have several words. Otherwise there is only one column.
     return " " if 2 * sum(len(line.split()) > 1 for line in lines) > len(lines) else ","
 
 
@@ -138,6 +144,7 @@ def _is_aligned_with_spaces(lines: Sequence[str]) -> bool:
 
     with_numbers = sum(any(map(has_numbers, line.split("\t"))) for line in lines)
     same_width = max(Counter(len(line.split()) for line in lines).values())
+    # Most lines must have such numbers, and nearly all must have equally many words.
     return 2 * with_numbers > len(lines) and same_width >= 0.9 * (len(lines) - 1)
 
 
@@ -154,19 +161,22 @@ def _count_titles(rows: Sequence[Row], width: int) -> int:
         if is_number(cells[0]) or (len(cells) >= width and any(map(is_number, cells))):
             break
         below = rows[k + 1]
-        names_follow = _is_header(below.cells) and len(below.cells) >= width
-        apart = below.line > line + 1 and any(map(is_number, rows[-1].cells))
-        if names_follow:
-            short = len(cells) < width
+        header_follows = _is_header(below.cells) and len(below.cells) >= width
+        blank_line_follows = below.line > line + 1 and any(map(is_number, rows[-1].cells))
+        if header_follows:
+            is_short = len(cells) < width
         else:
-            short = len(cells) == 1 < width or len(cells) < width - 1
-        if (names_follow and apart) or (short and count == k):
+            is_short = len(cells) == 1 < width or len(cells) < width - 1
+        # A title is either separated from the header by a blank line, or is too short for a row of
+        # the table and has only titles above it.
+        if (header_follows and blank_line_follows) or (is_short and count == k):
             count = k + 1
     return count
 
 
 def _is_header(cells: Sequence[str]) -> bool:
-    numbered = list(cells) == ["", *map(str, range(len(cells) - 1))]  # The default of pandas.
+    """Return whether a row has no numbers, or has the default column names of pandas."""
+    numbered = list(cells) == ["", *map(str, range(len(cells) - 1))]
     return numbered or not any(map(is_number, cells))
 
 
@@ -180,14 +190,17 @@ def _is_numbered_header(rows: Sequence[Row]) -> bool:
     start = int(first[numbered[0]])
     if [first[k] for k in numbered] != [str(start + k) for k in range(len(numbered))]:
         return False
-    named = [
+    named_columns = [
         (name, {row[k] for row in below}) for k, name in enumerate(first) if not is_number(name)
     ]
-    if any(name in values for name, values in named):
+    if any(name in values for name, values in named_columns):
         return False
-    # The row could still be data, so it must also differ in kind from those below.
+    # The row could still be data, so it must also differ in kind from those below. Either the
+    # numbered columns hold mostly fractions, or a named column holds numbers or repeated labels.
     fractions = sum(not row[k].lstrip("-").isdecimal() for row in below for k in numbered)
-    return 2 * fractions > len(below) * len(numbered) or any(
+    if 2 * fractions > len(below) * len(numbered):
+        return True
+    return any(
         all(map(is_number, values)) or (len(numbered) > 2 and 2 * len(values) < len(below))
-        for _, values in named
+        for _, values in named_columns
     )

@@ -1,5 +1,9 @@
 """Read tables as spreadsheets, pandas, R and people write them.
 
+`read_table` returns a `Table`. A column that pandas parses as finite numbers is *plain* and is kept
+as an array. Any other column is kept as `Cells`, which `numbers` converts on request. The text of a
+plain column is loaded only when it is needed, by parsing the file again.
+
 pandas parses the cells. Text that needs more work is converted once per distinct value.
 """
 
@@ -106,12 +110,12 @@ class Table(ABC):
     def find(self, *names: str) -> int | None:
         """Return the position of the first of `names` that exists, ignoring case and spacing."""
         for name in names:
-            alike = self._by_key.get(_key(name), [])
-            found = [k for k in alike if self.names[k] == name] or alike
-            if len(found) > 1:
-                raise DataError(f"{self.source} has {len(found)} columns named {name!r}")
-            if found:
-                return found[0]
+            similar = self._by_key.get(_key(name), [])
+            matches = [k for k in similar if self.names[k] == name] or similar
+            if len(matches) > 1:
+                raise DataError(f"{self.source} has {len(matches)} columns named {name!r}")
+            if matches:
+                return matches[0]
         return None
 
     def position(self, column: str | int) -> int:
@@ -178,10 +182,19 @@ class Table(ABC):
         texts, where = list(map(plain, cells.values)), self.describe(column)
         decimal = self.decimal or decimal_of(texts) or self._usual_decimal
         values = to_numbers(texts, decimal or ".")
-        odd = [k for k in np.flatnonzero(np.isnan(values)).tolist() if is_number(texts[k])]
-        marked = (text for text in texts if "." in text or "," in text)
-        if odd and self.on_mixed_decimals and all(decimal_of([text]) for text in marked):
-            values[odd] = to_numbers([texts[k] for k in odd], "." if decimal == "," else ",")
+        # Find the numbers that failed only because they use the other decimal separator.
+        other_separator = [
+            k for k in np.flatnonzero(np.isnan(values)).tolist() if is_number(texts[k])
+        ]
+        with_separator = (text for text in texts if "." in text or "," in text)
+        if (
+            other_separator
+            and self.on_mixed_decimals
+            and all(decimal_of([text]) for text in with_separator)
+        ):
+            values[other_separator] = to_numbers(
+                [texts[k] for k in other_separator], "." if decimal == "," else ","
+            )
             self.on_mixed_decimals(f"{self.source}: {where} has both decimal points and commas")
         for k in np.flatnonzero(~np.isfinite(values)).tolist():
             if infinite and texts[k].lower() in _INFINITIES:
@@ -202,19 +215,21 @@ class Table(ABC):
         commas, points = ([k for k, text in enumerate(texts) if mark in text] for mark in ",.")
         if not self._extended:
             return commas[0] if commas else None
+        # A comma in a comma-separated file was quoted, and is taken to group digits.
         if commas and (points or self.delimiter != ","):
             return commas[0]
-        # A program that writes 950 rather than 950.000 would not always write three decimals.
-        is_odd = len(points) >= 20 and any(map(str.isdecimal, texts))
-        return points[0] if points and (is_odd or self.delimiter == ";") else None
+        # Every point is followed by three digits here. If many such values occur next to integers
+        # such as 950, the points probably group digits.
+        looks_grouped = len(points) >= 20 and any(map(str.isdecimal, texts))
+        return points[0] if points and (looks_grouped or self.delimiter == ";") else None
 
     def mark_missing(self, spellings: Collection[str]) -> None:
         """Treat cells with one of these values as empty."""
         texts = {spelling.strip().lower() for spelling in spellings}
         numbers = to_numbers(list(texts), self.decimal or self._usual_decimal or ".")
-        marked = [k for k, values in self._numbers.items() if np.isin(values, numbers).any()]
-        self.load_text(marked)
-        for k in marked:
+        affected = [k for k, values in self._numbers.items() if np.isin(values, numbers).any()]
+        self.load_text(affected)
+        for k in affected:
             self._numbers[k] = np.where(
                 np.isin(self._numbers[k], numbers), np.nan, self._numbers[k]
             )
@@ -238,6 +253,7 @@ class Table(ABC):
     def _read_text(self, columns: list[int]) -> Iterable[Cells]: ...
 
     def _keep_if_plain(self, k: int, values: NDArray[np.float64]) -> None:
+        """Store column `k` as plain, unless it has an infinity or only missing values."""
         if not (np.isinf(values).any() or np.isnan(values).all()):
             self._numbers[k] = values
 
@@ -274,6 +290,8 @@ class FrameTable(Table):
 
 
 class _TextTable(Table):
+    """A table parsed from delimited text."""
+
     def __init__(
         self, source: str, layout: Layout, body: str, decimal: Decimal | None, extended: bool
     ) -> None:
@@ -283,9 +301,10 @@ class _TextTable(Table):
         self._usual_decimal = decimal_of(cell for row in layout.sample for cell in row.cells)
         self._body = (body.expandtabs() if self.delimiter == " " else body).encode()
         self._width = max([len(self.names), *(row.width for row in layout.sample)])
-        # Skipping spaces slows pandas down. Without it, a padded NA is just parsed more slowly.
+        # Let pandas skip spaces only if the file seems to have them, because that is slower. If
+        # padding is missed, a column with a padded NA only takes the slower path through text.
         self._is_padded = f"{self.delimiter} " in body[:10_000] or ('"' in body and ' "' in body)
-        self._kept: NDArray[np.bool_] | slice = slice(None)
+        self._kept_rows: NDArray[np.bool_] | slice = slice(None)
         self._parse_all()
         self._drop_empty_rows()
         self._reject_totals()
@@ -294,19 +313,23 @@ class _TextTable(Table):
         return next(islice(self._rows(), row, None)).line
 
     def _parse_all(self) -> None:
+        """Parse all columns. Those with a word in the first five rows are read as text."""
         from pandas.errors import ParserError
 
         count = len(self.names)
-        first = [(k, cell) for row in self._sample[:5] for k, cell in enumerate(row.cells)]
-        words = {k: cell.lower() for k, cell in first if not (is_number(cell) or is_missing(cell))}
+        first_cells = [(k, cell) for row in self._sample[:5] for k, cell in enumerate(row.cells)]
+        words = {
+            k: cell.lower() for k, cell in first_cells if not (is_number(cell) or is_missing(cell))
+        }
         numeric = set(range(count)) - words.keys()
-        # pandas is fastest when it infers that a column is text.
-        forced = {k for k, word in words.items() if word.lstrip("+-") in _PANDAS_WORDS}
+        # Letting pandas infer text is fastest, so force it only for words that it would convert.
+        forced_text = {k for k, word in words.items() if word.lstrip("+-") in _PANDAS_WORDS}
         try:
-            columns = self._parse(None, numeric, forced)
-        except ParserError:
+            columns = self._parse(None, numeric, forced_text)
+        except ParserError:  # A row is wider than those in the sample.
             self._width = self._checked_width()
-            columns = self._parse(None, numeric, forced)
+            columns = self._parse(None, numeric, forced_text)
+        # A value beyond the last named column is an error. `_checked_width` raises it.
         if any(any(Cells.of(extra).map(str.strip).values) for extra in columns[count:]):
             self._checked_width()
         self._length = len(columns[0]) if columns else 0
@@ -325,11 +348,13 @@ class _TextTable(Table):
     def _parse(
         self, columns: list[int] | None, numeric: Iterable[int], text: Iterable[int]
     ) -> list[Any]:
+        """Return one Series per column. `numeric` may have missing values; `text` stays text."""
         import pandas
 
         if not self._sample:
             return [pandas.Series([], dtype=object) for _ in columns or self.names]
-        # pandas takes the number of columns from the first row, and splits only at single bytes.
+        # Prepend a dummy row, because pandas takes the number of columns from the first row. Also
+        # replace a non-ASCII delimiter, because pandas splits only at single bytes.
         content = self.delimiter.join("0" * self._width).encode() + b"\n" + self._body
         separator = self.delimiter if self.delimiter.isascii() else "\x1f"
         if separator != self.delimiter:
@@ -349,7 +374,7 @@ class _TextTable(Table):
             low_memory=False,
             **exact,
         )
-        return [column.iloc[1:].iloc[self._kept] for _, column in frame.items()]
+        return [column.iloc[1:].iloc[self._kept_rows] for _, column in frame.items()]
 
     def _read_text(self, columns: list[int]) -> Iterator[Cells]:
         return (Cells.of(texts).map(str.strip) for texts in self._parse(columns, (), columns))
@@ -380,13 +405,14 @@ class _TextTable(Table):
     def _drop_empty_rows(self) -> None:
         if self._empty_rows().any():
             self.load_text(self._numbers)  # A row of NA is not empty.
-            self._kept = kept = ~self._empty_rows()
+            self._kept_rows = kept = ~self._empty_rows()
             self._length = int(kept.sum())
             self._numbers = {k: values[kept] for k, values in self._numbers.items()}
             for k, (values, codes) in self._cells.items():
                 self._cells[k] = Cells.of(np.array(values, dtype=object)[codes[kept]])
 
     def _reject_totals(self) -> None:
+        """Raise DataError if the last row is a spreadsheet's row of totals."""
         if len(self) > 2 and (cells := self._cells.get(0)):
             last = cells.codes[-1]
             word = cells.values[last]

@@ -74,18 +74,22 @@ def read_lines(path: Path | str, what: str = "file") -> list[str]:
 
 
 def _decode(content: bytes, name: str) -> str:
+    # These are the signatures of ZIP files, including .xlsx, and of older Office files.
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0")):
         raise DataError(f"{name} is a workbook or an archive; save it as CSV or plain text")
-    marked = next((e for mark, e in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), None)
-    if marked is None and b"\0" in content:
+    bom_encoding = next(
+        (e for mark, e in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), None
+    )
+    if bom_encoding is None and b"\0" in content:
         raise DataError(f"{name} is not a text file; save it as UTF-8")
     try:
-        return content.decode(marked or "utf-8")
+        return content.decode(bom_encoding or "utf-8")
     except UnicodeDecodeError as error:
         text = content.decode("cp1252", errors="replace")
-        # Western text has isolated accents. Anything else is damaged or in another encoding.
-        damaged = not content.decode(errors="ignore").isascii()
-        if marked or damaged or re.search(r"\ufffd|[^\x00-\x7f]{4}", text):
+        # Accept Windows-1252 only for text with isolated accents. Valid UTF-8 sequences, undefined
+        # bytes or four non-ASCII characters in a row suggest damage or another encoding.
+        has_utf8 = not content.decode(errors="ignore").isascii()
+        if bom_encoding or has_utf8 or re.search(r"\ufffd|[^\x00-\x7f]{4}", text):
             line = content.count(b"\n", 0, error.start) + 1
             raise DataError(
                 f"{name}, line {line}: not valid {error.encoding.upper()}; save the file as UTF-8"

@@ -14,7 +14,7 @@ import yaml
 _NUMBER = re.compile(
     r"[-+]?[0-9][0-9_]*(\.[0-9_]*)?[eE][-+]?[0-9]+$|\.[0-9][0-9_]*([eE][-+][0-9]+)?$"
 )
-_NO_NUMBER = re.compile(r"\._[0-9_]*$")
+_FALSE_NUMBER = re.compile(r"\._[0-9_]*$")
 """Matches strings that jsonargparse mistakes for numbers and then fails to parse."""
 
 
@@ -37,6 +37,7 @@ class _Loader(yaml.SafeLoader):
     }
     _depth = 0
     _aliased = 0
+    """The number of values that the aliases so far expand to."""
 
     def compose_node(self, parent: Any, index: Any) -> Any:
         event: Any = self.peek_event()
@@ -51,6 +52,7 @@ class _Loader(yaml.SafeLoader):
         return node
 
     def _count_expansion(self, node: Any, depth: int, mark: yaml.Mark) -> None:
+        """Count the values behind an alias, so that a small file cannot expand without limit."""
         if node.end_mark is None:
             raise _error("it contains a circular reference", mark)
         _require_depth(depth, mark)
@@ -63,20 +65,20 @@ class _Loader(yaml.SafeLoader):
                     self._count_expansion(child, depth + 1, mark)
 
     def _require_unique_keys(self, node: yaml.MappingNode) -> None:
-        lines: dict[str, int] = {}
+        line_of_key: dict[str, int] = {}
         for key, _ in node.value:
             if isinstance(key, yaml.ScalarNode) and key.value != "<<":
                 mark: Any = key.start_mark
-                if key.value in lines:
-                    first = lines[key.value]
+                if key.value in line_of_key:
+                    first = line_of_key[key.value]
                     raise _error(f"duplicate key {key.value!r}, first set on line {first}", mark)
-                lines[key.value] = mark.line + 1
+                line_of_key[key.value] = mark.line + 1
 
     def construct_number(self, node: Any) -> float:
         """Read `1e3` as an integer, which both integer and float settings accept."""
         value = self.construct_yaml_float(node)
-        exact = "e" in node.value.lower() and value.is_integer() and 1 < abs(value) < 2**53
-        return int(value) if exact else value
+        is_integer = "e" in node.value.lower() and value.is_integer() and 1 < abs(value) < 2**53
+        return int(value) if is_integer else value
 
 
 def _require_depth(depth: int, mark: yaml.Mark) -> None:
@@ -92,12 +94,13 @@ class _Dumper(yaml.SafeDumper):
     """Quotes strings that `_Loader` or jsonargparse would read as numbers."""
 
 
-_FLOAT, _BEGINNINGS = "tag:yaml.org,2002:float", list("-+.0123456789")
-_Loader.add_implicit_resolver(_FLOAT, _NUMBER, _BEGINNINGS)
+_FLOAT, _FIRST_CHARACTERS = "tag:yaml.org,2002:float", list("-+.0123456789")
+_Loader.add_implicit_resolver(_FLOAT, _NUMBER, _FIRST_CHARACTERS)
 _Loader.add_constructor(_FLOAT, _Loader.construct_number)
-for _pattern in (_NUMBER, _NO_NUMBER):
-    _Dumper.add_implicit_resolver(_FLOAT, _pattern, _BEGINNINGS)
+for _pattern in (_NUMBER, _FALSE_NUMBER):
+    _Dumper.add_implicit_resolver(_FLOAT, _pattern, _FIRST_CHARACTERS)
 
+# The same quoting rules with libyaml's C emitter, if it is installed.
 _FastDumper: Any = type(
     "_FastDumper",
     (getattr(yaml, "CSafeDumper", yaml.SafeDumper),),

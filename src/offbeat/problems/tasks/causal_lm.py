@@ -115,8 +115,8 @@ def _loading(what: str, name: str) -> Generator[tuple[Any, str]]:
         if not (folder / "config.json").is_file():
             raise DataError(f"{name} has no config.json; save the model with save_pretrained")
         name = str(folder)
-    # A run creates several models, each of which would draw a progress bar.
-    shown = transformers.logging.is_progress_bar_enabled()
+    # Disable progress bars, because a run creates several models and each would draw one.
+    had_progress_bar = transformers.logging.is_progress_bar_enabled()
     transformers.logging.disable_progress_bar()
     try:
         yield transformers, name
@@ -124,7 +124,7 @@ def _loading(what: str, name: str) -> Generator[tuple[Any, str]]:
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
         raise DataError(f"cannot load {what} {name}: {reason}") from error
     finally:
-        if shown:
+        if had_progress_bar:
             transformers.logging.enable_progress_bar()
 
 
@@ -151,9 +151,11 @@ def _load(
     validation: float,
     evaluated: int | None,
 ) -> Data:
+    """Tokenize the text, and cut it into training, validation and test sequences."""
     content = read_corpus(text, data_dir)
     config = _config(name).get_text_config()
-    if 0 < (context := getattr(config, "max_position_embeddings", None) or 0) < length:
+    context = getattr(config, "max_position_embeddings", None) or 0
+    if 0 < context < length:
         raise DataError(f"length must be at most {context}, the context of {name}, not {length}")
     with _loading("the tokenizer of", name) as (transformers, location):
         tokenizer = transformers.AutoTokenizer.from_pretrained(location, trust_remote_code=False)

@@ -1,4 +1,9 @@
-"""Decide whether a column holds numbers, amounts, dates, times or categories, and read it."""
+"""Decide whether a column holds numbers, amounts, dates, times or categories, and read it.
+
+The `CSV` problem calls `infer` for each column, and then the result's `read` for each table. The
+checks run on the column's distinct values (`Cells.values`), which `k` indexes throughout. *Amounts*
+are numbers such as $1,200 or 5 kg, and *codes* are labels such as 12A.
+"""
 
 import re
 import warnings
@@ -22,10 +27,12 @@ _MISSING_TEXT = MISSING - {"-", "none"}
 _CURRENCY = r"(?:[A-Z]{0,2}[$€£¥₹₩₽₺]|USD|EUR|GBP|CHF|JPY|CNY|INR|Rs\.?)"
 # A capital letter or an ordinal suffix right after the digits makes a code, as in 12A and 3rd.
 _UNIT = r"%|(?<= )[A-Z]|(?!(?:[A-JLN-Z]|st|nd|rd|th)$)°?[^\W\d_]{1,10}(?:/[a-z]+)?"
+# The groups are an opening bracket, the sign, a currency, the number, and a currency or unit.
 _AMOUNT = re.compile(
     rf"(\()?([-+]?)(?:({_CURRENCY}) ?)?([-+]?[\d.,](?:[\d.,' ]*\d)?)"
     rf" ?({_CURRENCY}|{_UNIT})?(?(1)\))"
 )
+# Matches Indian digit grouping, as in 12,34,567.
 _INDIAN = re.compile(r"[-+]?\d\d?(,\d\d)+,\d{3}(\.\d+)?")
 _MONTH = r"(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*\.?"
 _DATE = re.compile(
@@ -34,8 +41,10 @@ _DATE = re.compile(
     rf"|(?:\d\d?[ -])?{_MONTH}[ -](?:\d\d?,? )?\d{{4}}|\d\d?[ -]{_MONTH}[ -]\d\d)"
     r"(?:(?:T|,? +)\d\d?:\d\d[\d:.]* ?(?:[AaPp][Mm]|Z|UTC|[-+]\d\d:?(?:\d\d)?)?)?"
 )
+# Matches dates such as 01/02/2024. The groups are the first number, the separator and the second.
 _YEAR_LAST = re.compile(r"(\d\d?)([-/.])(\d\d?)[-/.]\d")
 _SHORT_YEAR = re.compile(r"^(\d\d?[-/. ]\w+[-/. ])(\d\d)(?![\d:])")
+# The groups are the hours, minutes, seconds, and the A or P of AM or PM.
 _TIME = re.compile(r"([01]?\d|2[0-4]):([0-5]\d)(?::([0-5]\d(?:\.\d+)?))?(?: ?([AaPp])[Mm])?")
 _DOTTED_TIME = re.compile(r"(?:^|(?<=\d[ T]))\d\d?\.\d\d\.\d\d$|(?<=\d[ T])\d\d?\.\d\d$")
 _DAYS_PER_YEAR = 365.2425
@@ -65,8 +74,8 @@ class Amounts(Numbers):
 
     def read(self, table: Table) -> NDArray[np.float64]:
         def number(text: str) -> str:
-            found = _amount(text)
-            return found[0] if found and found[1] in ("", self.unit) else text
+            amount = _split_amount(text)
+            return amount[0] if amount and amount[1] in ("", self.unit) else text
 
         if table.is_plain(self.name):
             return super().read(table)
@@ -91,11 +100,13 @@ class Dates(Numbers):
     def read(self, table: Table) -> NDArray[np.float64]:
         cells = table.cells(self.name)
         texts = list(map(_with_colons, cells.values)) if self.has_dotted_time else cells.values
-        days = _days(texts, bool(self.dayfirst))
+        days = _parse_days(texts, bool(self.dayfirst))
         for k in np.flatnonzero(np.isnan(days)).tolist():
             if not is_missing(cells.values[k]):
-                raise _refusal(table, self.name, k, "is not a valid date", _FIX)
-        phases = [days / _DAYS_PER_YEAR % 1, days % 7 / 7, *[days % 1] * self.has_time]
+                raise _cell_error(table, self.name, k, "is not a valid date", _FIX)
+        phases = [days / _DAYS_PER_YEAR % 1, days % 7 / 7]
+        if self.has_time:
+            phases.append(days % 1)
         waves = [f(2 * np.pi * phase).round(12) for phase in phases for f in (np.sin, np.cos)]
         return np.stack([days, *waves], 1)[cells.codes]
 
@@ -114,13 +125,13 @@ class Times(Numbers):
         cells = table.cells(self.name)
         days = np.full(len(cells.values), np.nan)
         for k, text in enumerate(cells.values):
-            if match := _time(text):
+            if match := _match_time(text):
                 hours, minutes, seconds = (float(part or 0) for part in match.groups()[:3])
                 if match[4]:
-                    hours = hours % 12 + 12 * (match[4] in "Pp")
+                    hours = hours % 12 + (12 if match[4] in "Pp" else 0)
                 days[k] = (3600 * hours + 60 * minutes + seconds) / 86400
             elif not is_missing(text):
-                raise _refusal(table, self.name, k, "is not a valid time", _FIX)
+                raise _cell_error(table, self.name, k, "is not a valid time", _FIX)
         waves = [f(2 * np.pi * days).round(12) for f in (np.sin, np.cos)]
         return np.stack([days, *waves], 1)[cells.codes]
 
@@ -161,33 +172,37 @@ def infer(table: Table, name: str, dayfirst: bool | None = None, times: bool = T
     if table.is_plain(name):
         return Numbers(name)
     cells = table.cells(name)
-    spread = [
+    # Test the patterns on about 200 evenly spaced values.
+    sample = [
         text for text in cells.values[:: 1 + len(cells.values) // 200] if not is_missing(text)
     ]
-    if times and _are_times(spread, cells.values):
+    if times and _are_times(sample, cells.values):
         return Times(name)
-    if _mostly(spread, _DATE.fullmatch):
-        return _dates(table, name, dayfirst)
-    if times and _mostly(spread, lambda text: _DATE.fullmatch(_with_colons(text))):
-        return replace(_dates(table, name, dayfirst), has_time=True, has_dotted_time=True)
-    if not any(_amount(text) or is_number(text) for text in spread):
+    if _mostly(sample, _DATE.fullmatch):
+        return _infer_dates(table, name, dayfirst)
+    if times and _mostly(sample, lambda text: _DATE.fullmatch(_with_colons(text))):
+        return replace(_infer_dates(table, name, dayfirst), has_time=True, has_dotted_time=True)
+    if not any(_split_amount(text) or is_number(text) for text in sample):
         return Categories(name)
     texts = np.flatnonzero(~cells.where(is_number)).tolist()
-    odd = [k for k in texts if not is_missing(cells.values[k])]
-    if not odd:
+    non_numbers = [k for k in texts if not is_missing(cells.values[k])]
+    if not non_numbers:
         return Numbers(name)
-    if _mostly(spread, _amount) and (amounts := _amounts(table, name)):
+    if _mostly(sample, _split_amount) and (amounts := _infer_amounts(table, name)):
         return amounts
     if not table.is_numeric(name):
         return Categories(name)
+    # Most cells are numbers, but some are not. Those are typos unless one of these cases applies.
     distinct = len(cells.values)
-    are_labels = distinct <= FEW and cells.counts()[odd].min() > 1  # Such as 1, 2 and "3+".
-    are_codes = len(odd) > max(3, distinct / 50) and _mostly(spread, _is_code, 0.95)
+    are_labels = distinct <= FEW and cells.counts()[non_numbers].min() > 1  # Such as 1, 2 and "3+".
+    are_codes = len(non_numbers) > max(3, distinct / 50) and _mostly(sample, _is_code, 0.95)
     # Identifiers may have only a few codes, such as the invoice C536379 among 536365 and others.
-    is_id = IDENTIFIER.fullmatch(name) or all(_PREFIXED.fullmatch(cells.values[k]) for k in odd)
-    if are_labels or are_codes or (is_id and all(map(_is_code, spread))):
+    is_id = IDENTIFIER.fullmatch(name) or all(
+        _PREFIXED.fullmatch(cells.values[k]) for k in non_numbers
+    )
+    if are_labels or are_codes or (is_id and all(map(_is_code, sample))):
         return Categories(name)
-    raise _refusal(table, name, odd[0], "is not a number like most of the others", _FIX)
+    raise _cell_error(table, name, non_numbers[0], "is not a number like most of the others", _FIX)
 
 
 def _mostly(texts: list[str], test: Any, fraction: float = 0.5) -> bool:
@@ -198,21 +213,28 @@ def _with_colons(text: str) -> str:
     return _DOTTED_TIME.sub(lambda match: match[0].replace(".", ":"), text)
 
 
-def _time(text: str) -> re.Match[str] | None:
+def _match_time(text: str) -> re.Match[str] | None:
     return _TIME.fullmatch(_with_colons(text))
 
 
-def _are_times(spread: list[str], values: list[str]) -> bool:
+def _are_times(sample: list[str], values: list[str]) -> bool:
+    """Return whether a column holds times of day, given a sample and all of its values."""
+
     def cannot_be_a_date(text: str) -> bool:
-        low, high = sorted(map(int, match.groups()[:2])) if (match := _time(text)) else (1, 1)
+        if not (match := _match_time(text)):
+            return False
+        low, high = sorted(map(int, match.groups()[:2]))
         return not (1 <= low <= 12 and high <= 31)
 
-    if _mostly(spread, _DATE.fullmatch):  # 10.11.12 may be either.
-        return _mostly(spread, _time, 0.9) and _mostly(spread, cannot_be_a_date, 0.1)
-    return _mostly(spread, _time) and all(_time(text) or is_missing(text) for text in values)
+    if _mostly(sample, _DATE.fullmatch):  # 10.11.12 may be either.
+        return _mostly(sample, _match_time, 0.9) and _mostly(sample, cannot_be_a_date, 0.1)
+    return _mostly(sample, _match_time) and all(
+        _match_time(text) or is_missing(text) for text in values
+    )
 
 
 def _is_code(text: str) -> bool:
+    """Return whether text could be a code: digits only, or neither a number nor a bound (<5)."""
     return text.isdecimal() or not (is_number(text) or text[0] in "<>~≤≥")
 
 
@@ -222,13 +244,14 @@ def _category(text: str) -> str:
     return "" if text.lower() in _MISSING_TEXT else text
 
 
-def _refusal(table: Table, name: str, value: int, reason: str, remedy: str) -> DataError:
+def _cell_error(table: Table, name: str, value: int, reason: str, remedy: str) -> DataError:
+    """Return an error that quotes distinct value number `value`, with its first line."""
     cells = table.cells(name)
     message = f"{cells.values[value][:40]!r} in {table.describe(name)} {reason}; {remedy}"
     return table.error(cells.first_row(value), message)
 
 
-def _amount(text: str) -> tuple[str, str] | None:
+def _split_amount(text: str) -> tuple[str, str] | None:
     """Split an amount into its number and its unit."""
     if (match := _AMOUNT.fullmatch(plain(text))) is None:
         return None
@@ -239,41 +262,50 @@ def _amount(text: str) -> tuple[str, str] | None:
     return (number, before + after) if is_number(number) else None
 
 
-def _amounts(table: Table, name: str) -> Amounts | None:
+def _infer_amounts(table: Table, name: str) -> Amounts | None:
     """Return the column as `Amounts`, or None unless it has amounts other than plain numbers."""
     cells = table.cells(name)
-    first: dict[str | None, int] = {}
-    marked = invalid = 0
+    # Map each unit to its first value, with "" for no unit and None for any other text.
+    by_unit: dict[str | None, int] = {}
+    formatted = invalid = 0
     for k, text in enumerate(cells.values):
         if not is_missing(text):
-            found = _amount(text)
-            first.setdefault(found and found[1], k)
-            invalid += found is None
-            marked += found is not None and not is_number(text)
-    units = [unit for unit in first if unit]
+            amount = _split_amount(text)
+            by_unit.setdefault(amount and amount[1], k)
+            invalid += amount is None
+            formatted += amount is not None and not is_number(text)
+    units = [unit for unit in by_unit if unit]
     is_money = bool(units) and all(re.match(f"%|{_CURRENCY}", unit) for unit in units)
-    is_many, is_usual = len(cells.values) > FEW, 2 * marked > len(cells.values) - invalid
-    if not marked or len(units) > 4 or (units and not (is_money or is_usual)):
+    has_many_values = len(cells.values) > FEW
+    mostly_formatted = 2 * formatted > len(cells.values) - invalid
+    if not formatted or len(units) > 4 or (units and not (is_money or mostly_formatted)):
         return None
-    if len(units) > 1 and (is_money or is_many):
+    # Inconsistent values are errors in money or among many values. Otherwise they are categories.
+    if len(units) > 1 and (is_money or has_many_values):
         remedy = "convert them to one unit, or add the column to problem.categorical"
-        other = cells.values[first[units[0]]]
-        raise _refusal(table, name, first[units[1]], f"has another unit than {other!r}", remedy)
-    if invalid and is_usual and (is_money or is_many):
-        raise _refusal(table, name, first[None], "is not an amount like most of the others", _FIX)
-    if "" in first and units and not is_money and is_many:
-        raise _refusal(table, name, first[""], f"lacks the unit {units[0]!r}", _FIX)
-    if invalid or len(units) > 1 or ("" in first and units and not is_money):
+        other = cells.values[by_unit[units[0]]]
+        raise _cell_error(
+            table, name, by_unit[units[1]], f"has another unit than {other!r}", remedy
+        )
+    if invalid and mostly_formatted and (is_money or has_many_values):
+        raise _cell_error(
+            table, name, by_unit[None], "is not an amount like most of the others", _FIX
+        )
+    if "" in by_unit and units and not is_money and has_many_values:
+        raise _cell_error(table, name, by_unit[""], f"lacks the unit {units[0]!r}", _FIX)
+    if invalid or len(units) > 1 or ("" in by_unit and units and not is_money):
         return None
     return Amounts(name, "".join(units))
 
 
-def _dates(table: Table, name: str, dayfirst: bool | None) -> Dates:
+def _infer_dates(table: Table, name: str, dayfirst: bool | None) -> Dates:
+    """Return the column as `Dates`, detecting `dayfirst` if it is needed and not given."""
     values = table.cells(name).values
     matches = {k: match for k, match in enumerate(map(_YEAR_LAST.match, values)) if match}
     if not matches:
         dayfirst = None
     elif dayfirst is None:
+        # A number above 12 must be the day, which settles the order. Dots only suggest day first.
         for match in matches.values():
             if match[2] == "." or max(int(match[1]), int(match[3])) > 12:
                 dayfirst = int(match[3]) <= 12
@@ -282,11 +314,11 @@ def _dates(table: Table, name: str, dayfirst: bool | None) -> Dates:
         if dayfirst is None:
             k = next((k for k, m in matches.items() if int(m[1]) != int(m[3])), min(matches))
             remedy = "set problem.dayfirst to true or false"
-            raise _refusal(table, name, k, "may start with the day or the month", remedy)
+            raise _cell_error(table, name, k, "may start with the day or the month", remedy)
     return Dates(name, dayfirst, any(":" in text for text in values))
 
 
-def _days(texts: list[str], dayfirst: bool) -> NDArray[np.float64]:
+def _parse_days(texts: list[str], dayfirst: bool) -> NDArray[np.float64]:
     """Return the days since 1970, in UTC if there is a time zone. Invalid dates give NaN."""
     import pandas
     from pandas.tseries.api import guess_datetime_format
@@ -304,6 +336,7 @@ def _days(texts: list[str], dayfirst: bool) -> NDArray[np.float64]:
     days = np.full(len(texts), np.nan)
     valid = np.fromiter(map(bool, map(_DATE.fullmatch, texts)), bool, len(texts))
     year_first = np.fromiter((text[:4].isdecimal() for text in texts), bool, len(texts))
+    # Try the fastest formats first. Each later pass fills in the dates that are still NaN.
     parse(valid & year_first, "ISO8601")
     if not (valid & np.isnan(days)).any():
         return days

@@ -1,4 +1,4 @@
-"""Encode the columns of a table as model inputs and targets."""
+"""Encode the columns of a table as the inputs and targets of the `CSV` problem."""
 
 import re
 from collections.abc import Sequence
@@ -26,13 +26,13 @@ from offbeat.system.capacity import memory_capacity
 from offbeat.textio.tables import Cells, Table
 
 Task = Literal["auto", "classification", "regression"]
-_Places = tuple[int, list[NDArray[np.int32]]]
-_SERIAL = re.compile(r"(.*[ _.-])?[Nn][or]\.?")
+_OneHotPositions = tuple[int, list[NDArray[np.int32]]]
+_SERIAL_NUMBER = re.compile(r"(.*[ _.-])?[Nn][or]\.?")
 
 
 def is_identifier(table: Table, name: str, version: int) -> bool:
     """Return whether a column is named like an ID and has no repeated value."""
-    match = IDENTIFIER.fullmatch(name) or (version > 1 and _SERIAL.fullmatch(name))
+    match = IDENTIFIER.fullmatch(name) or (version > 1 and _SERIAL_NUMBER.fullmatch(name))
     return bool(match) and is_unique(table, name)
 
 
@@ -40,6 +40,7 @@ def is_unique(table: Table, name: str) -> bool:
     """Return whether a column is empty or has no repeated value."""
     if table.is_plain(name):
         values = table.numbers(name, missing=True)
+        # Compare as floats only if all are present and exact. Otherwise compare the text.
         if (abs(values) < 2**53).all():
             return not (np.diff(np.sort(values)) == 0).any()
     cells = Categories(name).read(table)
@@ -61,7 +62,8 @@ def note_free_text(table: Table, name: str, rows: NDArray[Any]) -> None:
     """Print a notice if most values of a categorical column are unique."""
     cells = Categories(name).read(table)
     counts = np.bincount(cells.codes[rows], minlength=len(cells.values))[cells.where(bool)]
-    if (single := (counts == 1).sum()) > max(FEW, counts.sum() / 2):
+    single = (counts == 1).sum()
+    if single > max(FEW, counts.sum() / 2):
         note(
             f"{table.source}: {table.describe(name)} looks like free text or IDs: {single:,} of "
             f"{counts.sum():,} values are unique. Each is a category, so the model cannot learn "
@@ -97,9 +99,10 @@ class Features:
             strategy=median, copy=False, add_indicator=True, keep_empty_features=True
         )
         self._one_hot: list[tuple[dict[str, int], Any]] = []
+        """For each categorical column, the index of each value and the encoder of those indices."""
         self._max_categories, self._clip = max_categories, clip
         self._bounds: tuple[Any, Any] | None = None
-        self._owners: list[str] = []
+        self._input_columns: list[str] = []
         """The name of the column that each numeric input comes from."""
 
     def fit_encode(self, table: Table, splits: Sequence[Tensor]) -> list[Tensor]:
@@ -111,82 +114,85 @@ class Features:
         filled = numbers.take(train, 0)
         if self._numeric:
             filled = self._imputer.fit_transform(filled)
-            self._scaler.fit(seen := filled[:, : numbers.shape[1]])
+            seen = filled[:, : numbers.shape[1]]  # Without the missing-value indicators.
+            self._scaler.fit(seen)
             if self._clip:
                 margin = np.sqrt(self._scaler.var_)
                 self._bounds = seen.min(0) - margin, seen.max(0) + margin
-                self._keep_in_range(table, numbers, np.concatenate(others))
-        for column, own in zip(self._categorical, cells, strict=True):
-            known = {value: k for k, value in enumerate(sorted(own.values))}
+                self._clip_outliers(table, numbers, np.concatenate(others))
+        for column, column_cells in zip(self._categorical, cells, strict=True):
+            known = {value: k for k, value in enumerate(sorted(column_cells.values))}
             _note_spellings(table, column.name, list(known))
             encoder = OneHotEncoder(
                 max_categories=self._max_categories, handle_unknown="infrequent_if_exist"
             )
-            encoder.fit(_indices(own, known)[own.codes[train], None])
+            encoder.fit(_indices(column_cells, known)[column_cells.codes[train], None])
             self._one_hot.append((known, encoder))
-        places = self._places(table, cells, filled.shape[1])
-        inputs = [self._encode(filled, places, train)]
+        positions = self._hot_positions(table, cells, filled.shape[1])
+        inputs = [self._encode(filled, positions, train)]
         return inputs + [
-            self._encode(self._fill(numbers.take(rows, 0)), places, rows) for rows in others
+            self._encode(self._impute(numbers.take(rows, 0)), positions, rows) for rows in others
         ]
 
     def encode(self, table: Table) -> Tensor:
         """Return float32 (rows, inputs): numbers, missing-value indicators, then categories."""
         numbers, cells = self._read(table)
-        self._keep_in_range(table, numbers, slice(None))
-        filled = self._fill(numbers)
-        return self._encode(filled, self._places(table, cells, filled.shape[1]), slice(None))
+        self._clip_outliers(table, numbers, slice(None))
+        filled = self._impute(numbers)
+        return self._encode(filled, self._hot_positions(table, cells, filled.shape[1]), slice(None))
 
     def _read(self, table: Table) -> tuple[NDArray[np.float64], list[Cells]]:
+        """Return the numeric inputs (rows, n), and the cells of each categorical column."""
         table.load_text(column.name for column in self._categorical)
         parts = [np.empty((0, len(table))), *(column.read(table).T for column in self._numeric)]
-        named = zip(self._numeric, parts[1:], strict=True)
-        self._owners = [column.name for column, part in named for _ in part]
+        pairs = zip(self._numeric, parts[1:], strict=True)
+        self._input_columns = [column.name for column, part in pairs for _ in part]
         numbers = np.ascontiguousarray(np.concatenate(parts).T)
         return numbers, [column.read(table) for column in self._categorical]
 
-    def _keep_in_range(self, table: Table, numbers: NDArray[np.float64], rows: Any) -> None:
+    def _clip_outliers(self, table: Table, numbers: NDArray[np.float64], rows: Any) -> None:
         """Clip the numbers of `rows` in place, and print a notice if any change."""
         if self._bounds is None:
             return
         part, (low, high) = numbers[rows], self._bounds
         if (beyond := (part < low) | (part > high)).any():
-            names = dict.fromkeys(compress(self._owners, beyond.any(0)))
-            listed = ", ".join(map(repr, [*names][:5])) + ", ..." * (len(names) > 5)
+            names = dict.fromkeys(compress(self._input_columns, beyond.any(0)))
+            listed = ", ".join(map(repr, [*names][:5])) + (", ..." if len(names) > 5 else "")
             note(
                 f"{table.source}: clipping {listed} in {beyond.any(1).sum():,} of {len(part):,} "
                 "unseen rows, whose values are far outside the range of the training rows"
             )
             numbers[rows] = part.clip(low, high)
 
-    def _fill(self, numbers: NDArray[np.float64]) -> NDArray[np.float64]:
+    def _impute(self, numbers: NDArray[np.float64]) -> NDArray[np.float64]:
         return self._imputer.transform(numbers) if self._numeric else numbers
 
-    def _places(self, table: Table, cells: list[Cells], start: int) -> _Places:
+    def _hot_positions(self, table: Table, cells: list[Cells], start: int) -> _OneHotPositions:
         """Return the input width, and each row's one-hot position (or -1) in each column."""
-        places: list[NDArray[np.int32]] = []
-        for own, (known, encoder) in zip(cells, self._one_hot, strict=True):
+        positions: list[NDArray[np.int32]] = []
+        for column_cells, (known, encoder) in zip(cells, self._one_hot, strict=True):
             # One sparse row per distinct value, which is empty if the value is unknown.
-            block = encoder.transform(_indices(own, known)[:, None])
-            found = np.full(len(own.values), -1, np.int32)
-            found[np.diff(block.indptr) > 0] = start + block.indices
-            places.append(found[own.codes])
+            block = encoder.transform(_indices(column_cells, known)[:, None])
+            by_value = np.full(len(column_cells.values), -1, np.int32)
+            by_value[np.diff(block.indptr) > 0] = start + block.indices
+            positions.append(by_value[column_cells.codes])
             start += block.shape[1]
         if 4 * len(table) * start > memory_capacity():
             raise DataError(
                 f"{table.source} does not fit in memory as {len(table):,} rows of {start:,} "
                 "inputs; use fewer rows, set problem.ignore or lower problem.max_categories"
             )
-        return start, places
+        return start, positions
 
     def _encode(
-        self, filled: NDArray[np.float64], places: _Places, rows: NDArray[Any] | slice
+        self, filled: NDArray[np.float64], positions: _OneHotPositions, rows: NDArray[Any] | slice
     ) -> Tensor:
-        width, columns = places
+        """Assemble the inputs of `rows`. `filled` has the imputed numbers of only those rows."""
+        width, columns = positions
         inputs = np.zeros((len(filled), width), np.float32)
-        starts = np.arange(0, inputs.size, width)
+        row_starts = np.arange(0, inputs.size, width)
         for hot in (column[rows] for column in columns):
-            inputs.ravel()[(starts + hot)[hot >= 0]] = 1
+            inputs.ravel()[(row_starts + hot)[hot >= 0]] = 1
         if self._numeric:
             count = self._scaler.n_features_in_
             inputs[:, :count] = self._scaler.transform(filled[:, :count], copy=False)
@@ -199,12 +205,13 @@ class Target:
 
     def __init__(self, table: Table, column: Column, task: Task) -> None:
         self.name = name = column.name
-        self._column = self._reading(table, column, task)
+        self._column = self._target_type(table, column, task)
         is_text = isinstance(self._column, Categories)
         rows, values, _ = self._values(table)
         where = f"column {name!r} of {table.source}"
         if len(values) < 2:
             raise DataError(f"{where} has fewer than two distinct values; choose another target")
+        # Classes are expected to have at least two rows each on average.
         repeated = 2 * len(values) <= len(rows)
         if task == "auto" and is_text and not repeated:
             raise DataError(
@@ -226,19 +233,21 @@ class Target:
             raise DataError(f"column {self.name!r} of {table.source} is empty")
         if self.classes:
             labels = {value: label for label, value in enumerate(self.classes)}
-            found = [labels.get(value, -1) for value in values.tolist()]
-            for k in np.flatnonzero(np.array(found) < 0).tolist():
+            indices = [labels.get(value, -1) for value in values.tolist()]
+            # Accept an unknown class only if it is a known one with a trailing period.
+            for k in np.flatnonzero(np.array(indices) < 0).tolist():
                 value = values.tolist()[k]
                 if not (isinstance(value, str) and value.rstrip(".") in labels):
                     message = f"class {value!r} does not occur in the training file"
                     raise table.error(rows[np.argmax(codes == k)], message)
                 note(f"{table.source}: reading class {value!r} as {value.rstrip('.')!r}")
-                found[k] = labels[value.rstrip(".")]
-            values = np.array(found, np.int64)
+                indices[k] = labels[value.rstrip(".")]
+            values = np.array(indices, np.int64)
         return torch.from_numpy(rows), torch.from_numpy(values[codes])
 
     @staticmethod
-    def _reading(table: Table, column: Column, task: Task) -> Column:
+    def _target_type(table: Table, column: Column, task: Task) -> Column:
+        """Return how to read the target for this task: as numbers, amounts or categories."""
         name = column.name
         if task == "regression":
             return column if isinstance(column, Amounts) else Numbers(name)

@@ -1,4 +1,4 @@
-"""Argument checks, optional imports and metrics shared by the tasks."""
+"""Argument checks, optional imports, notices and metrics shared by the problems in this folder."""
 
 import functools
 import importlib
@@ -26,7 +26,7 @@ def check_at_least(minimum: int, **settings: int | None) -> None:
 
 def import_extra(package: str, extra: str) -> Any:
     """Import an optional dependency, or raise ValueError with the command that installs it."""
-    # The thread pool of Hugging Face's tokenizers does not survive forking workers.
+    # Disable the thread pool of Hugging Face's tokenizers, which does not survive forking workers.
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     try:
         return importlib.import_module(package)

@@ -126,7 +126,7 @@ def _decode(path: str, size: int) -> Any:
     return image
 
 
-def _unreadable() -> tuple[type[Exception], ...]:
+def _decoding_errors() -> tuple[type[Exception], ...]:
     from PIL import Image
 
     return OSError, ValueError, SyntaxError, Image.DecompressionBombError
@@ -145,7 +145,7 @@ def read_image(path: str, size: int, inspection: "_Inspection | None" = None) ->
             white = Image.new("RGBA", image.size, "white")
             image = Image.alpha_composite(white, image.convert("RGBA"))
         image = ImageOps.fit(image.convert("RGB"), (size, size), Image.Resampling.BILINEAR)
-    except _unreadable() as error:
+    except _decoding_errors() as error:
         raise DataError(f"cannot read image {path}: {error}; replace or remove it") from error
     return torch.from_numpy(np.array(image)).permute(2, 0, 1)
 
@@ -156,20 +156,20 @@ class _LabeledImages:
     def __init__(
         self, root: Path, size: int, inspection: "_Inspection", classes: list[str] | None = None
     ) -> None:
-        found = {
-            folder.name: files for folder in folders(root) if (files := sorted(images(folder)))
-        }
-        if not found or (classes is None and len(found) < 2):
+        listed = {folder.name: sorted(images(folder)) for folder in folders(root)}
+        by_class = {name: files for name, files in listed.items() if files}
+        if not by_class or (classes is None and len(by_class) < 2):
+            contents = f"only the class {min(by_class)!r}" if by_class else "no labeled images"
             raise DataError(
-                f"{root} has {f'only the class {min(found)!r}' if found else 'no labeled images'}; "
+                f"{root} has {contents}; "
                 "expected one directory per class, as in cat/1.jpg and dog/1.png"
             )
-        self.classes = classes or list(found)
+        self.classes = classes or list(by_class)
         labels = {name: label for label, name in enumerate(self.classes)}
-        if unknown := found.keys() - labels:
+        if unknown := by_class.keys() - labels:
             raise DataError(f"{root} has class {min(unknown)!r}, which has no training images")
-        self.files = [file for files in found.values() for file in files]
-        self.targets = torch.tensor([labels[name] for name in found for _ in found[name]])
+        self.files = [file for files in by_class.values() for file in files]
+        self.targets = torch.tensor([labels[name] for name in by_class for _ in by_class[name]])
         self.size, self.inspection = size, inspection
 
     def __len__(self) -> int:
@@ -197,15 +197,14 @@ class _Inspection:
             noticed(f"checking {len(self.files):,} images"),
             ThreadPoolExecutor(available_cores()) as pool,
         ):
-            found = [
-                x for part in pool.map(lambda files: [*map(_peak, files)], chunks) for x in part
-            ]
-        if errors := [error for error in found if isinstance(error, str)]:
+            by_chunk = pool.map(lambda files: [*map(_peak, files)], chunks)
+            results = [result for part in by_chunk for result in part]
+        if errors := [error for error in results if isinstance(error, str)]:
             raise DataError(
-                f"cannot read {len(errors):,} of {len(found):,} images; replace or remove them: "
+                f"cannot read {len(errors):,} of {len(results):,} images; replace or remove them: "
                 + "; ".join(errors)
             )
-        peak = max(value for value in found if isinstance(value, int))
+        peak = max(value for value in results if isinstance(value, int))
         bits = next((bits for bits in (8, 10, 12, 14) if peak < 1 << bits), 16)
         if peak and bits < 16:
             note(f"reading 16-bit images as {bits}-bit, since their largest value is {peak:,}")
@@ -216,7 +215,7 @@ def _peak(path: str) -> int | str:
     """Return the largest value of a 16-bit image, 0 for other images, or an error message."""
     try:
         image = _decode(path, 1)
-    except _unreadable() as error:
+    except _decoding_errors() as error:
         return f"{path} ({str(error).removesuffix(f' {path!r}')})"
     return int(np.asarray(image).max()) if image.mode.startswith("I") else 0
 
@@ -225,7 +224,10 @@ def _peak(path: str) -> int | str:
 def _scan(
     path: str, size: int, splits: tuple[str, ...] | None, version: int
 ) -> list[_LabeledImages]:
-    """Return the training images, followed by the validation and test images that exist."""
+    """Return the training images, followed by the validation and test images that exist.
+
+    `version` is the data version; see `user_data`.
+    """
     root, inspection = Path(path).expanduser().absolute(), _Inspection()
     if splits is not None:
         train, *others = [root / name for name in splits] or [root]
@@ -236,7 +238,8 @@ def _scan(
     first = _LabeledImages(unwrapped(train) if version > 1 else train, size, inspection)
     datasets = [first]
     for folder in others:
-        if version > 1 and not {own.name for own in folders(folder)} & set(first.classes):
+        # If no subdirectory is a class, the classes may be inside a wrapper directory.
+        if version > 1 and not {child.name for child in folders(folder)} & set(first.classes):
             folder = unwrapped(folder)
         if folders(folder):
             datasets.append(_LabeledImages(folder, size, inspection, first.classes))
@@ -250,6 +253,7 @@ def _scan(
 
 @file_cache(ImageFolder.input_paths)
 def _load(problem: ImageFolder) -> Data:
+    """Return the three splits. Missing ones are held out from training: test, then validation."""
     datasets = problem._datasets()
     train, *held = (DatasetSplit(part, num_workers=problem.num_workers) for part in datasets)
     for fraction in (TEST_FRACTION, problem.validation)[len(held) :]:

@@ -1,4 +1,8 @@
-"""Find the splits, classes and image files in a directory."""
+"""Find the splits, classes and image files in the directory of an `ImageFolder` problem.
+
+The directory holds either classes (`cat/1.jpg`) or splits that hold classes (`train/cat/1.jpg`).
+Splits are returned in the order training, validation, test. `[root]` means that there are none.
+"""
 
 import os
 import re
@@ -33,7 +37,7 @@ def named_splits(root: Path) -> list[Path]:
     # "train" may also be a class, next to "bus" and "car".
     if not (train and (any(others) or folders(train[0]))):
         return [root]
-    return [found[0] for found in (train, *others) if found]
+    return [matches[0] for matches in (train, *others) if matches]
 
 
 def find_splits(root: Path) -> list[Path]:
@@ -45,13 +49,20 @@ def find_splits(root: Path) -> list[Path]:
     root = unwrapped(root)
     children = folders(root)
     if (exact := named_splits(root)) != [root]:
+        # If only `train` has an exact name, look for others with names such as `test_set`.
         chosen = exact if len(exact) > 1 else _by_words(children, exact) or exact
     else:
         classes = {
             f: {c.name for c in folders(unwrapped(f))} for f in children if not _has_images(f)
         }
         largest = max(classes.values(), key=len, default=set[str]())
-        alike = [f for f, names in classes.items() if 2 * len(names & largest) > len(largest) > 1]
+        # A directory looks like a split if it has more than half of the largest set of classes.
+        alike = [
+            folder
+            for folder, names in classes.items()
+            if len(largest) > 1 and 2 * len(names & largest) > len(largest)
+        ]
+        # Require at least two such directories, which make up at least half of all.
         if len(alike) < 2 or any(map(_has_images, children)) or 2 * len(alike) < len(children):
             return [root]
         if not (chosen := _by_words(children, alike)):
@@ -65,14 +76,17 @@ def find_splits(root: Path) -> list[Path]:
 
 
 def _by_words(children: Sequence[Path], trainable: Sequence[Path]) -> list[Path]:
-    """Order directories such as seg_train and TestSet, or return [] if that is ambiguous."""
+    """Order splits by words in their names, as in seg_train, or return [] if that is ambiguous.
+
+    The training directory must be one of `trainable`.
+    """
 
     def has(folder: Path, word: str) -> bool:
         words = re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", folder.name)
-        return any(re.fullmatch(f"({word})(s|set|data)?", own.lower()) for own in words)
+        return any(re.fullmatch(f"({word})(s|set|data)?", part.lower()) for part in words)
 
     train, *others = ([f for f in children if has(f, word)] for word in _SPLIT_WORDS)
-    chosen = [folder for found in (train, *others) for folder in found]
+    chosen = [folder for matches in (train, *others) for folder in matches]
     is_clear = len(train) == 1 and max(map(len, others)) <= 1 and len(set(chosen)) == len(chosen)
     return chosen if is_clear and train[0] in trainable else []
 
@@ -109,5 +123,6 @@ def images(folder: Path) -> Iterator[str]:
         if not entry.is_dir():
             if entry.name.lower().endswith(EXTENSIONS):
                 yield entry.path
+        # Skip a link to a parent directory, which would recurse forever.
         elif not (entry.is_symlink() and any(p.samefile(entry) for p in Path(entry).parents)):
             yield from images(Path(entry))

@@ -1,10 +1,11 @@
-"""The published German and English files of Multi30k."""
+"""The URLs and checksums of Multi30k, the default German and English data of `Translation`."""
 
 from offbeat.problems.fetch import PublishedFile
 
 SUBFOLDERS = ("multi30k", ".")
 _COMMIT = "a3d2e0d26b56f3846f66a952536ffed4e401d05a"
 _URL = f"https://raw.githubusercontent.com/multi30k/dataset/{_COMMIT}/data/task1/raw"
+# `fetch.obtain` verifies each file against the first checksum, or the second if it is decompressed.
 _SHA256 = {
     "train.de.gz": (
         "726e39b2fa9eb9ffb6dc763fb35a179f80fae06ffc5d28b6ace5faa883de28a6",

@@ -1,4 +1,4 @@
-"""Read, tokenize and batch sentence pairs."""
+"""Read, tokenize and batch sentence pairs for the `Translation` problem."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -31,7 +31,8 @@ class Subwords:
         self._tokenizer.normalizer = library.normalizers.NFC()
         self._tokenizer.pre_tokenizer = byte_level(add_prefix_space=True)
         self._tokenizer.decoder = library.decoders.ByteLevel()
-        # PAD, BOS and EOS stay outside the tokenizer, so that no text can encode to them.
+        # PAD, BOS and EOS stay outside the tokenizer, so that no text can encode to them. They take
+        # the IDs up to EOS, so `encode` shifts the tokenizer's IDs by EOS + 1.
         trainer = library.trainers.BpeTrainer(
             vocab_size=size - EOS - 1, initial_alphabet=byte_level.alphabet(), show_progress=False
         )
@@ -49,7 +50,8 @@ class Subwords:
 class SentencePairs(Samples):
     """Source and target sentences, tokenized on demand and truncated to `length` tokens.
 
-    A batch is `((source, prefix), targets)`, each padded to its longest sentence.
+    A batch is `((source, prefix), targets)`, each padded to its longest sentence. `prefix` is the
+    decoder's input: the targets shifted right, starting with BOS.
     """
 
     pairs: Sequence[tuple[str, str]]

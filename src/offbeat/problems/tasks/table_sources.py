@@ -25,7 +25,11 @@ _BYTES_PER_BYTE = 5
 
 
 class FrameName(str):
-    """Stands in for a DataFrame where a path is expected. Equal contents give equal names."""
+    """Stands in for a DataFrame where a path is expected. Equal contents give equal names.
+
+    `CSV` stores this string in its `path` field, so that it stays hashable and can be saved in a
+    config. The DataFrame itself travels along in `frame`.
+    """
 
     frame: Any
 
@@ -50,18 +54,21 @@ def is_header_data(table: Table) -> bool:
 
     If only some names do, a notice is printed.
     """
+    # Remove the suffixes, such as `.1`, that were added to repeated names.
     names = {k: re.sub(r"\.\d+$", "", n) for k, n in enumerate(table.names) if not is_missing(n)}
     if isinstance(table, FrameTable) or not names or any(map(table.is_numeric, names)):
         return False
     columns = [(table.cells(k), name) for k, name in names.items()]
-    same = np.array([cells.where(name.__eq__)[cells.codes] for cells, name in columns])
+    # `equals_name[column, row]` is whether that cell repeats its column's name.
+    equals_name = np.array([cells.where(name.__eq__)[cells.codes] for cells, name in columns])
     # Ignore copies of the whole header row, because concatenated files repeat their header.
-    if (same & ~same.all(0)).any(1).mean() > 0.5:
+    name_recurs = (equals_name & ~equals_name.all(0)).any(1)
+    if name_recurs.mean() > 0.5:
         return True
-    if same.any():
+    if equals_name.any():
         note(
             f"{table.source}: reading the first row as column names, although "
-            f"{columns[same.any(1).argmax()][1]!r} is also a value; if it is data, set "
+            f"{columns[equals_name.any(1).argmax()][1]!r} is also a value; if it is data, set "
             "problem.header to false"
         )
     return False

@@ -1,4 +1,9 @@
-"""Classification and regression on a table."""
+"""Classification and regression on a table.
+
+`CSV` gets its data from `_fit`, through a cache. `_fit` reads the table, splits its rows, infers
+the column types (`column_types`) and encodes them (`columns`). Tests of `_version` keep the
+behavior of earlier releases for saved runs; see `user_data`.
+"""
 
 import copy
 import math
@@ -191,6 +196,8 @@ class _R2:
 
 
 class _Fitted(NamedTuple):
+    """The encoded data and its encoders. `mean` and `scale` standardize a regression target."""
+
     data: Data
     features: Features
     target: Target
@@ -205,6 +212,7 @@ def _is_position(column: str | int) -> bool:
 
 def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
     """Read a table. For test and prediction tables, `has_header` is that of the training table."""
+    # A target that is given by name implies a header.
     header = True if problem.header is None and not _is_position(problem.target) else problem.header
     options = problem.delimiter, problem.decimal, problem._version > 1
     table = open_table(source, header, *options)
@@ -220,37 +228,40 @@ def _read(problem: CSV, source: str, has_header: bool = True) -> Table:
     return table
 
 
-def _name(table: Table, column: str | int) -> str:
+def _column_name(table: Table, column: str | int) -> str:
     """Return a column's name as the table spells it. 2020 is tried as a name, then a position."""
     by_position = _is_position(column) and str(column) not in table.names
     return table.names[table.position(int(column) if by_position else str(column))]
 
 
-def _type(problem: CSV, table: Table, name: str) -> Column:
+def _column_type(problem: CSV, table: Table, name: str) -> Column:
     if problem._version == 1:
         return by_majority(table, name)
     return infer(table, name, problem.dayfirst, times=problem._version > 2)
 
 
 def _categorical(problem: CSV, table: Table) -> set[str]:
-    return {_name(table, column) for column in problem.categorical} | table.codes
+    return {_column_name(table, column) for column in problem.categorical} | table.codes
 
 
 def _target(problem: CSV, table: Table) -> Target:
-    name = _name(table, problem.target)
+    """Return the target. Declaring it categorical selects classification if `task` is auto."""
+    name = _column_name(table, problem.target)
     is_labels = name in _categorical(problem, table)
     task = "classification" if is_labels and problem._version > 1 else "auto"
     task = task if problem.task == "auto" else problem.task
-    column = by_majority(table, name) if task == "classification" else _type(problem, table, name)
+    column = (
+        by_majority(table, name) if task == "classification" else _column_type(problem, table, name)
+    )
     return Target(table, column, task)
 
 
-def _select(problem: CSV, table: Table, target: str) -> tuple[list[Column], list[str]]:
+def _select_inputs(problem: CSV, table: Table, target: str) -> tuple[list[Column], list[str]]:
     """Return the input columns, and the names of those that are left out as uninformative."""
-    excluded = {"", target, *(_name(table, column) for column in problem.ignore)}
-    chosen = [_name(table, column) for column in problem.features]
+    excluded = {"", target, *(_column_name(table, column) for column in problem.ignore)}
+    chosen = [_column_name(table, column) for column in problem.features]
     if problem.group is not None and not chosen:
-        excluded.add(_name(table, problem.group))
+        excluded.add(_column_name(table, problem.group))
     categorical = _categorical(problem, table)
     table.load_text(categorical)
     columns: list[Column] = []
@@ -259,7 +270,9 @@ def _select(problem: CSV, table: Table, target: str) -> tuple[list[Column], list
         if not chosen and is_identifier(table, name, problem._version):
             unused.append(name)
             continue
-        column = by_majority(table, name) if name in categorical else _type(problem, table, name)
+        column = (
+            by_majority(table, name) if name in categorical else _column_type(problem, table, name)
+        )
         if not chosen and isinstance(column, Categories) and is_unique(table, name):
             unused.append(name)
         else:
@@ -276,6 +289,7 @@ def _select(problem: CSV, table: Table, target: str) -> tuple[list[Column], list
 def _describe(
     table: Table, rows: int, target: Target, columns: list[Column], unused: list[str]
 ) -> str:
+    """Return the notice that tells the user how each column was interpreted."""
     task = f"{len(target.classes):,} classes" if target.classes else "regression"
     lines = [f"{table.source}: predicting {target.name!r} ({task}) from {rows:,} rows"]
     groups: dict[str, list[str]] = {}
@@ -296,9 +310,10 @@ def _labeled_rows(table: Table, target: Target) -> Split:
 
 
 def _groups(problem: CSV, table: Table, rows: Tensor) -> Tensor | None:
+    """Return the group number of each training row, or None without a `group` column."""
     if problem.group is None:
         return None
-    ids = table.text(name := _name(table, problem.group))
+    ids = table.text(name := _column_name(table, problem.group))
     if empty := [row for row in rows.tolist() if not ids[row]]:
         raise table.error(empty[0], f"group column {name!r} is empty; every row needs a group")
     distinct = {ids[row] for row in rows.tolist()}
@@ -306,8 +321,8 @@ def _groups(problem: CSV, table: Table, rows: Tensor) -> Tensor | None:
     folded = {id.casefold(): id for id in sorted(distinct)}
     if alike := sorted(distinct - {*folded.values()}):
         note(f"{table.source}: {alike[0]!r} and {folded[alike[0].casefold()]!r} are two groups")
-    are_whole = all(id.removesuffix(".0").isdecimal() for id in distinct)
-    width = max(map(len, ids)) if are_whole else 0  # Padding sorts 2 before 10.
+    are_integers = all(id.removesuffix(".0").isdecimal() for id in distinct)
+    width = max(map(len, ids)) if are_integers else 0  # Padding sorts 2 before 10.
     return group_numbers([id.rjust(width) for id in ids], len(table))[rows]
 
 
@@ -318,6 +333,7 @@ def _files(problem: CSV) -> list[str]:
 
 @file_cache(_files)
 def _load(problem: CSV) -> _Fitted:
+    """Return the fitted data, using a cache key without the settings that do not affect it."""
     key = copy.copy(problem)
     vars(key).update(hidden=0, layers=0, batch_size=0)
     return _load_shared(key)
@@ -336,6 +352,7 @@ def _load_shared(problem: CSV) -> _Fitted:
 
 
 def _fit(problem: CSV) -> _Fitted:
+    # Until they are encoded, the splits hold row numbers as their `inputs`.
     table = _read(problem, problem.path)
     target = _target(problem, table)
     train = labeled = _labeled_rows(table, target)
@@ -348,7 +365,7 @@ def _fit(problem: CSV) -> _Fitted:
         test = _labeled_rows(test_table, target)
     train, validation = problem._hold_out(train, problem.validation)
 
-    columns, unused = _select(problem, table, target.name)
+    columns, unused = _select_inputs(problem, table, target.name)
     features = Features(columns, problem.max_categories, clip=problem._version > 2)
     if test_table is None:
         inputs = features.fit_encode(table, [train.inputs, validation.inputs, test.inputs])

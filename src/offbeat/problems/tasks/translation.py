@@ -127,7 +127,7 @@ class Translation(Problem):
         return _load(*self._data_settings())
 
     def input_paths(self) -> list[Path]:
-        return _own_files(*self._data_settings())
+        return _user_files(*self._data_settings())
 
     def _data_settings(self) -> tuple[Any, ...]:
         prefixes, languages = (self.train, self.validation, self.test), (self.source, self.target)
@@ -174,12 +174,12 @@ class Translation(Problem):
         ]
 
 
-def _own_files(prefixes: Sequence[str | None], languages: Sequence[str], *_: object) -> list[Path]:
+def _user_files(prefixes: Sequence[str | None], languages: Sequence[str], *_: object) -> list[Path]:
     sides = (find_side(prefix, side) for prefix in prefixes if prefix for side in languages)
     return [path for path in sides if path is not None]
 
 
-@file_cache(_own_files)
+@file_cache(_user_files)
 def _load(
     prefixes: tuple[str | None, ...],
     languages: tuple[str, str],
@@ -189,13 +189,17 @@ def _load(
     limit: int | None,
     evaluated: int | None,
 ) -> Data:
-    files = [[] if prefix is None else _sides(prefix, languages) for prefix in prefixes]
+    """Read the pairs and learn the vocabulary. `prefixes` are for training, validation and test."""
+    files = [[] if prefix is None else _language_files(prefix, languages) for prefix in prefixes]
     if not files[0]:
         paths = obtain(
             "multi30k", multi30k.FILES, data_dir=data_dir, subfolders=multi30k.SUBFOLDERS
         )
+        # `paths` has a German and an English file per split. Put the source language first.
         order = 1 if languages[0] == "de" else -1
-        files = [own or paths[2 * k : 2 * k + 2][::order] for k, own in enumerate(files)]
+        files = [
+            user_paths or paths[2 * k : 2 * k + 2][::order] for k, user_paths in enumerate(files)
+        ]
     train, validation, test = (read_pairs(*sides) if sides else [] for sides in files)
     if not test:
         train, test = _hold_out(train)
@@ -210,7 +214,7 @@ def _load(
     return Data(SentencePairs(train, subwords, length), validation, test)
 
 
-def _sides(prefix: str, languages: tuple[str, str]) -> list[Path]:
+def _language_files(prefix: str, languages: tuple[str, str]) -> list[Path]:
     paths: list[Path] = []
     for language in languages:
         if (path := find_side(prefix, language)) is None:

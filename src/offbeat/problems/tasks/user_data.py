@@ -1,4 +1,9 @@
-"""Versioned splitting and encoding, shared by the problems for tables and image folders."""
+"""Versioned splitting and encoding, shared by the problems for tables and image folders.
+
+The rules by which `CSV` and `ImageFolder` read and split files have changed between releases. A
+saved run records its *data version*, and `Experiment` applies it with `_as_version`, so that a
+resumed run sees exactly the data that it started with.
+"""
 
 import copy
 from dataclasses import dataclass, field
@@ -22,10 +27,11 @@ class UserData:
     _version: DataVersion = field(default=2, repr=False)
 
     def _as_version(self, version: DataVersion) -> Self:
+        """Return this problem, or a copy that follows the rules of an earlier `version`."""
         if self._version <= version:
             return self
         old = copy.copy(self)  # Unlike `replace`, this keeps `made_by`.
-        if version == 1:
+        if version == 1:  # Version 1 never lowered a default batch size, so unmark the defaults.
             vars(old).update({k: int(v) for k, v in vars(self).items() if isinstance(v, Default)})
         vars(old).update(_version=version)
         return old
