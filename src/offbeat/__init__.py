@@ -56,8 +56,8 @@ if TYPE_CHECKING:
 
 _moved.install()
 
-# Names are imported on first use, because torch takes seconds and `offbeat --help` does not need
-# it.
+# Maps each public name to "module", or to "module:name" if it has another name there. `__getattr__`
+# imports it on first use, because torch takes seconds and `offbeat --help` does not need it.
 _HOME = {
     "Budget": "experiments.experiment",
     "Cluster": "cluster",

@@ -194,8 +194,8 @@ def replay(directory: Path | str) -> Run:
     from .experiments.saved import import_experiment
     from .experiments.training.replay import replay_run
 
-    where = Path(directory)
-    return replay_run(import_experiment(where / "experiment.yaml"), where / "journals")
+    path = Path(directory)
+    return replay_run(import_experiment(path / "experiment.yaml"), path / "journals")
 
 
 def simulate_experiment(
@@ -207,16 +207,17 @@ def simulate_experiment(
     resume: bool = False,
 ) -> Run:
     """Like `simulate`, but takes an `Experiment`."""
-    where = None if directory is None else Path(directory)
-    with checkpointed(where, checkpoint, resume=resume) as checkpointing:
-        if resume and where and (finished := finished_run(where, experiment)) is not None:
+    path = None if directory is None else Path(directory)
+    with checkpointed(path, checkpoint, resume=resume) as checkpointing:
+        if resume and path and (finished := finished_run(path, experiment)) is not None:
             return finished
+        # Split and encode the data by the rules of the release that wrote the checkpoint.
         if checkpointing and (saved := checkpointing.resumed):
             experiment = experiment.with_data_version(saved.experiment.get("data_version"))
-        train = functools.partial(simulate_in, directory=where, checkpointing=checkpointing)
+        train = functools.partial(simulate_in, directory=path, checkpointing=checkpointing)
         result = with_progress(functools.partial(train, experiment), experiment, progress)
-        if where is not None:
-            result.save(where)
+        if path is not None:
+            result.save(path)
         clean_up(result, checkpointing)
     return result
 
@@ -230,12 +231,10 @@ def run_experiment(
     require_linux("offbeat.run")
     from .experiments.processes.coordination.processes import run_processes
 
-    where = None if directory is None else Path(directory)
-    result = with_progress(
-        functools.partial(run_processes, experiment, where), experiment, progress
-    )
+    path = None if directory is None else Path(directory)
+    result = with_progress(functools.partial(run_processes, experiment, path), experiment, progress)
     if result.error is not None and not result.metrics:
         raise RunError(result.error)
-    if where is not None:
-        result.save(where)
+    if path is not None:
+        result.save(path)
     return result

@@ -28,7 +28,7 @@ from .experiments.serialization import to_config
 
 LOGGED = tuple(name for name in COLUMNS if name not in ("seconds", "samples", "steps"))
 """The metrics that are logged against samples and seconds, along with the problem's own."""
-_SCRIPTS_OWN = (
+_SCRIPT_VARIABLES = (
     *("WANDB_RUN_ID", "WANDB_NAME", "WANDB_RESUME", "WANDB_FORK", "WANDB_SWEEP", "WANDB_LAUNCH"),
     *("WANDB_CONFIG_PATHS", "WANDB_SERVICE", "OFFBEAT_LAUNCH"),
 )
@@ -151,7 +151,10 @@ class WeightsAndBiases(Logger):
 
 
 class Isolated(Logger):
-    """Runs `open_logger` in another process, because wandb shares its runs within one.
+    """Runs `open_logger` in a child process, which receives each row as a line of JSON.
+
+    `distribute` uses this so that its log stays apart from the script's own use of wandb, which
+    shares state within a process. The child runs the `__main__` block of this module.
 
     Raises:
         OSError: From any method, if that process has failed or does not respond.
@@ -159,15 +162,15 @@ class Isolated(Logger):
 
     def __init__(self, log: str, directory: Path) -> None:
         self._errors = tempfile.TemporaryFile("w+")  # noqa: SIM115
-        self._socket, theirs = socket.socketpair()
+        self._socket, child_end = socket.socketpair()
         self._socket.settimeout(_TIMEOUT)
-        with theirs:
+        with child_end:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, log, str(directory)],
-                stdin=theirs.fileno(),
+                stdin=child_end.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=self._errors,
-                env={k: v for k, v in os.environ.items() if not k.startswith(_SCRIPTS_OWN)},
+                env={k: v for k, v in os.environ.items() if not k.startswith(_SCRIPT_VARIABLES)},
                 start_new_session=True,  # After Ctrl-C, it still writes the last rows.
             )
 
@@ -183,12 +186,14 @@ class Isolated(Logger):
             return
         with self._socket, self._errors, self._process:
             with suppress(OSError, subprocess.TimeoutExpired):
-                self._socket.shutdown(socket.SHUT_WR)  # Forked processes may hold the socket too.
+                # Signal the end with `shutdown`, because forked processes may hold the socket too.
+                self._socket.shutdown(socket.SHUT_WR)
                 self._process.wait(_TIMEOUT)
             self._process.kill()
             if self._process.wait():
                 self._errors.seek(0)
-                raise OSError(["it did not finish", *self._errors.read().splitlines()][-1])
+                error_lines = self._errors.read().splitlines()
+                raise OSError(error_lines[-1] if error_lines else "it did not finish")
 
 
 def require_installed(log: str) -> None:
@@ -211,6 +216,7 @@ def settings(experiment: Experiment) -> dict[str, Any]:
 
 
 def _flat(config: Any, path: str) -> dict[str, Any]:
+    """Flatten a config to dotted keys, leaving out the parts `class_path` and `init_args`."""
     if not isinstance(config, dict):
         return {path: config}
     flat: dict[str, Any] = {}

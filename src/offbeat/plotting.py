@@ -87,6 +87,7 @@ def _chart(
     *,
     overlay: bool,
 ) -> Chart:
+    """Return the chart to draw: a ready-made one if the results have any, or else run curves."""
     exhibits = _exhibits(results, metrics, {"x": x, "target": target})
     if exhibits is None:
         ranking, *others = rankings(results, target, labels=labels)
@@ -105,17 +106,21 @@ def _chart(
 
 
 def _exhibits(
-    results: Any, metrics: Sequence[str] | None, for_runs: dict[str, object]
+    results: Any, metrics: Sequence[str] | None, run_options: dict[str, object]
 ) -> Exhibits | None:
+    """Return the ready-made charts and tables of a sweep, study or analysis, or None for runs.
+
+    `run_options` are the arguments that apply only to runs. Setting one for other results raises.
+    """
     if isinstance(results, Path | str):
-        return saved_exhibits([Path(results)], metrics, **for_runs)
+        return saved_exhibits([Path(results)], metrics, **run_options)
     if isinstance(results, Rows):
-        refuse(for_runs)
+        refuse(run_options)
         return results.exhibits(metrics)
     # `offbeat.studies` is slow to import, and a `StudyResult` can exist only if it already is.
     if (studies := sys.modules.get("offbeat.studies")) and isinstance(results, studies.StudyResult):
         from .studies.report.panels import study_charts
 
-        refuse(for_runs)
+        refuse(run_options)
         return with_figures(Exhibits(study_charts(results.data), {}), metrics)
     return None

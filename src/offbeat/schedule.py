@@ -1,4 +1,8 @@
-"""Learning rate schedules, as functions of the number of samples applied."""
+"""Learning rate schedules, as functions of the number of samples applied.
+
+A schedule may give its lengths in epochs or leave them to the budget. Before training, `in_samples`
+converts them to samples. Each node then multiplies its learning rates by `factor`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks of conservation invariants."""
+"""Check a method's conservation invariant (its `Ledger`) after every simulated event."""
 
 from __future__ import annotations
 
@@ -53,6 +53,7 @@ class AuditedSimulation(Simulation):
         return more
 
     def balance(self) -> None:
+        """Assert that live + in flight + lost equals entered + applied, up to rounding."""
         live, carried, lost = self.live(), self.in_flight_total(), self.lost()
         terms = (live, carried, lost, self.entered, self.applied)
         difference = torch.as_tensor(live + carried + lost - self.entered - self.applied)
@@ -82,6 +83,7 @@ class AuditedSimulation(Simulation):
         return total
 
     def _place(self, rank: int, start: Tensor) -> Node:
+        """Create a node, count its initial amount, and wrap its `apply` to count each change."""
         node = super()._place(rank, start)
         self.entered = self.entered + self.ledger.held(node)
         apply = node.apply

@@ -1,4 +1,8 @@
-"""Count the awaits of a run, so that a test can choose one at which to kill a process."""
+"""Count the awaits of a run, so that a test can choose one at which to kill a process.
+
+A kill point has the form "node 2's 40th `recv`". `kills.draw_kills` samples such points from these
+counts, and a `FaultInjector` in the real process sends SIGKILL on reaching one.
+"""
 
 from __future__ import annotations
 

@@ -127,9 +127,9 @@ def check_serial_equivalence(method: Method) -> None:
     if min_workers_of(method) is not None:
         serial = serial | {"min_workers": 1}
     alone = dataclasses.replace(method, **serial)
-    found, expected = _trained_alone(alone), _serial_sgd()
-    distance = (found - expected).abs().max().item()
-    assert torch.equal(found, expected), (
+    actual, expected = _trained_alone(alone), _serial_sgd()
+    distance = (actual - expected).abs().max().item()
+    assert torch.equal(actual, expected), (
         f"{alone!r} on one worker is not serial SGD: after 30 steps the parameters differ by up "
         f"to {distance:.3g}; declare `serial` as the settings under which it is, such as "
         "{'beta': 0.0}, or as None"
@@ -190,11 +190,10 @@ def check_device(method: Method, device: str, *, steps: int = 64) -> None:
     error = ((first - expected).norm() / expected.norm()).item()
     loss, own_loss = (run.metrics[-1].loss for run in runs[:2])
     amplifies = method.needs_whole_vector or isinstance(method, ChocoSGD | SparseAsyncSGD)
+    alternative = ", or the losses within 25%" if amplifies else ""
     assert error < 1e-3 or (amplifies and abs(own_loss - loss) < 0.25 * loss), (
         f"the parameters on {device} differ from the CPU's by {error:.2%}, and the loss is "
-        f"{own_loss:.4g} instead of {loss:.4g}; the parameters must agree within 0.1%"
-        + ", or the losses within 25%"
-        * amplifies
+        f"{own_loss:.4g} instead of {loss:.4g}; the parameters must agree within 0.1%{alternative}"
     )
     assert torch.equal(first, second), f"two simulations on {device} gave different parameters"
 
@@ -236,8 +235,9 @@ def check_staleness(method: Method, *, workers: int = 4) -> None:
     assert len(steps), f"{name} applied no gradient; call node.apply(gradient)"
     for row in steps:
         staleness, version = int(row["staleness"]), int(row["version"])
-        if not method.synchronous and not method.shares_parameters:
-            staleness -= int(row["mixes"]) * (row["node"] < workers)  # Versions count only steps.
+        if not method.synchronous and not method.shares_parameters and row["node"] < workers:
+            # An asynchronous worker's staleness includes its mixes, but versions count only steps.
+            staleness -= int(row["mixes"])
         assert 0 <= staleness <= version, (
             f"{name} on node {row['node']} applied a gradient with invalid version "
             f"{version - staleness} to version {version}; pass the version that came with the "
@@ -275,10 +275,12 @@ def check_messages(method: Method, *, workers: int = 4) -> None:
     longer.run()
     later = _unread(longer)
     for (source, to, kind), count in unread.items():
-        kept, grown = (sum(n for k, n in left.items() if k[2] == kind) for left in (unread, later))
-        assert count <= 1 or grown <= 4 * kept, (
+        short, long = (
+            sum(n for k, n in counts.items() if k[2] == kind) for counts in (unread, later)
+        )
+        assert count <= 1 or long <= 4 * short, (
             f"{name} left {count} {kind} messages from node {source} unread on node {to}; the "
-            f"total grows from {kept:,} to {grown:,} in a run 8 times as long, but may grow "
+            f"total grows from {short:,} to {long:,} in a run 8 times as long, but may grow "
             "at most fourfold"
         )
 

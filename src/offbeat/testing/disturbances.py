@@ -1,4 +1,8 @@
-"""Fault-injection runs that kill or pause processes at random times."""
+"""Fault-injection runs that kill or pause processes at random times.
+
+`run_stormy` and `run_paused` run an experiment while a thread sends signals to its processes. Each
+returns an `ObservedRun`, whose `wrong()` lists the failed checks.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +46,13 @@ def descendants() -> dict[int, str]:
     children: dict[int, list[tuple[int, str]]] = {}
     for pid, parent, name in live_processes():
         children.setdefault(parent, []).append((pid, name))
-    found: dict[int, str] = {}
+    names: dict[int, str] = {}
     pending = [os.getpid()]
     while pending:
         for pid, name in children.get(pending.pop(), []):
-            found[pid] = name
+            names[pid] = name
             pending.append(pid)
-    return found
+    return names
 
 
 def live_processes() -> Iterator[tuple[int, int, str]]:
@@ -56,6 +60,7 @@ def live_processes() -> Iterator[tuple[int, int, str]]:
     for path in Path("/proc").glob("[0-9]*/stat"):
         # The process may exit while its entry is read.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            # The format is `pid (name) state parent ...`, and the name may contain parentheses.
             before, _, after = path.read_text().rpartition(")")
             state, parent, *_ = after.split()
             if state != "Z":
@@ -235,9 +240,10 @@ class PausedRun(ObservedRun):
         return self.pauses > 0
 
     def wrong(self) -> list[str]:
-        found = self.wrong_with_result(self.whole)
+        failures = self.wrong_with_result(self.whole)
         # A paused process must not be reported as failed.
-        return found + [n for n in self.run.notes if not any(part in n for part in EXPECTED_NOTES)]
+        unexpected = [n for n in self.run.notes if not any(part in n for part in EXPECTED_NOTES)]
+        return failures + unexpected
 
     def wrong_with_budget(self) -> list[str]:
         experiment = self.run.experiment

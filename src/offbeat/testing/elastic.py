@@ -1,4 +1,9 @@
-"""Checks of methods with `min_workers` under crashes, joins, partitions and non-finite values."""
+"""Checks of methods with `min_workers` under crashes, joins, partitions and non-finite values.
+
+With `min_workers`, a coordinator's `Quorum` tracks the current *members*. A reduction *commits*
+once every member has its result, and is retried if the members change before that. `check_elastic`
+simulates random faults, while `ElasticAudit` asserts that the workers stay consistent.
+"""
 
 from __future__ import annotations
 
@@ -73,10 +78,13 @@ class ElasticAudit(Simulation):
         self.retries = 0
         self._events = 0
         self._inputs: dict[Tag, dict[int, Tensor]] = {}
+        """Each worker's contribution to each attempt at a reduction."""
         self._applied: set[tuple[int, Tag]] = set()
         self._first: dict[Hashable, Tensor] = {}
+        """The first value reported for each key, which all other workers must match."""
 
     def step(self) -> bool:
+        """Process one event. Apply the cut when it is due, and heal it when either end leaves."""
         self._events += 1
         assert self._events < MAX_EVENTS, "the run does not terminate"
         quorum = self.quorum
@@ -84,14 +92,18 @@ class ElasticAudit(Simulation):
             self._sever(self._cut)
         if not self._severed:
             return super().step()
-        holders, before = {*quorum.members} - quorum.loading.keys(), len(quorum.expelled)
+        state_holders = {*quorum.members} - quorum.loading.keys()
+        expelled_before = len(quorum.expelled)
         has_events = super().step()
         victim, ends = self._severed[0][0].rank, {node for node, _ in self._severed}
-        is_intact = all(self.scheduler.nodes.get(node.rank) is node for node in ends)
-        if is_intact and all(node.rank in quorum.ranks for node in ends):
+        ends_are_alive = all(self.scheduler.nodes.get(node.rank) is node for node in ends)
+        if ends_are_alive and all(node.rank in quorum.ranks for node in ends):
             return has_events
-        gone, expelled = {node.rank for node in ends} - quorum.ranks, quorum.expelled[before:]
-        if is_intact and len(ends) > 2 and holders != {victim} and gone <= set(expelled):
+        gone = {node.rank for node in ends} - quorum.ranks
+        expelled = quorum.expelled[expelled_before:]
+        # A worker that lost several connections must be the one that is expelled, unless it alone
+        # holds the training state.
+        if ends_are_alive and len(ends) > 2 and state_holders != {victim} and gone <= set(expelled):
             assert gone == {victim}, f"a badly connected worker evicted the healthy {gone}"
         for node, peer in self._severed:
             if peer.rank in self.scheduler.nodes:
@@ -100,6 +112,7 @@ class ElasticAudit(Simulation):
         return has_events
 
     def _sever(self, cut: Cut) -> None:
+        """Make both ends of each cut connection believe that the other has departed."""
         self._cut = None
         nodes = {r: node for r, node in self.scheduler.nodes.items() if r in self.quorum.ranks}
         for rank in cut.peers:
@@ -110,6 +123,7 @@ class ElasticAudit(Simulation):
         self.scheduler.drain()
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
+        """Wrap a worker's `reduce` in `_checked` when its first task starts."""
         worker: Any = node.elastic
         if not self.scheduler.tasks[node.rank]:
             worker.reduce = partial(self._checked, node, worker.reduce)
@@ -121,6 +135,7 @@ class ElasticAudit(Simulation):
         return super().all_reduce(node, values, group, tag)
 
     def next_round(self, task: Task) -> bool:
+        """Check a worker's state between two rounds, and inject any poison that is due."""
         node = task.node
         if self.method.agreed(node.round - 1):
             self._require_agreement(("parameters", node.round), node.parameters)
@@ -140,12 +155,13 @@ class ElasticAudit(Simulation):
         collective: Collective,
         tag: Tag,
     ) -> Tensor:
+        """Run a reduction, failing attempts that cross a cut, and check the committed mean."""
         attempts: list[tuple[Group, Tag, int]] = []
 
         def recorded(members: Group, attempt: Tag) -> Awaitable[Tensor]:
             attempts.append((members, attempt, self.clock.now))
-            for own, peer in self._severed:
-                if own is node and peer.rank in members:
+            for endpoint, peer in self._severed:
+                if endpoint is node and peer.rank in members:
                     raise PeerLost(peer.rank)
             return collective(members, attempt)
 
@@ -161,6 +177,7 @@ class ElasticAudit(Simulation):
             assert sorted(inputs) == list(members), "a contribution is missing"
             expected = torch.stack(list(inputs.values())).mean(dim=0)
             assert torch.allclose(mean, expected), "the mean does not count each member once"
+        # If it started and ended within a partition, this worker's side must have at least half.
         for outage in self.experiment.cluster.outages:
             if nanoseconds(outage.at) < started <= self.clock.now < nanoseconds(outage.until):
                 side = set(outage.isolated)
@@ -201,6 +218,7 @@ def unreliable_cluster(seed: int) -> tuple[Cluster, int | None]:
 
 
 def _duration(cluster: Cluster) -> float:
+    """Estimate the length of a fault-free run in seconds, so that faults fall within it."""
     return STEPS * (0.015 + cluster.workers * (cluster.latency + 100 / cluster.bandwidth))
 
 

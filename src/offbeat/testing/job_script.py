@@ -1,4 +1,8 @@
-"""One rank of `check_job`. It trains like an ordinary script, then again until rank 1 raises."""
+"""The training script that `jobs.check_job` starts on each rank, for `offbeat doctor`.
+
+It trains once and prints `TRAINED`. It then trains again until rank 1 raises, which must end the
+whole job. A rank that hangs prints its stacks and exits through `faulthandler`.
+"""
 
 from __future__ import annotations
 

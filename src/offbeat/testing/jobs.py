@@ -1,4 +1,4 @@
-"""Check training scripts with several ranks on this machine's devices."""
+"""Run `job_script` with several ranks on this machine's devices, for `offbeat doctor`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Fault-injection runs that kill a process at a chosen await."""
+"""Fault-injection runs that kill a process at a chosen await.
+
+`draw_kills` chooses kill points, such as node 2's 40th `recv`. Each `run_...` function passes one
+to the processes in an environment variable, and returns an `ObservedRun` whose `wrong()` lists the
+failed checks.
+"""
 
 from __future__ import annotations
 
@@ -45,28 +50,28 @@ class KilledRun(ObservedRun):
 
     def wrong(self) -> list[str]:
         experiment = self.run.experiment
-        server = self.where.rank >= experiment.cluster.workers
+        is_server = self.where.rank >= experiment.cluster.workers
         # If a worker dies near the end, the others may finish without it.
-        ended = self.run.error is not None and not experiment.method.survives_loss
-        if self.struck and (server or ended):
+        failed_as_expected = self.run.error is not None and not experiment.method.survives_loss
+        if self.struck and (is_server or failed_as_expected):
             return self._wrong_with_failure()
         return self.wrong_with_result()
 
     def _wrong_with_failure(self) -> list[str]:
         """Return the failed checks of a run that was expected to end with an error."""
         run, rank = self.run, self.where.rank
-        found: list[str] = []
+        failures: list[str] = []
         if run.error is None:
-            found.append("the run could not continue but reported no error")
+            failures.append("the run could not continue but reported no error")
         elif f"node {rank} " not in run.error and f"server {rank} " not in run.error:
-            found.append(f"the error does not name node {rank}: {run.error}")
+            failures.append(f"the error does not name node {rank}: {run.error}")
         elif "\n" in run.error:
-            found.append(f"the error has several lines: {run.error}")
+            failures.append(f"the error has several lines: {run.error}")
         if self.seconds > FAILURE_SECONDS:
-            found.append(f"took {self.seconds:.1f} s to end")
+            failures.append(f"took {self.seconds:.1f} s to end")
         if not run.metrics:
-            found.append("the recorded results were lost")
-        return found
+            failures.append("the recorded results were lost")
+        return failures
 
 
 def draw_kills(experiment: Experiment, ranks: range, count: int, seed: int) -> list[Saboteur]:
@@ -108,7 +113,7 @@ def run_killed(
     Raises:
         TimeoutError: If the run exceeds `deadline` seconds. The run is terminated.
     """
-    with _environment(str(where)):
+    with _kill_point_in_environment(str(where)):
         run, seconds = run_with_deadline(
             experiment, directory, deadline, str(where), checkpoint_every=checkpoint_every
         )
@@ -116,7 +121,7 @@ def run_killed(
 
 
 @contextlib.contextmanager
-def _environment(value: str) -> Generator[None]:
+def _kill_point_in_environment(value: str) -> Generator[None]:
     before = os.environ.get(VARIABLE)
     os.environ[VARIABLE] = value
     try:
@@ -145,7 +150,9 @@ class RecoveredRun(KilledRun):
         return server or not self.run.experiment.method.survives_loss
 
     def wrong(self) -> list[str]:
-        return self.wrong_with_result(self.whole if self.needed or not self.struck else None)
+        # A run that continued without the killed worker differs from the fault-free one.
+        is_comparable = self.needed or not self.struck
+        return self.wrong_with_result(self.whole if is_comparable else None)
 
     def wrong_with_budget(self) -> list[str]:
         if self.struck and self.needed:
@@ -163,13 +170,13 @@ class RejoinedRun(KilledRun):
         return f"node {self.where.rank} (worker) joined at" in " ".join(self.run.notes)
 
     def wrong(self) -> list[str]:
-        found = self.wrong_with_result()
+        failures = self.wrong_with_result()
         if not self.joined:
-            return [*found, "no worker joined"]
+            return [*failures, "no worker joined"]
         computed = self.run.trace.gradients["node"]
         if not (computed == self.where.rank).any():
-            found.append("the rejoined worker computed no gradients")
-        return found
+            failures.append("the rejoined worker computed no gradients")
+        return failures
 
     def wrong_with_budget(self) -> list[str]:
         return wrong_with_samples(self.run, lost=self.struck)

@@ -1,4 +1,9 @@
-"""Checks shared by all fault-injection runs."""
+"""Checks shared by all fault-injection runs.
+
+`kills` and `disturbances` run an experiment as real processes while injecting faults, and return a
+subclass of `ObservedRun`. Tests and benchmarks then require its `wrong()` to be empty. Each
+`wrong...` function returns one message per failed check.
+"""
 
 from __future__ import annotations
 
@@ -65,27 +70,27 @@ class ObservedRun(ABC):
         run = self.run
         if run.error is not None:
             return [f"error: {run.error}"]
-        found: list[str] = []
+        failures: list[str] = []
         if run.stop != ("samples" if run.experiment.budget.seconds is None else "seconds"):
-            found.append(f"stopped with reason {run.stop} before the budget was spent")
+            failures.append(f"stopped with reason {run.stop} before the budget was spent")
         if not bool(run.vector.isfinite().all()):
-            found.append("the model is not finite")
+            failures.append("the model is not finite")
         first, last = run.metrics[0].loss, run.metrics[-1].loss
         if not (math.isfinite(last) and last < first):
-            found.append(f"the loss went from {first:.4g} to {last:.4g}")
-        found += self.wrong_with_budget()
+            failures.append(f"the loss went from {first:.4g} to {last:.4g}")
+        failures += self.wrong_with_budget()
         if run.experiment.method.shares_parameters:
             # Journals do not record the order of lock-free updates, so there is no replay.
-            return found
+            return failures
         try:
             replayed = replay_run(run.experiment, self.journals)
         except RunError as error:
-            return [*found, f"the replay failed: {error}"]
+            return [*failures, f"the replay failed: {error}"]
         if not torch.equal(replayed.vector, run.vector):
-            found.append("the replay produced a different model")
-        if not found and whole is not None and not torch.equal(run.vector, whole):
-            found.append("the model differs from the fault-free run")
-        return found
+            failures.append("the replay produced a different model")
+        if not failures and whole is not None and not torch.equal(run.vector, whole):
+            failures.append("the model differs from the fault-free run")
+        return failures
 
     def wrong_with_budget(self) -> list[str]:
         """Check the gradient count against the budget, allowing for a failed node's last ones."""
@@ -98,6 +103,7 @@ class ObservedRun(ABC):
                 self.journals / f"node-{rank}.journal" for rank in range(experiment.cluster.workers)
             )
         ]
+        # A synchronous method has a quota: a fixed number of gradients for each worker.
         if (quota := experiment.quota) is not None:
             return [
                 f"node {rank} computed {count} of {quota} gradients"
@@ -105,7 +111,8 @@ class ObservedRun(ABC):
                 if count != quota and rank != self.lost
             ]
         total, budget = sum(computed), experiment.gradients
-        if budget - (self.lost is not None) <= total <= budget:
+        allowed_missing = 0 if self.lost is None else 1
+        if budget - allowed_missing <= total <= budget:
             return []
         return [f"{total} of {budget:g} gradients were computed"]
 
@@ -114,16 +121,17 @@ def wrong_with_samples(run: Run, *, lost: int) -> list[str]:
     """Check the sample count against the budget, allowing for `lost` failed workers."""
     experiment = run.experiment
     batch, counted = experiment.problem.batch_size, [row.samples for row in run.metrics]
-    found: list[str] = []
+    failures: list[str] = []
     if counted != sorted(counted):
-        found.append("the sample count decreased")
+        failures.append("the sample count decreased")
     if experiment.budget.samples is None:
-        return found
+        return failures
     # A lost worker's unreported gradients are not counted, nor is its quota, if it has one.
-    owed = lost * (experiment.quota or UNREPORTED_GRADIENTS)
-    if not (experiment.gradients - owed) * batch <= counted[-1] <= experiment.gradients * batch:
-        found.append(f"{counted[-1]} of {experiment.gradients * batch:g} samples were computed")
-    return found
+    uncounted = lost * (experiment.quota or UNREPORTED_GRADIENTS)
+    fewest = (experiment.gradients - uncounted) * batch
+    if not fewest <= counted[-1] <= experiment.gradients * batch:
+        failures.append(f"{counted[-1]} of {experiment.gradients * batch:g} samples were computed")
+    return failures
 
 
 def run_with_deadline(

@@ -1,4 +1,8 @@
-"""Conformance check for the `supports_replicas` declaration of methods and optimizers."""
+"""Conformance check for the `supports_replicas` declaration of methods and optimizers.
+
+*Replicas* are runs that differ only in their optimizer settings and share one simulation, with
+their parameters stacked in one vector. Each must give the same result as when it runs alone.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,9 @@ def check_replicas(
     base = small_experiment(method, workers=workers, steps=STEPS, problem=problem)
     base = replace(base, schedule=Cosine(total=2 * total), evaluate_every=total // 2)
     try:
-        assert_replicas_match([replace(base, optimizer=partial(kind, **own)) for own in settings])
+        assert_replicas_match(
+            [replace(base, optimizer=partial(kind, **options)) for options in settings]
+        )
     except Exception as error:
         raise AssertionError(
             f"{name} declares supports_replicas, but a replica differs from its single run: "
@@ -71,25 +77,25 @@ def assert_replicas_match(experiments: Sequence[Experiment]) -> list[Run]:
 def assert_same_run(run: Run, expected: Run) -> None:
     """Assert that times, sizes and counts are equal, and that other values agree to rounding."""
     for name in ("stop", "error", "seconds", "notes", "layout"):
-        found, wanted = getattr(run, name), getattr(expected, name)
-        assert found == wanted, f"{name} is {found!r} instead of {wanted!r}"
+        actual, wanted = getattr(run, name), getattr(expected, name)
+        assert actual == wanted, f"{name} is {actual!r} instead of {wanted!r}"
     assert run.trace.kinds == expected.trace.kinds, "the message types differ"
     for table, columns in TABLES.items():
         for column, _ in columns:
-            found, wanted = (each.trace.table(table)[column] for each in (run, expected))
+            actual, wanted = (each.trace.table(table)[column] for each in (run, expected))
             same = _is_close if column == "loss" else np.array_equal
-            assert same(found, wanted), f"trace.{table}[{column!r}] differs"
+            assert same(actual, wanted), f"trace.{table}[{column!r}] differs"
     for name in expected.metrics[0].as_dict():
-        found, wanted = (np.array([row[name] for row in each.metrics]) for each in (run, expected))
+        actual, wanted = (np.array([row[name] for row in each.metrics]) for each in (run, expected))
         if name == "consensus" and expected.error is not None:
             continue  # After divergence, it is only the rounding error of huge parameters.
-        assert _is_close(found, wanted), f"the metric {name} differs"
+        assert _is_close(actual, wanted), f"the metric {name} differs"
     for name, wanted in expected.state_dict.items():
-        found = run.state_dict[name].numpy(force=True)
-        assert _is_close(found, wanted.numpy(force=True)), f"the final value of {name} differs"
+        actual = run.state_dict[name].numpy(force=True)
+        assert _is_close(actual, wanted.numpy(force=True)), f"the final value of {name} differs"
 
 
-def _is_close(found: np.ndarray, wanted: np.ndarray) -> bool:
-    return found.shape == wanted.shape and np.allclose(
-        found, wanted, rtol=TOLERANCE, atol=TOLERANCE / 100, equal_nan=True
+def _is_close(actual: np.ndarray, wanted: np.ndarray) -> bool:
+    return actual.shape == wanted.shape and np.allclose(
+        actual, wanted, rtol=TOLERANCE, atol=TOLERANCE / 100, equal_nan=True
     )

@@ -45,10 +45,10 @@ def check_resume(method: Method, *, workers: int = 4) -> None:
         f"a resumed run of {name} differs from one without checkpoints; keep all state in "
         "node.state(...), and change nothing in `serve` or a background role before its first await"
     )
-    most = 1 + getattr(method, "overlap", 0)
+    max_rounds = 1 + getattr(method, "overlap", 0)
     for rounds, gradients in resumptions:
         assert gradients <= 1, f"a worker of {name} recomputed {gradients} gradients on resuming"
-        assert rounds <= most, f"a worker of {name} repeated {rounds} rounds on resuming"
+        assert rounds <= max_rounds, f"a worker of {name} repeated {rounds} rounds on resuming"
 
 
 def is_same_run(run: Run, other: Run) -> bool:
@@ -92,6 +92,8 @@ class _Stopped(BaseException):
 
 
 class _Stopping(Checkpointing):
+    """Checkpointing that runs on virtual time and abandons the simulation after each save."""
+
     repeated: list[tuple[int, int]]
 
     def _now(self, simulation: Simulation) -> float:
@@ -102,6 +104,7 @@ class _Stopping(Checkpointing):
         raise _Stopped
 
     def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
+        """Restore a checkpoint, and record the most rounds and gradients that a worker repeats."""
         super()._restore(simulation, history, saved)
         assert not self.notes, self.notes[0]
         types, workers = simulation.method.messages, simulation.setup.workers

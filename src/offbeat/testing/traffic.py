@@ -1,4 +1,4 @@
-"""Measurement of a method's communication volume."""
+"""Measure a method's communication volume, which `offbeat methods` prints."""
 
 from __future__ import annotations
 
@@ -65,6 +65,7 @@ def models_sent(method: Method, workers: int, *, side: int = 32) -> float:
             evaluator="auto",
         )
     )
+    # Metrics are recorded every `ROUNDS` rounds. Take the two rows that follow the warm-up.
     before, after = run.metrics[WARMUP // ROUNDS :][:2]
     gradients = (after.samples - before.samples) / problem.batch_size
     return (after.bytes - before.bytes) / (gradients * 4 * dimension)

@@ -1,4 +1,4 @@
-"""Divide samples among workers of different speeds."""
+"""Divide samples among workers of different speeds, for balanced batches."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from collections.abc import Sequence
 def apportion(
     total: int, speeds: Sequence[float], least: int = 1, most: float = math.inf
 ) -> list[int]:
-    """Return the sizes, from `least` to `most`, with which the last worker finishes earliest."""
+    """Split `total` samples so that the last worker finishes as early as possible.
+
+    `speeds` are in samples per unit of time. Each worker gets from `least` to `most` samples.
+    """
     # Start below the proportional sizes, then give each remaining sample to the worker that would
     # finish it first.
     seconds = (total - least * len(speeds)) / sum(speeds)

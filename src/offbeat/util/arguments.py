@@ -13,9 +13,13 @@ def require_made(name: str, value: Any, kind: type, example: str) -> None:
     if isinstance(value, kind):
         return
     if isinstance(value, type) and issubclass(value, kind):
-        made = value.__name__
-        raise ValueError(f"{name} is the class {made}; pass an instance, such as {name}={made}()")
-    shown = repr(value)
-    if len(shown) > _LONGEST or "\n" in shown:
-        shown = f"an instance of {type(value).__name__}"
-    raise ValueError(f"{name} is {shown}; pass a {kind.__name__.lower()}, such as {name}={example}")
+        class_name = value.__name__
+        raise ValueError(
+            f"{name} is the class {class_name}; pass an instance, such as {name}={class_name}()"
+        )
+    description = repr(value)
+    if len(description) > _LONGEST or "\n" in description:
+        description = f"an instance of {type(value).__name__}"
+    raise ValueError(
+        f"{name} is {description}; pass a {kind.__name__.lower()}, such as {name}={example}"
+    )

@@ -1,4 +1,4 @@
-"""The syntax of options: their names, and calls such as `my_file.py:Name(setting=value)`."""
+"""Parse command-line options: their names, and calls such as `my_file.py:Name(setting=value)`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from typing import Any
 from .userfile import import_path, is_reference
 
 _CALL = re.compile(r"([\w.]+|[^(]+\.py:\w+)\(.*\)", re.DOTALL)
+# Matches the name in `--name`, `--name=value` or `--name+=value`.
 _OPTION = re.compile(r"(?<=^--)\w[\w.-]*(?=\+?(=|$))")
+# Group 1 is a number with a unit. Quoted strings match first, so their contents are left alone.
 _STRING_OR_QUANTITY = re.compile(
     r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|"""
     r"(?<![\w.])(?!0[xX])([\d.]*\d(?:[eE][+-]?\d+)? ?[^\W\d_]+(?:/s)?)(?=\s*[,)\]])"
@@ -25,6 +27,8 @@ def is_call(text: str) -> bool:
 
 def config_of(text: str) -> dict[str, Any]:
     """Convert a name or a call to the dictionary that a config file would contain.
+
+    For example, `TopK(k=3)` gives `{"class_path": "TopK", "init_args": {"k": 3}}`.
 
     Raises:
         ValueError: if the text cannot be parsed.
@@ -62,7 +66,9 @@ def setting_name(name: str) -> str:
     Hyphens below a setting of the problem are kept, because they may be part of a column's name.
     """
     parts = name.split(".")
-    end = 2 + ("init_args" in parts) if parts[0] == "problem" else len(parts)
+    end = len(parts)
+    if parts[0] == "problem":  # Stop after `problem.NAME` or `problem.init_args.NAME`.
+        end = 3 if "init_args" in parts else 2
     return ".".join([*(part.replace("-", "_") for part in parts[:end]), *parts[end:]])
 
 
@@ -76,8 +82,10 @@ def with_underscores(options: Sequence[str]) -> list[str]:
 def nearest(name: str, known: Iterable[str], otherwise: str = "") -> str:
     """Suggest the known names that resemble `name`, to end a sentence, or return `otherwise`."""
     by_lower = {k.lower(): k for k in known}
+    # Also match a name by its capitals, so that `lsgd` suggests `LocalSGD`.
     by_lower |= {"".join(c for c in k if c.isupper()).lower(): k for k in by_lower.values()}
-    count = 1 if by_lower.get(name.lower(), "").lower() == name.lower() else 3
+    differs_only_in_case = by_lower.get(name.lower(), "").lower() == name.lower()
+    count = 1 if differs_only_in_case else 3
     close = difflib.get_close_matches(name.lower(), by_lower, n=count, cutoff=0.6)
     names = dict.fromkeys(by_lower[k] for k in close)
     return f"; did you mean {' or '.join(names)}?" if names else otherwise

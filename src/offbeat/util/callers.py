@@ -1,4 +1,8 @@
-"""Identify the caller: offbeat by context variables, and other libraries by the call stack."""
+"""Identify the caller: offbeat by context variables, and other libraries by the call stack.
+
+offbeat hooks into optimizer construction and `torch.distributed`, but also uses both itself. It
+wraps its own calls in `marked(...)`, so that the hooks can tell them from the script's.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Extract paper citations from class docstrings."""
+"""Extract paper citations from class docstrings, for `offbeat cite` and `offbeat methods`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 
 _PARAGRAPH = re.compile(r"^(?:Reference|Source): (.*?)(?=\n\s*\n|\n[A-Z]\w+: |\Z)", re.M | re.S)
+# The groups are the authors, the title, the venue with any section, and the year in the venue.
 _WORK = re.compile(r'([^";]+?),\s+"([^"]+)",\s+([^";]*?\b(\d{4})\b[^;]*)')
 _SMALL_WORDS = frozenset({"a", "an", "the", "on", "of", "for", "in", "is", "can", "and", "how"})
 
@@ -45,8 +46,8 @@ class Citation:
 
     def bibtex(self) -> str:
         """Return a BibTeX entry, with "et al." written as `and others`."""
-        named = re.sub(r"\s+et al\.?$", " and others", self.authors)
-        authors = re.sub(r",\s+", " and ", named)
+        with_others = re.sub(r"\s+et al\.?$", " and others", self.authors)
+        authors = re.sub(r",\s+", " and ", with_others)
         note = re.sub(rf"^{self.year}(, )?", "", self.where)
         return (
             f"@misc{{{self.key},\n"
@@ -62,10 +63,10 @@ def citations(described: type) -> list[Citation]:
     Each is written as `authors, "title", venue and year, section`, and semicolons separate them.
     """
     text = inspect.cleandoc(described.__doc__ or "")
-    found: list[Citation] = []
+    papers: list[Citation] = []
     for paragraph in _PARAGRAPH.findall(text):
         for authors, title, where, year in _WORK.findall(" ".join(paragraph.split())):
-            found.append(
+            papers.append(
                 Citation(
                     authors=authors.strip().rpartition(": ")[2],
                     title=title,
@@ -73,4 +74,4 @@ def citations(described: type) -> list[Citation]:
                     year=int(year),
                 )
             )
-    return found
+    return papers

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-_NOT_THE_USERS = tuple(
+_LIBRARY_DIRECTORIES = tuple(
     os.path.join(folder, "")
     for folder in (
         sysconfig.get_path("stdlib"),
@@ -58,7 +58,8 @@ def is_failure(error: BaseException | None) -> bool:
 def place_of(error: BaseException) -> str:
     """Return the innermost traceback location in user code, such as " (net.py:12)", or ""."""
     frames = traceback.extract_tb(error.__traceback__)
-    own = [f for f in frames if not f.filename.startswith((*_NOT_THE_USERS, "<"))]
+    frames = [f for f in frames if not f.filename.startswith((*_LIBRARY_DIRECTORIES, "<"))]
     # Packages may also be installed for the user, or in the environment that this one extends.
-    own = [f for f in own if {"site-packages", "dist-packages"}.isdisjoint(Path(f.filename).parts)]
-    return f" ({os.path.basename(own[-1].filename)}:{own[-1].lineno})" if own else ""
+    package_folders = {"site-packages", "dist-packages"}
+    frames = [f for f in frames if package_folders.isdisjoint(Path(f.filename).parts)]
+    return f" ({os.path.basename(frames[-1].filename)}:{frames[-1].lineno})" if frames else ""

@@ -10,4 +10,8 @@ DERIVED = {"derived": True}
 
 
 class Default(int):
-    """A default that was not overridden, so it may be fitted to the data. It is not saved."""
+    """Marks an integer default, so that it can be told from the same value set by the user.
+
+    With `batch_size: int = Default(16)`, an experiment may lower the batch size for a small
+    dataset. Such a value is left out of saved configs.
+    """

@@ -20,6 +20,7 @@ def files_in(path: PathName) -> Iterator[str]:
         yield path
     visited = set[str]()
     for folder, folders, files in os.walk(path, followlinks=True):
+        # Do not descend into a directory twice, because symbolic links may form a cycle.
         is_repeat = (real := os.path.realpath(folder)) in visited
         visited.add(real)
         folders[:] = [] if is_repeat else sorted(name for name in folders if name[0] != ".")
@@ -46,6 +47,8 @@ class FileCache(Generic[T]):
     ) -> None:
         self._read, self._paths = read, paths
 
+        # `lru_cache` only provides one mutable slot per argument tuple, and evicts old ones. A slot
+        # is empty or holds one pair of the files' `stamp` and the result.
         def new_entry(*arguments: Any) -> list[tuple[int, T]]:
             return []
 

@@ -86,7 +86,7 @@ def write_directory(path: Path, contents: Mapping[str, Content]) -> None:
     draft = folder / f"{PART}{path.name}"
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        _tidy(folder)
+        _remove_partial(folder)
         draft.mkdir()
         for name, content in contents.items():
             _write(draft / name, content)
@@ -115,6 +115,7 @@ def crc32(content: Content) -> int:
 
 
 def _blocks(content: Content) -> Iterator[memoryview]:
+    """Yield `content` in blocks. The pages of a mapped file are released after each block."""
     view = memoryview(content)
     for start in range(0, len(view), _BLOCK):
         yield view[start : start + _BLOCK]
@@ -130,11 +131,11 @@ def put_back(folder: Path) -> None:
             os.rename(old, path)
 
 
-def _tidy(folder: Path) -> None:
+def _remove_partial(folder: Path) -> None:
     """Remove the partial directories that killed writers left behind."""
     put_back(folder)
-    for left in folder.glob(f"{PART}*"):
-        shutil.rmtree(left, ignore_errors=True)
+    for leftover in folder.glob(f"{PART}*"):
+        shutil.rmtree(leftover, ignore_errors=True)
 
 
 def _write(path: Path, content: Content) -> None:

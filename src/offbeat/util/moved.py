@@ -1,6 +1,7 @@
-"""Module paths of earlier releases.
+"""Keep the module paths of earlier releases importable after modules have moved.
 
-The table in `moved.txt` serves `import` statements, pickles and the class names in checkpoints.
+`moved.txt` maps old paths to new ones. Importing `offbeat` calls `install`, which makes them work
+in `import` statements and pickles. Class names in checkpoints are translated by `current_path`.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ MOVES = _read_table()
 
 def current_path(module: str) -> str:
     """Return the path that a module has today, which is the given one unless it has moved."""
+    # Replace the longest prefix that has moved. Recurse, because the result may have moved again.
     prefix = module
     while prefix and prefix not in MOVES:
         prefix = prefix.rpartition(".")[0]

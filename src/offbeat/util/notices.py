@@ -21,17 +21,18 @@ def say(text: str) -> None:
 
 def named(unit: str, numbers: Collection[int]) -> str:
     """Return text such as "rank 1" or "ranks 1, 2"."""
-    return f"{unit}{'s' * (len(numbers) > 1)} {', '.join(map(str, sorted(numbers)))}"
+    noun = f"{unit}s" if len(numbers) > 1 else unit
+    return f"{noun} {', '.join(map(str, sorted(numbers)))}"
 
 
 @contextmanager
 def noticed(waits: str | Callable[[], str]) -> Generator[None]:
     """Print `waits` and the elapsed time every `NOTICE` seconds until the `with` block ends."""
-    over = threading.Event()
+    finished = threading.Event()
 
     def repeat() -> None:
         for times in itertools.count(1):
-            if over.wait(NOTICE):
+            if finished.wait(NOTICE):
                 return
             say(f"{waits() if callable(waits) else waits}, {times * NOTICE:.0f} s")
 
@@ -40,5 +41,5 @@ def noticed(waits: str | Callable[[], str]) -> Generator[None]:
     try:
         yield
     finally:
-        over.set()
+        finished.set()
         thread.join(5.0)  # Writing to a full pipe can block the thread indefinitely.

@@ -32,6 +32,8 @@ class Patch:
     def __init__(self, owner: object, name: str, reason: str, hook: Any = None) -> None:
         self.owner, self.name, self.reason = owner, name, reason
         self._hook, self._users = hook, 1
+        # `_previous` is the stored value to restore, and `_value` is our replacement. `_original`
+        # is the function that a wrapper calls, which may be inherited.
         self._previous, self._value = _stored(owner, name), _MISSING
         self._original: Any = getattr(owner, name) if hook else None
 
@@ -55,7 +57,9 @@ class Patch:
             later = layers[layers.index(self) + 1 :]
             del _ACTIVE[self]
             self._hook = None
-            if above := next((each for each in later if each._previous is self._value), None):
+            above = next((each for each in later if each._previous is self._value), None)
+            if above:
+                # A later patch covers this one. Unlink this one, as from a linked list.
                 above._previous, above._original = self._previous, self._original
             elif _stored(self.owner, self.name) is not self._value:
                 return

@@ -1,4 +1,9 @@
-"""Declare the private names of a library, so that the loss of one is a clear error."""
+"""Declare the private names of a library, so that the loss of one is a clear error.
+
+A module such as `torch_private` calls `Library.declare` for each private attribute that offbeat
+uses, and code reads it with `PrivateName.of(instance)`. If a new version of the library drops the
+attribute, the error names the versions that work.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,8 @@ class Library:
 
 @dataclass(frozen=True)
 class PrivateName:
+    """A private attribute `name` of the module or class at the import path `owner`."""
+
     library: Library
     owner: str
     name: str
@@ -56,6 +63,7 @@ class PrivateName:
             return False
         if hasattr(owner, self.name) or not inspect.isclass(owner):
             return hasattr(owner, self.name)
+        # The attribute may be set on instances only, so search the source for `.name` or `"name"`.
         file: str = getattr(inspect.getmodule(owner), "__file__", "")
         source = "".join(linecache.getlines(file)) if file.endswith(".py") else ""
         # A library that was installed without its source cannot be checked.

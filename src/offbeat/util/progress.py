@@ -24,14 +24,17 @@ def _bar_class() -> Any:
     """Return a tqdm subclass without the monitor thread and process lock, which hinder forking."""
     from tqdm import tqdm
 
-    made: Any = type("Bar", (tqdm,), {"monitor_interval": 0})
-    made.set_lock(threading.RLock())
-    return made
+    bar_class: Any = type("Bar", (tqdm,), {"monitor_interval": 0})
+    bar_class.set_lock(threading.RLock())
+    return bar_class
 
 
 @contextmanager
 def progress_bar(label: str, *, transient: bool = False) -> Generator[Show | None]:
-    """Yield a `Show` callback for a bar. A transient bar is erased, and None without a terminal."""
+    """Draw a progress bar, and yield a `Show` callback that updates it.
+
+    A `transient` bar is erased at the end. Without a terminal it is not drawn, and None is yielded.
+    """
     if transient and not (sys.stderr and sys.stderr.isatty()):
         yield None
         return

@@ -1,5 +1,8 @@
 """The private names that offbeat takes from PyTorch. `offbeat doctor` checks them all.
 
+Each `TORCH.declare(owner, *names)` returns one `PrivateName` per name. Other modules read the
+attribute through it, as in `SCALE.of(scaler)`. `_find` does the same for module attributes.
+
 Where one is missing, a fast path is skipped, or the feature that needs it raises `MissingName`.
 Not listed are `Tensor._version`, the `torch._foreach` operators, and the dispatcher calls of
 `experiments.training.thread_kernels`, which has its own fallback.

@@ -1,4 +1,8 @@
-"""Find the source files of the user's own modules, as opposed to installed libraries."""
+"""Find the source files of the user's own modules, as opposed to installed libraries.
+
+Their checksums show whether the user's code has changed, so that saved results are not reused and
+edited modules are imported again.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +41,14 @@ def user_sources(module: str) -> dict[str, str]:
 
     Imports inside functions count whether or not they have run. Nothing is imported.
     """
-    found: dict[str, str] = {}
+    sources: dict[str, str] = {}
     pending = [module]
     while pending:
         for spec in _specs(pending.pop()):
-            if spec.name not in found and spec.origin and is_user_file(spec.origin):
-                found[spec.name] = spec.origin
+            if spec.name not in sources and spec.origin and is_user_file(spec.origin):
+                sources[spec.name] = spec.origin
                 pending += _imports(spec.origin, spec.parent)
-    return found
+    return sources
 
 
 def _specs(module: str) -> Iterator[ModuleSpec]:

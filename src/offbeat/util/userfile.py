@@ -41,8 +41,8 @@ def within_its_folder(name: str) -> str:
 def is_moved(one: str, other: str) -> bool:
     """Return whether two references differ only in folder, and at least one file is missing."""
     if _is_absolute(one) and _is_absolute(other) and is_reference(one) and is_reference(other):
-        gone = any(not Path(name.rpartition(":")[0]).exists() for name in (one, other))
-        return gone and within_its_folder(one) == within_its_folder(other)
+        is_missing = any(not Path(name.rpartition(":")[0]).exists() for name in (one, other))
+        return is_missing and within_its_folder(one) == within_its_folder(other)
     return False
 
 
@@ -80,14 +80,16 @@ def import_path(reference: str) -> str:
         raise ValueError(f"cannot import {match['name']}: file {match['file']} does not exist")
     module = _import(path)
     if not hasattr(module, match["name"]):
-        own = [n for n, v in vars(module).items() if getattr(v, "__module__", None) == path.stem]
-        close = difflib.get_close_matches(match["name"], own, n=3, cutoff=0.4) or own[:5]
-        has = f"; it defines {', '.join(close)}" if close else ""
-        raise ValueError(f"{match['file']} does not define {match['name']}{has}")
-    found = getattr(module, match["name"])
-    if isinstance(found, functools.partial) and not hasattr(found, "__name__"):
+        defined = [
+            n for n, v in vars(module).items() if getattr(v, "__module__", None) == path.stem
+        ]
+        close = difflib.get_close_matches(match["name"], defined, n=3, cutoff=0.4) or defined[:5]
+        hint = f"; it defines {', '.join(close)}" if close else ""
+        raise ValueError(f"{match['file']} does not define {match['name']}{hint}")
+    target = getattr(module, match["name"])
+    if isinstance(target, functools.partial) and not hasattr(target, "__name__"):
         # jsonargparse and `reference` identify a function by these attributes.
-        vars(found).update(__name__=match["name"], __module__=path.stem)
+        vars(target).update(__name__=match["name"], __module__=path.stem)
     return f"{path.stem}.{match['name']}"
 
 
@@ -101,8 +103,8 @@ def forget_edited() -> None:
                 del sys.modules[name]
                 package, _, attribute = name.rpartition(".")
                 getattr(sys.modules.get(package), "__dict__", {}).pop(attribute, None)
-                # Python reuses cached bytecode if the file's size and mtime, in seconds, are
-                # unchanged.
+                # Delete the cached bytecode, which Python would reuse if the file's size and
+                # mtime, in seconds, are unchanged.
                 with suppress(OSError, TypeError):
                     os.unlink(vars(module).get("__cached__", ""))
             importlib.invalidate_caches()
@@ -129,7 +131,7 @@ def reference(made: Any) -> str:
 
 
 def is_named(made: Any) -> bool:
-    """Return whether its module has it under its own name, unlike a lambda or a method."""
+    """Return whether an object is in its module under its `__name__`, unlike a lambda or method."""
     name = getattr(made, "__name__", "")
     return getattr(sys.modules.get(getattr(made, "__module__", "")), name, None) is made
 
@@ -141,6 +143,7 @@ def reference_to(module_name: str, name: str) -> str:
     if module_name == "__main__" and spec is not None:
         module_name = spec.name
     file = getattr(module, "__file__", None)
+    # A top-level file of the user's may not be importable elsewhere, so refer to it by path.
     if module is not None and file is not None and not getattr(module, "__package__", None):
         path = Path(file).resolve()
         if "site-packages" not in path.parts and module_name not in sys.stdlib_module_names:
@@ -149,6 +152,7 @@ def reference_to(module_name: str, name: str) -> str:
 
 
 def _import(path: Path) -> ModuleType:
+    """Import a file under its stem, and record its sources' checksums for `forget_edited`."""
     if not path.stem.isidentifier() or keyword.iskeyword(path.stem):
         name = re.sub(r"\W", "_", path.stem)
         name = name if name.isidentifier() and not keyword.iskeyword(name) else f"my_{name}"
@@ -162,8 +166,8 @@ def _import(path: Path) -> ModuleType:
     except Exception as error:
         text = " ".join(str(error).split())
         raise ValueError(f"cannot import {path}: {type(error).__name__}: {text}") from error
-    found = getattr(module, "__file__", None)
-    if found is None or Path(found).resolve() != path:
+    imported_file = getattr(module, "__file__", None)
+    if imported_file is None or Path(imported_file).resolve() != path:
         raise ValueError(
             f"cannot import {path}: another module is already named {path.stem}; rename the file"
         )
