@@ -43,7 +43,7 @@ def test_nan_metrics_are_not_logged(tmp_path):
     }
 
 
-def test_settings_are_logged_by_their_names():
+def test_settings_are_flattened_to_dotted_option_names():
     run = simulate(LocalSGD(local_steps=3), LeastSquares(), **SMALL)
     found = settings(run.experiment)
     assert found["method"] == "offbeat.methods.LocalSGD" or found["method"].endswith("LocalSGD")
@@ -52,7 +52,7 @@ def test_settings_are_logged_by_their_names():
     assert found["cluster.workers"] == 2
 
 
-def test_the_command_logs_into_the_run_directory(tmp_path):
+def test_log_option_writes_into_the_run_directory(tmp_path):
     options = ["--problem", "LeastSquares", "--cluster.workers", "2", "--budget.samples", "640"]
     argv = ["simulate", "--method", "SGD", *options, "--log", "tensorboard"]
     assert main([*argv, "--out", str(tmp_path / "run")]) == 0
@@ -103,7 +103,7 @@ def test_missing_logger_package_prints_one_error(package, tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize(("log", "mode"), [("wandb", "offline"), ("wandb-online", "online")])
-def test_the_command_uploads_only_when_asked(log, mode, tmp_path, monkeypatch):
+def test_wandb_mode_is_online_only_with_log_wandb_online(log, mode, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "wandb", wandb := Mock())
     options = ["--problem", "LeastSquares", "--budget.samples", "640", "--log", log]
     assert main(["simulate", "--method", "SGD", *options, "--out", str(tmp_path / "run")]) == 0

@@ -142,7 +142,7 @@ def test_workers_of_unequal_speed_are_at_the_same_place_in_the_schedule(method):
     assert max(late) < 20 * batch
 
 
-def test_the_learning_rate_follows_the_schedule():
+def test_parameters_stop_changing_once_the_schedule_reaches_zero():
     batch = Quadratic().batch_size
     full = simulated(small_experiment(SGD(), workers=1, steps=10))
     stopped = simulated(

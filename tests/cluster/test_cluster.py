@@ -141,7 +141,7 @@ def test_invalid_file_of_recorded_times_is_refused(text, told, tmp_path):
         Recorded(seconds=str(path))
 
 
-def test_a_worker_may_have_its_own_distribution():
+def test_computes_overrides_the_compute_time_of_one_worker():
     own = Cluster(workers=2, computes={1: Constant(seconds=0.5)}, slow={1: 3.0})
     assert take(own, 1, 4) == pytest.approx(1.5)
     assert (take(own, 0, 4) == take(Cluster(workers=2), 0, 4)).all()
@@ -291,7 +291,7 @@ def test_access_link_may_refer_to_a_server():
 
 
 @pytest.mark.parametrize("field", ["access", "sites", "outages"])
-def test_links_that_differ_are_not_uniform(field):
+def test_cluster_is_not_uniform_once_any_link_setting_is_given(field):
     assert Cluster(workers=4, slow={1: 2.0}, faults=EVERYTHING["faults"]).uniform
     backbone = {"backbone": WAN} if field == "sites" else {}
     assert not Cluster(workers=4, **{field: EVERYTHING[field]}, **backbone).uniform

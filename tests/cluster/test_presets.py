@@ -140,7 +140,7 @@ def test_command_line_options_override_a_named_preset():
     assert changed == replace(preset("home-internet"), latency=0.5)
 
 
-def test_another_distribution_starts_from_its_own_defaults(here):
+def test_compute_option_keeps_config_settings_only_for_the_same_distribution(here):
     Path("slow.yaml").write_text(
         "cluster:\n  preset: one-straggler\n"
         "  compute: {class_path: Lognormal, init_args: {seconds: 2}}\n"
@@ -215,7 +215,7 @@ def test_bad_preset_options_print_one_error_and_write_no_files(options, told, he
     assert [path.name for path in Path.cwd().iterdir()] == ["a.yaml"]
 
 
-def test_presets_are_listed(capsys):
+def test_clusters_command_lists_the_presets_and_takes_no_options(capsys):
     assert main(["clusters"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["cluster", *NAMES]

@@ -37,7 +37,7 @@ def experiment_of(*options):
         ("bucket_size", "25MB", 25_000_000),
     ],
 )
-def test_units_give_exactly_the_plain_number(name, text, number):
+def test_cluster_setting_with_a_unit_equals_the_plain_number_exactly(name, text, number):
     assert repr(getattr(Cluster(**{name: text}), name)) == repr(number)
 
 
@@ -63,7 +63,7 @@ def test_units_give_exactly_the_plain_number(name, text, number):
         ("average_seconds", -1, "must not be negative"),
     ],
 )
-def test_invalid_values_name_the_setting(name, value, error):
+def test_error_for_an_invalid_quantity_names_the_cluster_setting(name, value, error):
     with pytest.raises(ValueError, match=f"cluster.{name} .*{re.escape(error)}"):
         Cluster(**{name: value})
 

@@ -71,7 +71,7 @@ def test_message_round_trips_through_unpack(sent):
 
 
 @given(everything)
-def test_size_is_total_length_of_parts(sent):
+def test_codec_size_equals_the_total_bytes_of_the_serialized_parts(sent):
     assert sum(map(len, wire(sent))) == codec_of(Everything).size(sent)
 
 
@@ -107,7 +107,7 @@ def test_copy_is_unaffected_by_later_writes_to_the_original():
     assert copied.first.tolist() == [1, 1, 1]
 
 
-def test_tensors_are_views_of_the_parts():
+def test_unpacked_tensors_share_memory_with_the_received_buffers():
     parts = wire(Everything(torch.ones(3), 0, torch.ones(1), 0.0, False))
     received = unpack(parts)
     received.first.fill_(5)

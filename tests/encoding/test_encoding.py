@@ -246,7 +246,7 @@ def test_overlapping_and_noncontiguous_tensors_round_trip():
     assert same([t.resolve_conj() for t in held], decode(encode(held)))
 
 
-def test_the_file_is_readable_without_this_package(tmp_path):
+def test_safetensors_loads_encoded_tensors_named_by_their_paths(tmp_path):
     state = {"parameters": torch.ones(2), "states": [Momentum(torch.zeros(3))], "node 3": b"xy"}
     stored = load(encode(state))
     assert sorted(stored) == ["node_3", "parameters", "states.0.vector"]
@@ -284,7 +284,7 @@ def test_local_classes_decode_only_if_passed_in_types():
         decode(data)
 
 
-def test_classes_are_checked_without_the_tensors():
+def test_check_types_finds_missing_classes_from_the_header_alone():
     local = local_class()
     data = encode([b"a", np.ones(2), np.float32(1), {"k": local(torch.ones(9))}])
     header = memoryview(data)[: 8 + struct.unpack_from("<Q", data)[0]]

@@ -161,7 +161,7 @@ def test_replay_reproduces_a_real_run_on_a_random_dataset(data, readers, tmp_pat
     assert torch.equal(replay_run(run.experiment, tmp_path / "journals").vector, run.vector)
 
 
-def test_only_the_needed_samples_are_read():
+def test_training_reads_only_the_dataset_samples_that_it_uses():
     data = Noisy()
     train(problem(data), samples=32, evaluate_train=0)
     assert data.reads == 32 + 32  # Two batches check the model before training.
@@ -222,6 +222,6 @@ class Unreadable(Noisy):
         (PAIRS, {"metrics": {"each": lambda out, y: y}}, "'each' must be a single number"),
     ],
 )
-def test_invalid_input_raises_a_clear_error(data, settings, message):
+def test_invalid_dataset_or_setting_raises_a_value_error(data, settings, message):
     with pytest.raises(ValueError, match=message):
         train(problem(data, **settings), evaluate_train=0)

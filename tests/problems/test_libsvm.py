@@ -169,7 +169,7 @@ def test_byte_order_marks_and_zero_based_indices_are_accepted(tmp_path):
 
 
 @pytest.mark.parametrize("objective", ["logistic", "hinge"])
-def test_multiclass_files_train(tmp_path, objective):
+def test_libsvm_learns_a_three_class_file_with_either_objective(tmp_path, objective):
     path = written(tmp_path, "7 1:1 4:1\n-2 2:1 4:1\n3 3:1\n" * 40)
     problem = LIBSVM(train=str(path), objective=objective)
     assert read_svmlight(path).classes[:3].tolist() == [2, 0, 1]

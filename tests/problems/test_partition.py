@@ -246,7 +246,7 @@ def test_too_few_samples_in_total_raise_an_error():
 
 
 @pytest.mark.parametrize("workers", [0, 6, -1])
-def test_every_worker_needs_a_sample(workers):
+def test_shard_rejects_a_worker_count_that_the_samples_cannot_cover(workers):
     with pytest.raises(
         ValueError, match=f"^5 samples cannot be partitioned among {workers} workers: "
     ):
@@ -328,6 +328,6 @@ def test_a_minibatch_larger_than_the_shard_is_an_error_that_names_the_worker():
         (lambda: Batches(torch.arange(7), 1, 0, 0).indices(-1), "steps are numbered from 0"),
     ],
 )
-def test_out_of_range_arguments_are_rejected(build, text):
+def test_out_of_range_partition_and_batch_arguments_are_rejected(build, text):
     with pytest.raises(ValueError, match=text):
         build()

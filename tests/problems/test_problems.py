@@ -168,7 +168,7 @@ def test_problems_can_be_built_by_name_and_fields():
         ),
     ],
 )
-def test_out_of_range_fields_are_rejected(build, text):
+def test_problems_reject_out_of_range_fields(build, text):
     with pytest.raises(ValueError, match=text):
         build()
 

@@ -114,7 +114,7 @@ def test_wrong_tiny_shakespeare_file_fails_checksum_verification(tmp_path, home)
 
 
 @pytest.mark.parametrize(("network", "rate"), [("transformer", 3e-3), ("gru", 1e-2)])
-def test_both_networks_learn_an_alphabet(tmp_path, network, rate):
+def test_gru_and_transformer_learn_to_predict_a_repeating_alphabet(tmp_path, network, rate):
     path = written(tmp_path, "abcdefgh" * 100)
     problem = CharacterText(text=path, network=network, length=8, width=16, layers=1)
     torch.manual_seed(0)

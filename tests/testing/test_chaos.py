@@ -429,7 +429,7 @@ def test_torchrun_restarts_a_killed_rank_and_the_result_is_bitwise_identical(
     assert before.leaks() == []
 
 
-def test_wrong_origin_checks_which_checkpoint_a_run_resumed_from():
+def test_fault_benchmark_checks_which_checkpoint_a_run_resumed_from():
     from benchmarks.faults.jobs import wrong_origin
 
     said = "note       resumed from /tmp/run/checkpoints/640 at 0.31 s\n"

@@ -92,7 +92,7 @@ def test_errors_name_the_line_and_value(text, message):
         parse_table(text, "f").numbers("b")
 
 
-def test_missing_values_and_thousands_separators():
+def test_table_parses_missing_values_thousands_separators_and_empty_input():
     table = parse_table("1;1.234\n2,5;NA\n", "f")
     assert not table.has_header
     np.testing.assert_array_equal(table.numbers(1, missing=True), [1234, np.nan])
@@ -117,7 +117,7 @@ def test_repeated_names_are_numbered_in_training_tables():
     assert parse_table("a,b,a\n1,2,3\n", "f", extended=True).names == ("a", "b", "a.1")
 
 
-def test_rows_after_the_sample_are_checked():
+def test_rows_beyond_the_layout_sample_are_parsed_and_checked_for_width():
     start = "a,b\n" + "1,2\n" * 300
     table = parse_table(start + "3, NA,,,\n,\nNA,NA\n", "f")
     np.testing.assert_array_equal(table.numbers("a", missing=True)[-3:], [1, 3, np.nan])

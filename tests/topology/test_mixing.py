@@ -42,7 +42,7 @@ def one_period(topology, size):
 
 
 @pytest.mark.parametrize("size", [3, 4, 5, 16, 33])
-def test_ring_closed_form(size):
+def test_second_eigenvalue_of_a_ring_matches_its_closed_form(size):
     expected = 1 / 3 + 2 / 3 * np.cos(2 * np.pi / size)
     W = mixing_matrix(Ring(), size)
     assert second_eigenvalue(W) == pytest.approx(expected, abs=1e-12)
@@ -57,7 +57,7 @@ def test_complete_averages_in_one_round(size):
 
 
 @pytest.mark.parametrize("size", [3, 5, 10])
-def test_star_closed_form(size):
+def test_eigenvalues_of_a_star_match_their_closed_form(size):
     # Leaves keep 1/2, the centre 1/n: eigenvalues 1, 1/2 (n - 2 times), by the trace 1/n - 1/2.
     assert second_eigenvalue(mixing_matrix(Star(), size)) == pytest.approx(1 / 2, abs=1e-12)
     eigenvalues = np.sort(np.linalg.eigvals(mixing_matrix(Star(), size)).real)
@@ -65,7 +65,7 @@ def test_star_closed_form(size):
 
 
 @pytest.mark.parametrize("hops", [2, 3, 4, 5])
-def test_exponential_closed_form(hops):
+def test_second_eigenvalue_of_the_exponential_graph_matches_its_closed_form(hops):
     # n = 2^hops, weights 1 / (hops + 1): the eigenvalue of frequency n/2 is the largest.
     assert second_eigenvalue(mixing_matrix(Exponential(), 2**hops)) == pytest.approx(
         (hops - 1) / (hops + 1), abs=1e-9
@@ -163,7 +163,7 @@ def test_metropolis_hastings_is_symmetric_and_doubly_stochastic(size, seed):
     assert (second_eigenvalue(W) < 1 - 1e-9) == connected
 
 
-def test_metropolis_hastings_closed_forms():
+def test_metropolis_hastings_weights_of_ring_and_star_match_closed_forms():
     np.testing.assert_allclose(metropolis_hastings(nx.cycle_graph(7)), mixing_matrix(Ring(), 7))
     n = 6
     star = metropolis_hastings(Star().graph(n))
@@ -235,11 +235,11 @@ def test_matrix_whose_rows_do_not_sum_to_one_is_not_doubly_stochastic():
     ],
     ids=str,
 )
-def test_contraction_closed_forms(topology, size, expected):
+def test_contraction_factor_of_each_topology_matches_its_closed_form(topology, size, expected):
     assert contraction(topology, size) == pytest.approx(expected, abs=1e-7)
 
 
-def test_contraction_is_per_round():
+def test_contraction_is_unchanged_when_a_period_repeats_one_topology():
     twice = TimeVarying(topologies=[Ring(), Ring()])
     assert contraction(twice, 10) == pytest.approx(contraction(Ring(), 10))
 

@@ -39,7 +39,7 @@ def test_a_ring_converges_like_a_batch_of_its_effective_neighbors(size):
     assert 1 - rate == pytest.approx((1 - lr) ** 2 + (noise - 1) * lr**2 / neighbors)
 
 
-def test_training_converges_at_the_exact_rate():
+def test_simulated_gossip_training_converges_as_quadratic_rate_predicts():
     workers, steps, lr, dimension = 8, 120, 0.02, 198
     run = offbeat.simulate(
         StochasticGradientPush(topology=graphs.Ring()),
@@ -53,7 +53,7 @@ def test_training_converges_at_the_exact_rate():
     assert measured == pytest.approx(quadratic_rate(graphs.Ring(), workers, lr, 200), rel=0.1)
 
 
-def test_bad_arguments_are_refused():
+def test_decay_of_one_and_weights_that_are_not_doubly_stochastic_are_refused():
     with pytest.raises(ValueError, match="decay is 1;"):
         effective_neighbors(graphs.Ring(), 4, 1)
     with pytest.raises(ValueError, match="Star is not doubly stochastic"):

@@ -167,7 +167,7 @@ def test_the_union_over_rounds_is_strongly_connected(family, size):
 
 
 @every_family
-def test_topologies_are_frozen_values(family):
+def test_topologies_are_immutable_hashable_and_picklable(family):
     topology, same = FAMILIES[family](5), FAMILIES[family](5)
     assert topology == same
     assert hash(topology) == hash(same)
@@ -178,7 +178,7 @@ def test_topologies_are_frozen_values(family):
         topology.seed = 1
 
 
-def test_lists_and_arrays_become_tuples():
+def test_graph_edges_and_weights_are_stored_as_tuples():
     assert Graph(edges=[[0, 1]]).edges == ((0, 1),)
     W = np.array([[0.5, 0.5], [0.5, 0.5]])
     assert WeightedGraph(weights=W) == WeightedGraph(weights=W.tolist())
@@ -201,7 +201,7 @@ def test_lists_and_arrays_become_tuples():
     ],
     ids=str,
 )
-def test_neighbors_of_worker_1(topology, size, out, into):
+def test_each_topology_gives_worker_1_the_expected_neighbors(topology, size, out, into):
     rank = min(1, size - 1)
     assert topology.out_neighbors(rank, size, 0) == out
     assert topology.in_neighbors(rank, size, 0) == into
@@ -348,7 +348,7 @@ def test_connectivity_uses_the_union_of_all_rounds():
     Alternating(rounds=(((0, 1), (2, 3)), ((1, 2),))).validate(4)
 
 
-def test_a_negative_seed_is_refused():
+def test_matching_rejects_a_negative_seed():
     with pytest.raises(ValueError, match="seed is -1: expected an integer >= 0"):
         BipartiteMatching(seed=-1)
 
@@ -411,7 +411,7 @@ def test_neighbors_are_computed_once_per_round_of_the_period():
     assert neighbors(one_peer, 8, 0, 1) is not neighbors(one_peer, 8, 0, 2)
 
 
-def test_shared_neighbors_cannot_be_changed():
+def test_cached_neighbor_weights_are_read_only():
     with pytest.raises(TypeError):
         neighbors(Ring(), 3, 0, 0).out[1] = 1.0
 
@@ -490,7 +490,7 @@ def test_time_varying_advances_each_topology_through_its_own_rounds():
     assert neighbors(topology, 16, 3, 0).out == {0: 0.5}
 
 
-def test_metropolis_hastings_weights():
+def test_metropolis_hastings_gives_a_star_the_expected_neighbor_weights():
     peers = neighbors(MetropolisHastings(topology=Star()), 5, 1, 0)
     assert peers == Neighbors({0: 0.2}, (0,), 0.8)
     centre = neighbors(MetropolisHastings(topology=Star()), 5, 0, 0)

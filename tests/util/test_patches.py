@@ -69,7 +69,7 @@ def test_values_and_descriptors_of_one_object_are_restored(kind):
     assert (vars(one), type(one)) == ({"value": 1}, kind)
 
 
-def test_threads_patch_one_attribute_at_once(kind):
+def test_concurrent_threads_each_see_their_own_patch_of_one_attribute(kind):
     shared, missed = adding("s"), []
 
     def work(letter):

@@ -16,7 +16,7 @@ from offbeat.util.private_names import Library, MissingName
 from offbeat.util.torch_private import TORCH
 
 
-def test_the_installed_pytorch_has_every_name():
+def test_installed_pytorch_has_every_declared_private_name():
     assert TORCH.missing() == []
 
 

@@ -198,7 +198,7 @@ def test_numpy_scalars_are_saved_as_plain_numbers(tmp_path: Path):
     assert again.optimizer.keywords == {"lr": 0.25}
 
 
-def test_nan_settings_compare_equal():
+def test_config_comparison_treats_nan_settings_as_equal():
     one, other = ({"problem": {"limits": [float("nan"), last]}} for last in (1.0, 2.0))
     assert differing(settings(one), settings(json.loads(json.dumps(one)))) == []
     assert differing(settings(one), settings(other)) == ["problem.limits"]
@@ -222,7 +222,7 @@ def test_only_saved_references_fall_back_to_the_working_directory(
     assert capsys.readouterr().err == f"offbeat: {gone} does not exist; using {file} instead\n"
 
 
-def test_files_with_the_same_name_differ_unless_one_has_moved(tmp_path: Path):
+def test_references_to_files_of_the_same_name_differ_unless_one_has_moved(tmp_path: Path):
     """Folders are ignored when the machines of a run compare their configs."""
     flat: list[dict[str, object]] = []
     for version in ("v1", "v2"):

@@ -54,7 +54,7 @@ def test_a_header_may_share_words_with_its_columns(table, text):
     assert not is_header_data(read_table(table([text]), extended=True))
 
 
-def test_a_doubtful_header_gets_a_notice(table, capsys):
+def test_header_name_that_is_also_a_value_prints_a_notice(table, capsys):
     rows = [f"{k % 2 * 'sp' or 'h'}am,w{k // 2}" for k in range(1, 40)]
     assert size(CSV(path=table(["ham,first", *rows]), target=0)) == 39
     assert "'ham' is also a value; if it is data, set problem.header" in capsys.readouterr().err
@@ -81,7 +81,7 @@ def test_dotted_times_are_distinguished_from_dotted_dates():
         read([f"{hour:02}.00.00" for hour in (*range(24), 25)])
 
 
-def test_a_european_sensor_log_is_read(table, capsys):
+def test_csv_reads_day_first_dates_dotted_times_and_decimal_commas(table, capsys):
     rows = [f"{13 + k // 24}/03/2004;{k % 24:02}.00.00;0,{k}1;0,{k}2" for k in range(18, 138)]
     assert size(CSV(path=table(["Date;Time;CO;AH", *rows]))) == 120
     assert "dates: Date (day first)\n  times: Time\n  numbers: CO" in capsys.readouterr().err
@@ -147,7 +147,7 @@ def test_an_outlier_in_a_held_out_row_is_clipped_and_the_others_are_not(table):
     assert torch.equal(clipped[1:], clean.test.inputs[1:, 0])
 
 
-def test_the_summary_counts_the_rows_that_are_used(table, capsys):
+def test_csv_summary_counts_only_rows_that_have_a_target(table, capsys):
     rows = [f"{k},{('a', 'b', '', 'unknown')[k % 4]}" for k in range(40)]
     assert size(CSV(path=table(["x,y", *rows, ",", ","]), missing="unknown")) == 20
     assert "(2 classes) from 20 rows" in capsys.readouterr().err

@@ -195,7 +195,7 @@ def write(path, header, row, count=200):
     ],
     ids=["weekdays", "spaces and a tab", "thousands", "amounts", "dates", "numbered header"],
 )
-def test_the_encoding_keeps_a_linear_relation(tmp_path, header, row, target):
+def test_ridge_regression_fits_the_encoded_columns_of_a_linear_table(tmp_path, header, row, target):
     data = CSV(path=write(tmp_path / "t.csv", header, row), target=target).data()
     assert len(data.train) + len(data.validation) + len(data.test) == 200
     fit = Ridge().fit(data.train.inputs, data.train.targets)

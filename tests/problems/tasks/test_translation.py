@@ -62,7 +62,7 @@ def test_bleu_scores_greedy_translations_against_the_raw_references(problem):
     assert evaluate_model(problem, model, samples)["bleu"] == expected < 90
 
 
-def test_splits_are_disjoint_and_limited(problem):
+def test_translation_splits_are_disjoint_and_respect_the_size_limits(problem):
     data = replace(problem, validation=None, test=None).data()
     assert sorted(data.train.pairs + data.validation.pairs + data.test.pairs) == sorted(PAIRS)
     data = replace(problem, source="en", target="de", limit=5, evaluated=2, length=3).data()
