@@ -465,7 +465,7 @@ def test_stepping_a_flat_vector_matches_stepping_the_module(name: str):
         ours.step(gradient, scale=0.5**step)
         assert torch.equal(gradient, kept)
         assert torch.equal(vector, torch.cat([p.detach().reshape(-1) for p in module.parameters()]))
-    assert not ours._copies
+    assert not ours._copies_gradient
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ def test_clones_share_no_memory():
     assert torch.cat(clones).tolist() == list(range(1, 101))
 
 
-def test_tensors_without_storage_are_left_to_torch():
+def test_cloner_falls_back_to_pytorch_for_tensors_without_storage():
     def clone_tail(x):
         return Cloner().clone(x[2:])
 

@@ -50,7 +50,7 @@ def pairs(low, high):
     has_bias=st.booleans(),
     needs=st.sampled_from([(1, 1, 1), (0, 1, 1), (1, 0, 0), (0, 1, 0)]),
 )
-def test_small_integers_give_exactly_pytorchs_results(
+def test_conv_relu_pool_matches_pytorch_exactly_on_small_integers(
     lanes, counts, kernel, padding, extra, groups, has_bias, needs
 ):
     """Their sums are exact in any order, and they often tie within a window or equal zero."""
@@ -195,7 +195,7 @@ class Subclass(nn.Sequential):
     pass
 
 
-def test_only_the_exact_pattern_is_fused():
+def test_fuse_conv_fuses_only_the_supported_conv_relu_pool_pattern():
     x = torch.randn(2, 4, 9, 9)
     conv, relu, pool = block(bias=False)
     supported = [block(padding="same"), block(padding="valid"), [conv, pool, relu]]
@@ -213,7 +213,7 @@ def test_only_the_exact_pattern_is_fused():
         torch.testing.assert_close(y, nn.Sequential(*layers)(x))
 
 
-def test_hooks_added_later_are_called():
+def test_hooks_registered_after_fuse_conv_are_called():
     model, x, calls = fuse_conv(nn.Sequential(*block())), torch.randn(2, 4, 9, 9), []
     registers = [layer.register_forward_hook for layer in model]
     registers += [

@@ -41,14 +41,14 @@ def test_the_layout_of_a_module_has_its_names_and_shapes():
 
 
 @given(layouts)
-def test_flatten_undoes_views(layout):
+def test_layout_flatten_inverts_layout_views(layout):
     vector = torch.arange(float(layout.size))
     views = layout.views(vector)
     assert [tuple(v.shape) for v in views] == list(layout.shapes)
     assert torch.equal(layout.flatten(views), vector)
 
 
-def test_views_share_the_vector():
+def test_layout_views_share_memory_with_the_flat_vector():
     layout, vector = Layout.of(network()), torch.zeros(26)
     layout.views(vector)[1].fill_(1)
     assert vector[layout.spans[1]].tolist() == [1] * 4
@@ -56,7 +56,7 @@ def test_views_share_the_vector():
 
 
 @given(layouts, st.data())
-def test_split_cuts_at_tensors_and_loses_none(layout, data):
+def test_layout_split_cuts_between_tensors_and_covers_all_of_them(layout, data):
     parts = data.draw(st.integers(1, len(layout.names)))
     split = layout.split(parts)
     assert len(split) == parts
@@ -69,7 +69,7 @@ def test_split_cuts_at_tensors_and_loses_none(layout, data):
     assert all(a.stop == b.start for a, b in pairwise(spans))
 
 
-def test_split_is_as_even_as_tensors_allow():
+def test_layout_split_is_as_even_as_the_tensor_sizes_allow():
     layout = Layout(tuple("abcdef"), ((5,), (5,), (10,), (1,), (9,), (10,)))
     assert [part.size for part in layout.split(2)] == [20, 20]
     assert [part.size for part in layout.split(4)] == [10, 10, 10, 10]
@@ -144,7 +144,7 @@ def in_two_groups(named, **settings):
     )
 
 
-def test_neighbours_in_a_group_are_stepped_as_one_tensor():
+def test_adjacent_parameters_in_a_group_are_stepped_as_one_tensor():
     x, y = torch.ones(SIDE_BY_SIDE.size), torch.ones(SIDE_BY_SIDE.size)
     optimizer = ParameterOptimizer(x, SIDE_BY_SIDE, in_two_groups)
     groups = optimizer.inner.param_groups
@@ -293,7 +293,7 @@ def test_retune_changes_only_the_given_hyperparameters():
     assert (group["lr"], group["momentum"]) == (0.1, 0.8)
 
 
-def test_reset_forgets_momentum():
+def test_flat_optimizer_reset_clears_the_momentum():
     vector = torch.zeros(26)
     optimizer = ParameterOptimizer(vector, Layout.of(network()), sgd(lr=1.0, momentum=0.9))
     optimizer.step(torch.ones(26))

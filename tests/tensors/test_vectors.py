@@ -164,7 +164,7 @@ def test_c_kernels_reject_or_decline_unsupported_arguments():
 
 
 @pytest.mark.parametrize("offset", [0, 3])
-def test_tensors_without_storage_are_left_to_torch(offset):
+def test_vector_kernels_fall_back_to_pytorch_for_tensors_without_storage(offset):
     plain = torch.arange(8.0)[offset:]
     x = TwoTensor(torch.arange(8.0)[offset:], torch.arange(8.0)[offset:])
     assert x.data_ptr() == 4 * offset

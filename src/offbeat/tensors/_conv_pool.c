@@ -97,6 +97,7 @@ typedef struct {
 /* The last weight of an odd kernel has no partner, so it is not part of the shared sum. */
 INLINE Py_ssize_t count_products(int sum, Py_ssize_t kernel) { return (kernel + (sum != 1)) / 2; }
 
+/* Describe one pair's product in `sum`, which is 0 for y0 only, 1 for both and 2 for y1 only. */
 INLINE Product product(int sum, int pair, Py_ssize_t kernel) {
     if (2 * pair + 1 == kernel) return (Product){2 * pair + sum / 2, 0, {1, 0}};
     return (Product){2 * pair + (sum > 0), sum != 1, {sum < 2, sum == 2 ? -1 : sum}};
@@ -172,6 +173,7 @@ static void *element(unsigned long long array, Py_ssize_t index, size_t size) {
     return array ? (char *)(uintptr_t)array + index * size : NULL;
 }
 
+/* Parse the arguments (see `_conv_pool.pyi`), choose a vector width, and run each group. */
 static PyObject *run(PyObject *arguments, int is_backward) {
     Call c = {0};
     int lanes, done = 1;
@@ -298,7 +300,8 @@ TARGET static void NAME(pack)(const Call *c, const Floats *w, int vectors, Float
     }
 }
 
-/* Return 0, leaving the outputs undefined, unless all arguments are `all_moderate`. */
+/* Compute y for two vectors of filters at a time: pack their weights, then accumulate and pool each
+ * image in tiles. Return 0, leaving the outputs undefined, unless all inputs are `all_moderate`. */
 TARGET static int NAME(forward)(Call *c) {
     const Py_ssize_t area = c->height * c->width, windows = c->windows, pair = 2 * LANES;
     const Py_ssize_t chunks = CEIL(c->channels, CHUNK);
@@ -396,7 +399,8 @@ TARGET __attribute__((noinline)) static void NAME(add_parts)(
     }
 }
 
-/* Return 0, leaving the gradients undefined, unless the output's is `all_moderate`. */
+/* Compute the gradients as sparse sums over each image's window maxima: listed by filter for dw,
+ * and by position for dx. Return 0, leaving them undefined, unless dy is `all_moderate`. */
 TARGET static int NAME(backward)(Call *c) {
     const Py_ssize_t filters = c->filters, windows = c->windows, area = c->kernel_h * c->kernel_w;
     const Py_ssize_t inputs = c->channels * c->height * c->width;

@@ -1,4 +1,6 @@
-LANES: int
+"""Conv2d, ReLU and max pooling kernels for `conv_pool.py`. False means "use PyTorch instead"."""
+
+LANES: int  # The number of floats in the widest SIMD register.
 
 # Tensors are passed by address, with 0 for None. `shape` is batch, channels, height, width,
 # filters, kernel height and width, vertical and horizontal padding, and groups.

@@ -2,7 +2,8 @@
  *
  * Each function returns whether it did the work. If not, the caller falls back to PyTorch. That
  * happens for tensors that are not contiguous float32 on the CPU, for mismatched sizes and, except
- * in `all_finite`, for large tensors when PyTorch has several threads.
+ * in `all_finite`, for large tensors when PyTorch has several threads. `_vectors.pyi` states what
+ * each function computes.
  */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
@@ -66,6 +67,7 @@ enum { DL_CPU = 1, DL_FLOAT = 2 };
 static int (*describe)(void *, DLTensor *); /* NULL if this PyTorch does not provide it. */
 static PyObject *tensor_type, *parameter_type;
 
+/* Set `describe` and the two tensor types, if PyTorch has DLPack's exchange API. */
 static void find_dlpack(PyObject *torch) {
     PyObject *nn = NULL, *capsule = NULL;
     const DLPackExchange *api;
@@ -171,6 +173,7 @@ static void scale_large(float *to, const float *from, float factor, Py_ssize_t c
         to[i] = from[i] * factor;
 }
 
+/* Return whether a function got `wanted` arguments, and raise TypeError if not. */
 static int takes(Py_ssize_t count, Py_ssize_t wanted, const char *arguments) {
     if (count == wanted)
         return 1;
@@ -178,6 +181,7 @@ static int takes(Py_ssize_t count, Py_ssize_t wanted, const char *arguments) {
     return 0;
 }
 
+/* Return `done` to Python as a bool, unless an exception is pending. */
 static PyObject *say(int done) { return PyErr_Occurred() ? NULL : PyBool_FromLong(done); }
 
 static PyObject *scale(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t count) {
@@ -220,8 +224,9 @@ typedef struct {
     int nesterov;
 } Descent;
 
-/* `late` marks the tail of a tensor, which fills no vector register. There PyTorch's compiler fuses
- * the other product of the velocity update into the addition, so this does too. */
+/* Take an SGD step on `count` elements. `late` marks the tail of a tensor, which fills no vector
+ * register. There PyTorch's compiler fuses the other product of the velocity update into the
+ * addition, so this does too. */
 FUSED static void descend_all(float *x, const float *gradient, float *velocity, Descent d,
                               Py_ssize_t count, int late) {
     for (Py_ssize_t i = 0; i < count; i++) {
@@ -277,7 +282,8 @@ static PyObject *descend(PyObject *Py_UNUSED(module), PyObject *const *args, Py_
     return say(1);
 }
 
-/* `out` may alias the first or second term. `ivdep` tells the compiler that this is safe. */
+/* Average `size` elements of the terms, starting at `at`. `out` may alias the first or second term.
+ * `ivdep` tells the compiler that this is safe. */
 static void mean_of_block(float *out, Vector *terms, Py_ssize_t n, Py_ssize_t at, Py_ssize_t size) {
     const float *first = terms[0].numbers + at, *second = terms[1].numbers + at;
     float divisor = (float)n, factor = 1 / divisor;

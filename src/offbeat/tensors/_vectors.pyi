@@ -1,3 +1,5 @@
+"""The C kernels of `vectors.py`. Each returns False if the caller must use PyTorch instead."""
+
 from collections.abc import Sequence
 
 from torch import Tensor

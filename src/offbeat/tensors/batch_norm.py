@@ -1,4 +1,8 @@
-"""Re-estimation of batch norm running statistics before evaluation."""
+"""Re-estimation of batch norm running statistics before evaluation.
+
+Running statistics are not part of the flat parameter vector, so they do not match a model whose
+parameters were averaged or came from a server. Forward passes on training data recompute them.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +68,9 @@ def updated_layers(model: nn.Module) -> list[BatchNorm]:
 def averaging(layers: Sequence[BatchNorm]) -> Generator[None]:
     """Replace the layers' statistics by their average over the forward passes in the block.
 
-    The first update overwrites them, so a layer that `forward` itself freezes keeps its own.
+    With `momentum=None` and a batch count of 0, PyTorch computes a cumulative average whose first
+    update overwrites the old values. They are not reset here, so that a layer that is never
+    updated, because `forward` itself freezes it, keeps them.
     """
     with contextlib.ExitStack() as stack:
         for layer in layers:
@@ -72,7 +78,7 @@ def averaging(layers: Sequence[BatchNorm]) -> Generator[None]:
             layer.momentum = None
             for statistic in (layer.running_mean, layer.running_var):
                 if statistic is not None:
-                    statistic.nan_to_num_()  # Overwriting multiplies it by 0.
+                    statistic.nan_to_num_()  # The first update multiplies it by 0, which keeps NaN.
             if (count := layer.num_batches_tracked) is not None:
                 stack.callback(_restore_if_zero, count, count.clone())
                 count.zero_()
@@ -80,6 +86,7 @@ def averaging(layers: Sequence[BatchNorm]) -> Generator[None]:
 
 
 def _restore_if_zero(count: Tensor, previous: Tensor) -> None:
+    """Restore the batch count of a layer that saw no batch."""
     count.add_(previous * (count == 0))
 
 
@@ -90,10 +97,11 @@ def _training(model: nn.Module) -> Generator[None]:
     try:
         if not modes[model]:
             model.train()
-            is_trained = any(parameter.requires_grad for parameter in model.parameters())
+            any_trainable = any(parameter.requires_grad for parameter in model.parameters())
             for layer in modes:
                 if isinstance(layer, BatchNorm) and layer.affine and not modes[layer]:
-                    layer.training &= layer.weight.requires_grad or not is_trained
+                    # Keep the layer in eval mode if its weight is frozen while others train.
+                    layer.training &= layer.weight.requires_grad or not any_trainable
         yield
     finally:
         if not modes[model]:

@@ -29,7 +29,7 @@ MAX_THREADS = 2
 MAX_ELEMENTS = 1 << 24
 """The limit on one image and on the weights. The kernels use 32-bit offsets."""
 MAX_WEIGHTS_PER_WINDOW = 1 << 12
-"""With fewer pooling windows in a batch, rearranging the weights takes longer than using them."""
+"""The limit on weights per pooling window in a batch. Above it, rearranging weights dominates."""
 
 ModuleT = TypeVar("ModuleT", bound=nn.Module)
 
@@ -69,8 +69,8 @@ def fuse_conv(model: ModuleT) -> ModuleT:
             continue
         if type(module).forward is nn.Sequential.forward and "forward" not in vars(module):
             layers: list[Any] = list(module)
-            starts = [layers[i] for i in range(len(layers)) if fusable_padding(layers[i : i + 3])]
-            if any(conv.weight.is_cpu and conv.weight.dtype is torch.float32 for conv in starts):
+            convs = [layers[i] for i in range(len(layers)) if fusable_padding(layers[i : i + 3])]
+            if any(conv.weight.is_cpu and conv.weight.dtype is torch.float32 for conv in convs):
                 replace(module, "forward", partial(_forward, module), "Call the fused kernel")
     return model
 
@@ -89,7 +89,9 @@ def fusable_padding(layers: Sequence[nn.Module]) -> tuple[int, int] | None:
     """Return the convolution's padding if these three layers can be fused, and otherwise None."""
     if len(layers) != 3 or type(conv := layers[0]) is not nn.Conv2d:
         return None
-    relu, pool = layers[1:] if type(layers[1]) is nn.ReLU else layers[:0:-1]
+    relu, pool = layers[1:]
+    if type(relu) is not nn.ReLU:  # ReLU and max pooling commute, so accept either order.
+        relu, pool = pool, relu
     if not (
         type(relu) is nn.ReLU
         and type(pool) is nn.MaxPool2d
@@ -109,6 +111,7 @@ def fusable_padding(layers: Sequence[nn.Module]) -> tuple[int, int] | None:
 
 
 def _forward(sequential: nn.Sequential, input: Any) -> Any:
+    """Run the layers in order like `nn.Sequential`, but fuse each matching group of three."""
     layers: list[Any] = list(sequential)
     i, may_fuse = 0, not has_global_module_hooks()
     while i < len(layers):
@@ -147,6 +150,7 @@ def _are_plain(*tensors: Tensor) -> bool:
 def _try_fused(
     x: Tensor, weight: Tensor, bias: Tensor | None, padding: tuple[int, int], groups: int = 1
 ) -> Tensor | None:
+    """Return the kernel's result, or None if PyTorch must handle these arguments."""
     tensors = (x, weight) if bias is None else (x, weight, bias)
     if not (LANES and _are_plain(*tensors) and x.ndim == weight.ndim == 4):
         return None
@@ -182,6 +186,11 @@ def _compute(
     size: tuple[int, ...],
     positions: Tensor | None,
 ) -> Tensor:
+    """Call the forward kernel. Raise FloatingPointError if an input is huge or not finite.
+
+    `shape` holds the dimensions listed in `_conv_pool.pyi`, and `size` is the output's shape.
+    `positions`, if given, receives the position of each window's maximum for the backward pass.
+    """
     assert _conv_pool is not None
     y = x.new_empty(size)
     if not _conv_pool.forward(LANES, shape, *_addresses(x, weight, bias, y, positions)):
@@ -213,8 +222,8 @@ class _ConvPool(torch.autograd.Function):
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         assert _conv_pool is not None
         x, weight, bias, positions = ctx.saved_tensors
-        needed, is_differentiated = ctx.needs_input_grad, torch.is_grad_enabled()
-        if not is_differentiated and _are_plain(gradients[0], x, weight):
+        needed, creates_graph = ctx.needs_input_grad, torch.is_grad_enabled()
+        if not creates_graph and _are_plain(gradients[0], x, weight):
             # Hooks on saved tensors may have changed their strides.
             dy, x, weight, positions = (
                 t.contiguous() for t in (gradients[0], x, weight, positions)
@@ -224,10 +233,11 @@ class _ConvPool(torch.autograd.Function):
             addresses = _addresses(x, weight, db, dy, positions, dx, dw)
             if _conv_pool.backward(LANES, ctx.shape, *addresses):
                 return dx, dw, db if needed[2] else None, None, None
+        # For second derivatives or unsupported values, recompute with PyTorch and use its autograd.
         with torch.enable_grad(), torch.autocast("cpu", enabled=False):
-            # Aliases keep the derivative partial if `x` itself depends on these weights.
+            # Use aliases, so that if `x` depends on these weights, that path is not counted too.
             inputs: list[Any] = [t if t is None else t.view_as(t) for t in (x, weight, bias)]
             y = _unfused(inputs[0], inputs[1], inputs[2], ctx.shape[-3:-1], ctx.shape[-1])
         wanted = [t for t, is_needed in zip(inputs, needed, strict=False) if is_needed]
-        found = iter(torch.autograd.grad(y, wanted, gradients, create_graph=is_differentiated))
-        return tuple(next(found) if is_needed else None for is_needed in needed)
+        computed = iter(torch.autograd.grad(y, wanted, gradients, create_graph=creates_graph))
+        return tuple(next(computed) if is_needed else None for is_needed in needed)

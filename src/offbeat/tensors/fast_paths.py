@@ -1,7 +1,7 @@
 """Faster steps for PyTorch's own optimizers, bitwise identical to `optimizer.step()`.
 
 For a small model, the profiler and compiler wrappers of `step` cost more than its arithmetic. These
-shortcuts skip `step`, and with it all hooks, so take one only if the optimizer `is_untouched`.
+shortcuts skip `step`, and with it all hooks, so callers must first check `is_untouched`.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ _SETTINGS = {f: {*inspect.signature(f).parameters} - {"params"} for f, _ in _FUN
 
 def gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tensor]:
     """Return the gradients, with zeros where the loss does not depend on a parameter."""
-    found: Any = torch.autograd.grad(loss, parameters, allow_unused=True)
-    return [torch.zeros_like(p) if g is None else g for p, g in zip(parameters, found, strict=True)]
+    grads: Any = torch.autograd.grad(loss, parameters, allow_unused=True)
+    return [torch.zeros_like(p) if g is None else g for p, g in zip(parameters, grads, strict=True)]
 
 
 def is_untouched(optimizer: Optimizer) -> bool:
@@ -64,6 +64,7 @@ def has_original_step(kind: type[Optimizer]) -> bool:
 
 @lru_cache(maxsize=64)
 def _is_library_code(*functions: Any) -> bool:
+    """Return whether these functions, and all that they wrap, are PyTorch's or offbeat's."""
     for function in functions:
         while function is not None:
             # `functools.wraps` copies `__module__`; the globals show where a wrapper is defined.
@@ -84,6 +85,7 @@ def functional_step(optimizer: Optimizer) -> bool:
         return False
     function, keys = _FUNCTIONAL[kind]
     accepted = _SETTINGS[function]
+    # Check every group before updating any, so that returning False leaves all unchanged.
     updates: list[Callable[[], None]] = []
     for group in optimizer.param_groups:
         parameters = [p for p in group["params"] if p.grad is not None]
@@ -93,7 +95,7 @@ def functional_step(optimizer: Optimizer) -> bool:
         is_stateless = kind is SGD and not group["momentum"]
         states = [] if is_stateless else [optimizer.state[p] for p in parameters]
         if any(state.get(keys[0]) is None for state in states):
-            return False
+            return False  # This is the parameter's first step.
         buffers = [[state[key] for state in states if key in state] for key in keys]
         settings = {name: value for name, value in group.items() if name in accepted}
         if "beta1" in accepted:

@@ -1,4 +1,9 @@
-"""Run a torch optimizer on views of a flat parameter vector."""
+"""Run a torch optimizer on views of a flat parameter vector.
+
+Each node stores its parameters in one vector of d elements. `ParameterOptimizer` is the inner
+optimizer, which `Node.apply` steps with a gradient. `OuterOptimizer` takes the outer steps of
+methods such as DiLoCo.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ from .parameters import COPIED, Dense, Layout
 OptimizerFactory = Callable[[Iterable[tuple[str, nn.Parameter]]], Optimizer]
 """Builds the inner optimizer on named parameters: a `torch.optim` class with its settings bound."""
 COPIED_AS_ONE = 1 << 14
-"""Like `COPIED`, but for the gradient of fused tensors, in bytes."""
+"""The size in bytes up to which the gradient of fused tensors is copied, not used in place."""
 ELEMENTWISE = (
     torch.optim.SGD,
     torch.optim.Adam,
@@ -50,6 +55,7 @@ class ParameterOptimizer:
 
     unusable: ClassVar[Mapping[str, str]] = UNUSABLE
     is_separate = False
+    """Whether a subclass sets each parameter's `.grad` itself; see `separate`."""
 
     def __init__(self, parameters: Tensor, layout: Layout, factory: OptimizerFactory) -> None:
         self._layout = layout
@@ -67,6 +73,7 @@ class ParameterOptimizer:
         """Whether fusing adjacent tensors is valid and worthwhile."""
         self._arrange(joined=self._may_join and not self.inner.state)
         if self._may_join and not self.joined:
+            # The optimizer already has state, as Adagrad does. Reloading it fuses that state too.
             self.load_states(self.states())
         self._step = _fast_step(self.inner)
         self._is_simple_sgd = is_simple_sgd(self.inner)
@@ -74,7 +81,7 @@ class ParameterOptimizer:
         if refusal is not None:
             raise ValueError(f"optimizer {type(self.inner).__name__} cannot be used: {refusal}")
         self._base_rates = [group["lr"] for group in self.inner.param_groups]
-        self._given = [_without_params(group) for group in self.inner.param_groups]
+        self._caller_settings = [_without_params(group) for group in self.inner.param_groups]
         """Each group's hyperparameters as set by the caller, without the optimizer's changes."""
         self._scale = 1.0
         self.has_stepped = False
@@ -89,30 +96,31 @@ class ParameterOptimizer:
             self.scale(scale)
         if (
             isinstance(gradient, Tensor)
-            and self._is_one
+            and self._is_single_tensor
             and self._is_simple_sgd
             and is_untouched(self.inner)
             and sgd_step_in_c(self.inner, [gradient])
         ):
             self.has_stepped = True
             return
+        # Set every `.grad`, from a flat vector or else from one tensor per parameter.
         if isinstance(gradient, Tensor):
-            if self._copies:
-                self._buffer().copy_(gradient)
-            elif self._is_one:
+            if self._copies_gradient:
+                self._gradient_buffer().copy_(gradient)
+            elif self._is_single_tensor:
                 self._stepped[0].parameter.grad = gradient
             else:
-                self._point_at(self._cut(gradient))
-        elif self._copies:
-            self._layout.flatten(gradient.tensors, out=self._buffer())
+                self._assign_gradients(self._split_gradient(gradient))
+        elif self._copies_gradient:
+            self._layout.flatten(gradient.tensors, out=self._gradient_buffer())
         elif self.joined:
-            self._point_at(self._cut(self._layout.flatten(gradient.tensors)))
+            self._assign_gradients(self._split_gradient(self._layout.flatten(gradient.tensors)))
         else:
-            self._point_at(gradient.tensors)
+            self._assign_gradients(gradient.tensors)
         self._step()
         self.has_stepped = True
-        if not self._copies:
-            self._let_go()
+        if not self._copies_gradient:
+            self._release_gradients()
 
     @property
     def delay(self) -> int:
@@ -129,9 +137,9 @@ class ParameterOptimizer:
 
         A parameter that `part` cuts has only the state of that slice. Large tensors are not copied.
         """
-        homes = {tensor: stepped for stepped in self._stepped for tensor in stepped.spans}
+        stepped_of = {tensor: stepped for stepped in self._stepped for tensor in stepped.spans}
         return tuple(
-            self._remembered_of(tensor, homes.get(tensor))
+            self._parameter_state(tensor, stepped_of.get(tensor))
             for tensors in self._groups
             for tensor in tensors
         )
@@ -148,41 +156,46 @@ class ParameterOptimizer:
 
         The keys are the groups' indices in the original optimizer. Learning rates are excluded.
         """
-        found: dict[int, dict[str, Any]] = {}
+        changed: dict[int, dict[str, Any]] = {}
         for position, group in enumerate(self.inner.param_groups):
-            given = self._given[position]
-            found[group.get("original", position)] = {
+            initial = self._caller_settings[position]
+            # In a copy of the user's optimizer, "original" is the index of the copied group.
+            changed[group.get("original", position)] = {
                 key: value
                 for key, value in _without_params(group).items()
-                if key != "lr" and isinstance(value, int | float) and value != given.get(key)
+                if key != "lr" and isinstance(value, int | float) and value != initial.get(key)
             }
-        return found
+        return changed
 
     def load_states(self, states: Sequence[dict[str, Any] | None]) -> None:
         """Replace the optimizer's state with a result of `states` that covers whole tensors.
 
         Adjacent tensors are fused only if their states are compatible.
         """
-        known = dict(zip((t for tensors in self._groups for t in tensors), states, strict=True))
+        state_of = dict(zip((t for tensors in self._groups for t in tensors), states, strict=True))
         self._arrange(joined=self._may_join)
-        held: list[dict[str, Any] | None] = []
+        stepped_states: list[dict[str, Any] | None] = []
         if self.joined:
-            held = [join_states([known[t] for t in s.tensors], s.tensors) for s in self._stepped]
-            if None in held:
+            stepped_states = [
+                join_states([state_of[t] for t in s.tensors], s.tensors) for s in self._stepped
+            ]
+            if None in stepped_states:
                 self._arrange(joined=False)
         if not self.joined:
-            held = [known.get(stepped.parameter) for stepped in self._stepped]
+            stepped_states = [state_of.get(stepped.parameter) for stepped in self._stepped]
         self.inner.state.clear()
-        for stepped, state in zip(self._stepped, held, strict=True):
+        for stepped, state in zip(self._stepped, stepped_states, strict=True):
             if state:
                 self.inner.state[stepped.parameter] = state
 
-    def _remembered_of(
+    def _parameter_state(
         self, tensor: nn.Parameter, stepped: Stepped | None
     ) -> dict[str, Any] | None:
+        """Extract one parameter's state from that of `stepped`, the tensor that contains it."""
         state = None if stepped is None else self.inner.state.get(stepped.parameter)
         if stepped is None or state is None or stepped.parameter is tensor:
             return None if state is None else dict(state)
+        # Slice elementwise state, such as momentum. Copy shared state, such as the step count.
         span = stepped.spans[tensor]
         within = slice(span.start - stepped.span.start, span.stop - stepped.span.start)
         shape = tensor.shape if span.stop - span.start == tensor.numel() else (-1,)
@@ -201,22 +214,23 @@ class ParameterOptimizer:
     def _arrange(self, *, joined: bool) -> None:
         """Rebuild the groups, fusing adjacent tensors within each group if `joined` is true."""
         pairs = zip(self._tensors, self._layout.spans, strict=True)
-        apart = {tensor: Stepped(tensor, span, {tensor: span}) for tensor, span in pairs}
+        unfused = {tensor: Stepped(tensor, span, {tensor: span}) for tensor, span in pairs}
         # Unfused, this follows the layout's order and includes tensors that are in no group.
-        self._stepped = list(apart.values())
+        self._stepped = list(unfused.values())
         if joined:
             self._stepped = []
         for group, tensors in zip(self.inner.param_groups, self._groups, strict=True):
-            own = [apart[tensor] for tensor in tensors]
+            in_group = [unfused[tensor] for tensor in tensors]
             if joined:
-                own = join_neighbours(own, self._vector)
-                self._stepped += own
-            group["params"] = [stepped.parameter for stepped in own]
+                in_group = join_neighbours(in_group, self._vector)
+                self._stepped += in_group
+            group["params"] = [stepped.parameter for stepped in in_group]
         self.joined = joined
         limit = COPIED_AS_ONE if joined else COPIED
+        # Copy the gradient if the optimizer may modify it, or if that is cheaper than new views.
         copies = not self._only_reads or self._vector.nbytes <= limit
-        self._copies = copies and not self.is_separate
-        self._make_gradient(len(self._vector))
+        self._copies_gradient = copies and not self.is_separate
+        self._reset_gradient_buffer(len(self._vector))
 
     def separate(self) -> None:
         """Stop fusing tensors and buffering gradients, for a subclass that sets each `.grad`."""
@@ -226,21 +240,22 @@ class ParameterOptimizer:
                 self.load_states(self.states())
             else:
                 self._arrange(joined=False)
-            self._let_go()
+            self._release_gradients()
 
     def keep(self, part: slice) -> None:
         """Update only this slice of the vector from now on, and discard the state of the rest.
 
-        The optimizer must be in `ELEMENTWISE`.
+        Workers that share one copy of the parameters each keep a different slice. The optimizer
+        must be in `ELEMENTWISE`.
         """
-        kept: dict[nn.Parameter, nn.Parameter] = {}
+        replacements: dict[nn.Parameter, nn.Parameter] = {}
         for stepped in self._stepped:
             parameter, span = stepped.parameter, stepped.span
             state = self.inner.state.pop(parameter, None)
             stepped.cut(part, self._vector)
             if not stepped.spans:
                 continue
-            kept[parameter] = stepped.parameter
+            replacements[parameter] = stepped.parameter
             if state is not None:
                 start = stepped.span.start - span.start
                 within = slice(start, start + stepped.parameter.numel())
@@ -251,37 +266,38 @@ class ParameterOptimizer:
                     for name, value in state.items()
                 }
         for group in self.inner.param_groups:
-            group["params"] = [kept[p] for p in group["params"] if p in kept]
-        self._let_go()
+            group["params"] = [replacements[p] for p in group["params"] if p in replacements]
+        self._release_gradients()
         self._stepped = [stepped for stepped in self._stepped if stepped.spans]
         self.part = part
-        self._make_gradient(part.stop - part.start)
+        self._reset_gradient_buffer(part.stop - part.start)
 
-    def _make_gradient(self, size: int) -> None:
+    def _reset_gradient_buffer(self, size: int) -> None:
         """Prepare for gradients of `size` elements."""
-        self._is_one = self.joined and [s.parameter.numel() for s in self._stepped] == [size]
+        sizes = [stepped.parameter.numel() for stepped in self._stepped]
+        self._is_single_tensor = self.joined and sizes == [size]
         """Whether a single fused tensor takes the whole gradient."""
         self._size = size
         self._gradient: Tensor | None = None
         self._views: list[tuple[Tensor, Tensor, int]] = []
         """Each stepped tensor, its part of `_gradient`, and the address of that part."""
 
-    def _buffer(self) -> Tensor:
-        """Return the memory that gradients are copied to. Direct steps never allocate it."""
+    def _gradient_buffer(self) -> Tensor:
+        """Return the memory that gradients are copied to. It is allocated on first use."""
         if self._gradient is None:
             self._gradient = self._vector.new_zeros(self._size)
         elif all(p.grad is view and view.data_ptr() == at for p, view, at in self._views):
             return self._gradient
         # An optimizer or its hooks may have replaced or cleared `.grad`.
-        views = self._cut(self._gradient.view(-1))
-        self._point_at(views)
+        views = self._split_gradient(self._gradient.view(-1))
+        self._assign_gradients(views)
         pairs = zip(self._stepped, views, strict=True)
         self._views = [(stepped.parameter, view, view.data_ptr()) for stepped, view in pairs]
         return self._gradient
 
-    def _cut(self, gradient: Tensor) -> list[Tensor]:
+    def _split_gradient(self, gradient: Tensor) -> list[Tensor]:
         """Split a gradient of the vector, or of `part`, into one view per stepped tensor."""
-        if self._is_one:
+        if self._is_single_tensor:
             return [gradient]
         begin = 0 if self.part is None else self.part.start
         return [
@@ -289,28 +305,30 @@ class ParameterOptimizer:
             for s in self._stepped
         ]
 
-    def _point_at(self, gradients: Sequence[Tensor]) -> None:
+    def _assign_gradients(self, gradients: Sequence[Tensor]) -> None:
+        """Set `.grad` of each stepped tensor."""
         for stepped, gradient in zip(self._stepped, gradients, strict=True):
             stepped.parameter.grad = gradient
 
-    def _let_go(self) -> None:
+    def _release_gradients(self) -> None:
         """Clear `.grad`, because its memory may belong to another node that waits to reuse it."""
         for stepped in self._stepped:
             stepped.parameter.grad = None
 
     def scale(self, scale: float) -> None:
+        """Set each group's learning rate to its base value times `scale`."""
         if scale != self._scale:
             self._scale = scale
             for group, rate in zip(self.inner.param_groups, self._base_rates, strict=True):
                 group["lr"] = rate * scale
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
-        """Apply changed hyperparameters, given as one mapping per group of the original."""
+        """Apply changed hyperparameters, given as one mapping per group of the user's optimizer."""
         for position, group in enumerate(self.inner.param_groups):
             # A server's optimizer may hold only some of the groups.
             changed = settings[group.get("original", position)]
             group.update(changed)
-            self._given[position].update(changed)
+            self._caller_settings[position].update(changed)
             if "lr" in changed:
                 self._base_rates[position] = group["lr"]
                 group["lr"] *= self._scale
@@ -383,10 +401,12 @@ def _may_join(optimizer: Optimizer) -> bool:
 
     With `fused=True`, the last few elements of each tensor round differently. That is accepted.
     """
-    return type(optimizer) in ELEMENTWISE and is_untouched(optimizer) and _are_wide(optimizer)
+    return (
+        type(optimizer) in ELEMENTWISE and is_untouched(optimizer) and _has_wide_dtypes(optimizer)
+    )
 
 
-def _are_wide(optimizer: Optimizer) -> bool:
+def _has_wide_dtypes(optimizer: Optimizer) -> bool:
     """Return whether all dtypes are float32 or float64, where SIMD and scalar code round alike."""
     groups = optimizer.param_groups
     return all(p.dtype in (torch.float32, torch.float64) for g in groups for p in g["params"])
@@ -402,8 +422,8 @@ def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
         return False
     fused = any(group.get("fused") for group in optimizer.param_groups)
     if fused:  # A tensor's tail rounds differently, and in half precision always does.
-        return threads == 1 and _are_wide(optimizer)
-    return threads == 1 or _are_wide(optimizer)
+        return threads == 1 and _has_wide_dtypes(optimizer)
+    return threads == 1 or _has_wide_dtypes(optimizer)
 
 
 def _only_reads(optimizer: Optimizer) -> bool:
@@ -415,5 +435,5 @@ def _only_reads(optimizer: Optimizer) -> bool:
         groups = optimizer.param_groups
         if any(group["nesterov"] and group["foreach"] is not False for group in groups):
             return False
-    torchs = type(optimizer).__module__.startswith("torch.optim.")
-    return torchs or isinstance(optimizer, Layerwise)
+    is_from_torch = type(optimizer).__module__.startswith("torch.optim.")
+    return is_from_torch or isinstance(optimizer, Layerwise)

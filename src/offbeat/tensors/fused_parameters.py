@@ -1,4 +1,8 @@
-"""Fuse adjacent parameters and their optimizer state into single tensors."""
+"""Fuse adjacent parameters and their optimizer state into single tensors.
+
+Adjacent parameters occupy one slice of the flat vector. An elementwise optimizer can update that
+slice as a single tensor, with fewer operator calls. `ParameterOptimizer` does so for small models.
+"""
 
 from __future__ import annotations
 
@@ -39,16 +43,16 @@ def _overlap(one: slice, other: slice) -> slice:
 
 def join_neighbours(apart: Sequence[Stepped], vector: Tensor) -> list[Stepped]:
     """Return a new list in which each run of adjacent entries is fused into one."""
-    found: list[Stepped] = []
+    fused: list[Stepped] = []
     for stepped in apart:
-        if found and found[-1].span.stop == stepped.span.start:
-            found[-1].span = slice(found[-1].span.start, stepped.span.stop)
-            found[-1].spans = found[-1].spans | stepped.spans
+        if fused and fused[-1].span.stop == stepped.span.start:
+            fused[-1].span = slice(fused[-1].span.start, stepped.span.stop)
+            fused[-1].spans = fused[-1].spans | stepped.spans
         else:
-            found.append(replace(stepped))
-    for stepped in found:
+            fused.append(replace(stepped))
+    for stepped in fused:
         stepped.parameter = nn.Parameter(vector[stepped.span])
-    return found
+    return fused
 
 
 def join_states(
@@ -60,22 +64,23 @@ def join_states(
     """
     first = states[0]
     if len(tensors) == 1 and tensors[0].dim() == 1:
-        return first or {}
+        return first or {}  # A single vector already has the fused tensor's shape.
     if not any(states):
         return {}
     # If all tensors are scalars, elementwise state cannot be told apart from a step count.
     if first is None or not any(tensor.dim() for tensor in tensors):
         return None
-    found: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     for name in first:
         values = [None if state is None else state.get(name) for state in states]
+        # Concatenate elementwise state. Other state, such as a step count, must be equal in all.
         if all(map(is_like, values, tensors)):
-            found[name] = torch.cat([v.reshape(-1) for v in values if v is not None])
+            merged[name] = torch.cat([v.reshape(-1) for v in values if v is not None])
         elif all(_is_same(value, first[name]) for value in values):
-            found[name] = first[name]
+            merged[name] = first[name]
         else:
             return None
-    return found if all(state and state.keys() == first.keys() for state in states) else None
+    return merged if all(state and state.keys() == first.keys() for state in states) else None
 
 
 def _is_same(one: object, other: object) -> bool:

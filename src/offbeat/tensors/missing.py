@@ -3,7 +3,8 @@
 A parameter without a gradient, or a row that a sparse gradient omits, is filled with negative
 zeros. They count as zero in any arithmetic, but an IEEE 754 sum is -0.0 only if every term is. A
 mean is therefore marked exactly where no worker had a gradient, without any extra communication,
-and the mark survives parameter servers, checkpoints and recordings.
+and the mark survives parameter servers, checkpoints and recordings. The optimizer then skips the
+marked parameters, so that momentum and weight decay do not move them.
 """
 
 from __future__ import annotations
@@ -18,27 +19,29 @@ from .mixed_precision import MixedPrecisionOptimizer
 from .parameters import Dense, Layout
 
 MISSING = -0.0
-_BITS = {
-    ctypes.sizeof(kind): (kind.from_address, 1 << 8 * ctypes.sizeof(kind) - 1)
+_BIT_READERS = {
+    ctypes.sizeof(kind): (kind.from_address, 1 << (8 * ctypes.sizeof(kind) - 1))
     for kind in (ctypes.c_uint16, ctypes.c_uint32, ctypes.c_uint64)
 }
 """By element size, a function that reads the bits at an address, and the bits of -0.0."""
 
 
 def is_marked(values: Tensor) -> Tensor:
+    """Return a mask of the elements that are -0.0."""
     return values.eq(0) & values.real.signbit()
 
 
 def missing_tensors(tensors: Sequence[Tensor]) -> list[int]:
     """Return the indices of the dense tensors that are entirely marked as missing."""
-    # The first element rules out nearly all. On a CPU, reading it directly avoids an operator call.
+    # Scan a tensor only if its first element is marked, which is rare. On a CPU, read that element
+    # directly from memory, which avoids an operator call.
     if not tensors[0].is_cpu:
         firsts = [t[(0,) * t.dim()] if t.numel() else t.new_ones(()) for t in tensors]
         candidates = is_marked(torch.stack(firsts).cpu()).nonzero().view(-1).tolist()
         return [index for index in candidates if is_marked(tensors[index]).all()]
-    if tensors[0].itemsize not in _BITS:
+    if tensors[0].itemsize not in _BIT_READERS:
         return []
-    read, mark = _BITS[tensors[0].itemsize]
+    read, mark = _BIT_READERS[tensors[0].itemsize]
     return [
         index
         for index, tensor in enumerate(tensors)
@@ -51,13 +54,15 @@ def missing_parameters(gradient: Dense, layout: Layout) -> list[int]:
     if not isinstance(gradient, Tensor):
         return missing_tensors(gradient.tensors)
     is_flat = gradient.is_cpu and gradient.is_contiguous() and gradient.numel() == layout.size
-    if not is_flat or (size := gradient.itemsize) not in _BITS:
+    if not is_flat or (size := gradient.itemsize) not in _BIT_READERS:
         return missing_tensors(layout.views(gradient))
-    first, (read, mark) = gradient.data_ptr(), _BITS[size]
+    # As in `missing_tensors`, read each parameter's first element before scanning the rest.
+    address = gradient.data_ptr()
+    read, mark = _BIT_READERS[size]
     return [
         index
         for index, span in enumerate(layout.spans)
-        if span.start < span.stop and read(first + span.start * size).value == mark
+        if span.start < span.stop and read(address + span.start * size).value == mark
         if is_marked(gradient[span]).all()
     ]
 
@@ -79,11 +84,12 @@ def to_sparse(gradient: Tensor) -> Tensor:
 
 def marked_gradients(loss: Tensor, parameters: Sequence[nn.Parameter]) -> Sequence[Tensor]:
     """Return the gradients, with negative zeros only where the loss does not use a parameter."""
-    found = torch.autograd.grad(loss, parameters, allow_unused=True)
-    return list(map(_marked, found, parameters))
+    gradients = torch.autograd.grad(loss, parameters, allow_unused=True)
+    return list(map(_marked, gradients, parameters))
 
 
 def _marked(gradient: Tensor | None, parameter: Tensor) -> Tensor:
+    """Mark a gradient that is None. In a dense one, add 0.0 to turn a computed -0.0 into 0.0."""
     if gradient is None:
         return torch.full_like(parameter, MISSING)
     if gradient.is_sparse:
@@ -96,11 +102,11 @@ class SkippingOptimizer(MixedPrecisionOptimizer):
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
         if not self.is_separate and missing_parameters(gradient, self._layout):
-            self.separate()
+            self.separate()  # Unfuse the parameters, so that each has its own `.grad`.
         super().step(gradient, scale)
 
     def keep(self, part: slice) -> None:
-        self.separate()  # Tensors cannot be separated once they are cut.
+        self.separate()  # Unfuse now, because that is impossible once only a slice is kept.
         super().keep(part)
 
     def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:

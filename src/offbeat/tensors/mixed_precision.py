@@ -1,4 +1,9 @@
-"""Flat vectors that have more precision than the model's parameters."""
+"""Flat vectors that have more precision than the model's parameters.
+
+Methods that average parameters keep a 16-bit model in a float32 vector, because rounding errors
+would otherwise accumulate. The node's optimizer must still step 16-bit tensors, as it would in a
+plain training loop. `MixedPrecisionOptimizer` converts between the two at every step.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,12 @@ from .parameters import Dense, Layout
 
 
 class MixedPrecisionOptimizer(ParameterOptimizer):
-    """Steps each parameter in its own dtype. A wider vector keeps the rounding residual."""
+    """Steps each parameter in its own dtype, without losing the vector's extra precision.
+
+    A parameter with a narrower dtype is a separate tensor instead of a view of the vector. Each
+    step rounds the vector into that tensor and keeps the rounding residual, steps the tensor, and
+    sets the vector to their sum. If all dtypes match the vector's, this is a `ParameterOptimizer`.
+    """
 
     def __init__(
         self,
@@ -27,44 +37,51 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
         dtypes: Sequence[torch.dtype],
     ) -> None:
         self._narrow: list[tuple[Tensor, Tensor]] = []
-        """Each parameter that has its own dtype, and its view of the vector."""
+        """Each parameter that has a narrower dtype, paired with its slice of the vector."""
         self.is_separate = any(dtype != parameters.dtype for dtype in dtypes)
 
-        def narrowed(named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
-            # Before construction, when optimizers such as Adagrad create their state.
+        def cast_and_build(named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
+            # Cast before building the optimizer, because Adagrad creates its state in `__init__`.
             for tensor, dtype in zip(self._tensors, dtypes, strict=True):
                 if dtype != parameters.dtype:
-                    view, tensor.data = tensor.data, tensor.data.to(dtype)
+                    view = tensor.data
+                    tensor.data = view.to(dtype)
                     self._narrow.append((tensor.data, view))
             return factory(named)
 
-        super().__init__(parameters, layout, narrowed)
+        super().__init__(parameters, layout, cast_and_build)
 
     def step(self, gradient: Dense, scale: float = 1.0) -> None:
         if not self.is_separate:
             super().step(gradient, scale)
             return
-        tensors = self._cut(gradient) if isinstance(gradient, Tensor) else gradient.tensors
-        for index, (stepped, tensor) in enumerate(zip(self._stepped, tensors, strict=True)):
+        gradients = (
+            self._split_gradient(gradient) if isinstance(gradient, Tensor) else gradient.tensors
+        )
+        for index, (stepped, tensor) in enumerate(zip(self._stepped, gradients, strict=True)):
             stepped.parameter.grad = self._gradient_of(index, tensor)
         for narrow, view in self._narrow:
-            view.sub_(narrow.copy_(view))
+            narrow.copy_(view)  # Round to the parameter's dtype.
+            view.sub_(narrow)  # The vector now holds only the rounding residual.
         self.scale(scale)
         try:
             self._step()
         finally:
             for narrow, view in self._narrow:
-                view.add_(narrow)
-            self._let_go()
+                view.add_(narrow)  # The residual plus the updated parameter.
+            self._release_gradients()
         self.has_stepped = True
 
     def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
-        """Return the `.grad` of a parameter, given its part of the flat gradient."""
+        """Convert parameter `index`'s part of the gradient to that parameter's dtype.
+
+        Subclasses may return None to make the optimizer skip the parameter.
+        """
         return tensor.to(self._tensors[index].dtype, copy=not self._only_reads)
 
 
 def converted(value: Any, old: torch.dtype, new: torch.dtype) -> Any:
-    """Return a copy of nested containers and dataclasses with tensors of one dtype converted."""
+    """Copy nested containers and dataclasses, casting their tensors of dtype `old` to `new`."""
     kind: Any = type(value)
     if isinstance(value, Tensor):
         return value.to(new) if value.dtype == old else value
@@ -74,7 +91,7 @@ def converted(value: Any, old: torch.dtype, new: torch.dtype) -> Any:
         items = [converted(item, old, new) for item in value]
         if isinstance(value, deque):
             return deque(items, value.maxlen)
-        return getattr(kind, "_make", kind)(items)
+        return getattr(kind, "_make", kind)(items)  # A named tuple is built with `_make`.
     if dataclasses.is_dataclass(kind):
         value = copy.copy(value)
         for field in dataclasses.fields(kind):

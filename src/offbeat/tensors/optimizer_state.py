@@ -1,4 +1,8 @@
-"""Optimizer state in the form that checkpoints store."""
+"""Optimizer state in the form that checkpoints store.
+
+Saving a node calls `of` for its inner optimizer and for each outer one. Resuming builds new
+optimizers and calls `restore` on them.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from .flat_optimizer import OuterOptimizer, ParameterOptimizer
 
 
 class ExternalOptimizer(ParameterOptimizer, ABC):
-    """An inner optimizer that keeps its state elsewhere, and converts it for checkpoints."""
+    """An inner optimizer that converts its own state, because the user's optimizer holds it."""
 
     @abstractmethod
     def capture(self) -> OptimizerState: ...
@@ -34,7 +38,9 @@ class OptimizerState:
     own: Any
     """The result of `state_dict()` if the optimizer's class overrides it, and otherwise None."""
     base_rates: tuple[Any, ...]
+    """Each group's learning rate before it is multiplied by `scale`."""
     scale: float
+    """The current learning rate factor, such as a schedule's."""
 
     @classmethod
     def of(cls, optimizer: ParameterOptimizer) -> OptimizerState:
@@ -96,7 +102,9 @@ class OuterState:
     def restore(self, outer: OuterOptimizer) -> None:
         outer.parameters.copy_(self.vector)
         (buffers,), device = self.optimizer.buffers, outer.parameters.device
-        moved = buffers and {  # Only one of the two may have been offloaded.
+        # Move the state to this optimizer's device, because the saved run may have differed in
+        # whether it offloaded the outer state to the CPU. Scalars, such as step counts, stay.
+        moved = buffers and {
             key: value.to(device) if isinstance(value, Tensor) and value.dim() else value
             for key, value in buffers.items()
         }

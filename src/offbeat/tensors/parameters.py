@@ -1,4 +1,8 @@
-"""Flat parameters: one vector per node, with the named, shaped views that optimizers see."""
+"""Flat parameters: one vector per node, with the named, shaped views that optimizers see.
+
+`Layout` locates each parameter in the vector, whose length is called d. A gradient is such a
+vector too, or else a `SparseVector` or `PiecewiseVector` that can be converted to one.
+"""
 
 from __future__ import annotations
 
@@ -86,9 +90,9 @@ class Layout:
         indices: list[Tensor] = []
         values: list[Tensor] = []
         for span, tensor in zip(self.spans, tensors, strict=True):
-            within, held = _coordinates(tensor)
-            indices.append(within + span.start)
-            values.append(held)
+            local_indices, stored = _coordinates(tensor)
+            indices.append(local_indices + span.start)
+            values.append(stored)
         return SparseVector(size=self.size, indices=torch.cat(indices), values=torch.cat(values))
 
     def split(self, parts: int) -> tuple[Layout, ...]:

@@ -5,7 +5,8 @@ tensor, because its code has been evicted from the CPU caches. These kernels tak
 also write vectors that are too large for the caches in half the time, with streaming stores.
 
 Inputs that the kernels do not support fall back to PyTorch, as do all inputs if the package was
-installed without a C compiler.
+installed without a C compiler. PyTorch's rounding depends on the CPU, so on import, `mix` and the
+SGD step are compared with PyTorch on sample data. A kernel whose result differs is not used.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ SMALL = 1 << 16
 LARGE = 16 << 20
 """The size in bytes from which a copy of a model is worth avoiding, or freeing between uses."""
 _COLUMNS = 1 << 14
+"""The number of elements of each vector that `stacked_mean` stacks at a time."""
 
 
 def scaled(x: Tensor, factor: float, out: Tensor | None = None) -> Tensor:
@@ -66,12 +68,14 @@ class Cloner:
 
     def clone(self, x: Tensor) -> Tensor:
         if _vectors is not None and type(x) is Tensor and x.ndim == 1 and not x.requires_grad:
+            # Concatenating a single piece copies it, without calling PyTorch.
             spare = self._spare.get(x.numel()) or self._allocate(x)
             if spare and _vectors.concatenate((x,), spare[-1]):
                 return spare.pop()
         return x.clone()
 
     def _allocate(self, x: Tensor) -> list[Tensor]:
+        """Allocate `AHEAD` spare tensors like `x`, or return [] if `x` is not supported."""
         size = x.numel()
         has_room = size in self._spare or len(self._spare) < self.MAX_SIZES
         is_plain = x.is_cpu and x.dtype is torch.float32 and x.layout is torch.strided
@@ -100,7 +104,7 @@ def descend(
         velocities: the momentum buffers; None without momentum.
         group: the parameter group. Its `lr` must be a number, and `maximize` must be False.
     """
-    width = _widths.get(bool(group["fused"]))
+    width = _sgd_widths.get(bool(group["fused"]))
     if _vectors is None or width is None:
         return False
     return _vectors.descend(
@@ -143,7 +147,8 @@ def stacked_mean(vectors: Sequence[Tensor]) -> Tensor:
     if not is_reduced_in_parts(first):
         return torch.stack(list(vectors)).mean(dim=0)
     mean = torch.empty_like(first)
-    # The last few columns are summed in another order, so they stay at the end of a long block.
+    # PyTorch sums a tensor's last few columns in a different order. To round as it does on the
+    # whole stack, merge the remainder into the last block instead of making a short one.
     starts = range(0, max(1, len(first) - _COLUMNS), _COLUMNS)
     for start, stop in pairwise([*starts, len(first)]):
         mean[start:stop] = torch.stack([vector[start:stop] for vector in vectors]).mean(dim=0)
@@ -181,7 +186,7 @@ def are_surely_finite(tensors: Sequence[Tensor]) -> bool:
     return _vectors is not None and _vectors.all_finite(*tensors)
 
 
-def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
+def _matching_mix_kernel() -> Callable[[Tensor, float, Tensor], bool] | None:
     """Return the C kernel for `mix` if PyTorch also uses a fused multiply-add, as on most CPUs."""
     if _vectors is None:
         return None
@@ -190,15 +195,16 @@ def _mix_alike() -> Callable[[Tensor, float, Tensor], bool] | None:
     return _vectors.mix if _vectors.mix(x, 1 / 3, add) and torch.equal(x, expected) else None
 
 
-def _descend_alike(width: int, *, fused: bool) -> bool:
+def _sgd_matches_pytorch(width: int, *, fused: bool) -> bool:
     """Return whether the C SGD step with `width` lanes matches PyTorch's step bitwise."""
-    # Rows of 15 elements have a tail at every SIMD width. Most results agree anyway, so use many.
-    x, gradient, velocity = theirs = [
-        torch.linspace(first, 2, 64 * 15).view(64, 15) for first in (0.1, -3, -1)
-    ]
-    own_x, own_gradient, own_velocity = ours = [values.clone() for values in theirs]
+    # Step each row as a tensor: 15 elements leave a partly filled register at any SIMD width. Use
+    # many rows, because most elements round the same way even at the wrong width.
+    for_torch = [torch.linspace(first, 2, 64 * 15).view(64, 15) for first in (0.1, -3, -1)]
+    for_kernel = [values.clone() for values in for_torch]
+    x, gradient, velocity = for_torch
+    kernel_x, kernel_gradient, kernel_velocity = for_kernel
     if _vectors is None or not _vectors.descend(
-        [*own_x], [*own_gradient], [*own_velocity], 1 / 3, 0.9, 0.3, 0.1, False, width
+        [*kernel_x], [*kernel_gradient], [*kernel_velocity], 1 / 3, 0.9, 0.3, 0.1, False, width
     ):
         return False
     if fused:
@@ -219,17 +225,17 @@ def _descend_alike(width: int, *, fused: bool) -> bool:
     else:
         velocity.mul_(0.9).add_(gradient.add(x, alpha=0.1), alpha=1 - 0.3)
         x.add_(velocity, alpha=-1 / 3)
-    return all(map(torch.equal, ours, theirs))
+    return all(map(torch.equal, for_kernel, for_torch))
 
 
-def _found_widths() -> dict[bool, int]:
+def _matching_sgd_widths() -> dict[bool, int]:
     """Return the matching SIMD width for PyTorch's SGD, keyed by `fused`. Omit it if none does."""
-    found = {
-        fused: [width for width in widths if _descend_alike(width, fused=fused)]
+    matching = {
+        fused: [width for width in widths if _sgd_matches_pytorch(width, fused=fused)]
         for fused, widths in ((True, (16, 8, 4, 1)), (False, (1,)))
     }
-    return {fused: widths[0] for fused, widths in found.items() if widths}
+    return {fused: widths[0] for fused, widths in matching.items() if widths}
 
 
-_mix = _mix_alike()
-_widths = _found_widths()
+_mix = _matching_mix_kernel()
+_sgd_widths = _matching_sgd_widths()
