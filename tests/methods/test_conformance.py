@@ -116,7 +116,7 @@ def test_one_worker_with_serial_settings_is_bitwise_identical_to_sgd(name):
 
 
 @every_variant
-def test_replicas_equal_single_runs(method):
+def test_runs_stacked_as_replicas_equal_separate_runs(method):
     testing.check_replicas(method)
 
 
@@ -136,7 +136,7 @@ def with_short_periods(method):
 
 # Sharding a server does not change its update rule.
 @pytest.mark.parametrize("name", [name for name, m in VARIANTS.items() if m.server_count < 2])
-def test_a_quadratic_is_solved(name):
+def test_every_method_converges_on_a_quadratic(name):
     testing.check_solves_quadratic(VARIANTS[name])
 
 

@@ -62,7 +62,7 @@ def test_delay_compensation_matches_its_formula():
     assert g.tolist() == [1, -2]
 
 
-def test_the_mean_square_matches_its_formula():
+def test_dc_asgd_mean_square_is_a_moving_average_of_squared_gradients():
     g, before = torch.tensor([2.0, -4.0]), torch.tensor([8.0, 0.0])
     assert mean_square(g, before, 0.75).tolist() == [6 + 1, 4]
 
@@ -144,7 +144,7 @@ def test_invalid_method_settings_are_rejected(method, text):
         small_experiment(method, workers=4)
 
 
-def test_more_fragments_than_tensors_is_an_error():
+def test_streaming_diloco_rejects_more_fragments_than_tensors():
     run = Simulation(small_experiment(StreamingDiLoCo(fragments=9))).run()
     assert "cannot split 4 parameter tensors into 9 parts; use 1 to 4" in run.error
 
@@ -175,7 +175,7 @@ def test_several_streaming_diloco_fragments_are_in_flight_at_once(overlap):
     assert max(len(fragments) for fragments in together) > 1
 
 
-def test_overlap_hides_the_time_of_the_reduction():
+def test_streaming_diloco_overlap_hides_the_all_reduce_time():
     def seconds(overlap):
         cluster = Cluster(workers=4, compute=Constant(seconds=0.01), latency=4e-3)
         method = StreamingDiLoCo(fragments=1, local_steps=5, overlap=overlap)
@@ -186,7 +186,7 @@ def test_overlap_hides_the_time_of_the_reduction():
     assert seconds(0) == pytest.approx(0.4 + 7 * 0.024, abs=2e-3)
 
 
-def test_slow_momentum_keeps_or_resets_the_buffers():
+def test_slow_momentum_keeps_or_resets_the_inner_optimizer_state():
     runs = {
         buffers: simulated(
             small_experiment(SlowMo(period=4, buffers=buffers), momentum=0.9, lr=0.02)
@@ -240,7 +240,7 @@ def test_delay_compensation_forgets_what_a_worker_had_before_it_left():
     assert torch.equal(none.vector, strong.vector)
 
 
-def test_the_model_concatenates_the_server_shards_in_order():
+def test_the_async_sgd_model_concatenates_the_server_shards_in_order():
     simulation = Simulation(small_experiment(AsyncSGD(servers=3), workers=2, steps=10))
     run = simulation.run()
     assert run.error is None
@@ -268,7 +268,7 @@ def test_d_psgd_accepts_a_random_bipartite_matching():
 # Sparse gradients
 
 
-def test_a_sparse_vector_is_cut_at_the_shards_and_put_together_again():
+def test_sparse_async_sgd_splits_a_gradient_by_shard_and_reassembles_it():
     indices, values = torch.tensor([0, 3, 4, 9]), torch.tensor([1.0, 2.0, 3.0, 4.0])
     cut = [part_of(indices, values, span) for span in (slice(0, 4), slice(4, 9), slice(9, 10))]
     assert [places.tolist() for places, _ in cut] == [[0, 3], [0], [0]]
@@ -326,7 +326,7 @@ def watched(node, round, seen):
 
 
 @pytest.mark.parametrize("name", ["DPSGD", "GradientTracking", "RelaySGD", "ChocoSGD"])
-def test_parameters_are_never_a_partial_sum_while_a_worker_waits(name):
+def test_gossip_parameters_are_never_a_partial_sum_while_a_worker_waits(name):
     """A training loop's module aliases these parameters, and the user keeps it after an error."""
     kind, seen = METHODS[name], []
 

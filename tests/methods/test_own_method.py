@@ -59,7 +59,7 @@ def test_distribute_records_custom_metrics_and_sends_compressed_fields(tmp_path)
     assert offbeat.load_run(tmp_path / "run").metrics[-1]["compression_error"] == 5
 
 
-def test_a_vector_cannot_be_recorded():
+def test_node_record_rejects_a_vector():
     class Wrong(LocalSGD):
         async def step(self, node):
             node.record("gradient", (await node.gradient()).vector)

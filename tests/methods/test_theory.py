@@ -46,7 +46,7 @@ from tests.support.theory import EQUAL, by_hand, close, free, run_of
 
 
 @pytest.mark.parametrize("n", [1, 2, 5, 16])
-def test_equal_workers_have_staleness_n_minus_one(n):
+def test_async_sgd_with_equally_fast_workers_has_staleness_n_minus_one(n):
     # Messages take time on this network, so the workers take turns.
     cluster = Cluster(workers=n, compute=EQUAL, latency=1e-4, bandwidth=1e6)
     run = simulated(small_experiment(AsyncSGD(), workers=n, steps=12, cluster=cluster, lr=0.01))
@@ -55,7 +55,7 @@ def test_equal_workers_have_staleness_n_minus_one(n):
 
 
 @pytest.mark.parametrize("n", [2, 5, 16])
-def test_equal_workers_in_random_order_have_staleness_n_minus_one_in_the_mean(n):
+def test_async_sgd_with_workers_in_random_order_has_mean_staleness_n_minus_one(n):
     run = simulated(small_experiment(AsyncSGD(), workers=n, steps=12, cluster=free(n), lr=0.01))
     rounds = run.staleness.reshape(-1, n)
     assert (rounds[1:].mean(axis=1) == n - 1).all()
@@ -80,7 +80,7 @@ class Load:
 
 
 @pytest.mark.parametrize("n", [1, 3, 8])
-def test_simultaneous_pushes_are_served_one_after_the_other(script, n):
+def test_simultaneous_messages_to_one_node_queue_on_its_link(script, n):
     latency, bandwidth, times = 1e-3, 1e5, []
 
     async def worker(node):
@@ -258,7 +258,7 @@ def test_d_psgd_averages_while_gradients_are_computed():
 @pytest.mark.parametrize(
     ("topology", "n"), [(Ring(), 8), (Ring(), 5), (Exponential(), 8), (Exponential(), 12)]
 )
-def test_gossip_contracts_at_the_second_eigenvalue(topology, n):
+def test_gossip_converges_at_the_rate_of_the_second_eigenvalue_of_the_mixing_matrix(topology, n):
     starts = torch.randn(n, 8, generator=torch.Generator().manual_seed(1), dtype=torch.double)
 
     def distance(rounds):
@@ -340,7 +340,7 @@ def test_post_local_sgd_is_local_sgd_from_its_switch_on():
     assert fingerprint(at_once) == fingerprint(local)
 
 
-def test_slow_momentum_each_step_is_large_batch_momentum():
+def test_slow_momentum_with_period_one_equals_large_batch_momentum_sgd():
     slow, _ = run_of(SlowMo(inner=SGD(), period=1, alpha=1.0, beta=0.7))
     large, _ = run_of(AllReduceSGD(), momentum=0.7)
     close(slow.vector, large.vector)

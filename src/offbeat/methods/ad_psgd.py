@@ -89,6 +89,7 @@ class ADPSGD(Method):
         node.apply(gradient)
 
     async def _average(self, node: Node) -> None:
+        """Average with one random neighbor, then answer the offers deferred meanwhile."""
         neighbours = sorted(node.peers(self.topology).out)
         if Overdue in node.states:
             neighbours = [rank for rank in neighbours if rank not in node.state(Overdue).peers]
@@ -109,6 +110,7 @@ class ADPSGD(Method):
             self._accept(node, *exchange.put_off.pop(0))
 
     async def _add_late_answer(self, node: Node, peer: int) -> None:
+        """Keep waiting for a silent neighbor, which may have applied its half of the exchange."""
         with contextlib.suppress(PeerLost):
             _, answer = await node.recv(Difference, source=peer)
             node.mix(add=answer.delta)
@@ -125,6 +127,7 @@ class ADPSGD(Method):
             self._accept(node, peer, offer)
 
     def _accept(self, node: Node, peer: int, offer: Offer) -> None:
+        """Move halfway toward the offered parameters, and send the peer the opposite change."""
         delta = (node.parameters - offer.parameters) / 2
         node.mix(add=-delta)
         node.send(peer, Difference(delta))

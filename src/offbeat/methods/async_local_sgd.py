@@ -84,7 +84,7 @@ class LocalRun:
     """A worker's local steps since it last received the model."""
 
     start: Tensor | None = None
-    """The parameters (d,) before these steps."""
+    """The parameters (d,) before these steps, or None if the next step begins a new run."""
     versions: tuple[int, ...] = ()
     """The version of each shard of `start`."""
     steps: int = 0
@@ -179,14 +179,15 @@ class AsyncLocalSGD(ServerMethod):
         )
         node.load(theta, node.version + 1, taken_at=local.taken_at)
         outer.seconds[worker] = local.seconds
-        steps = self._steps(node, worker, outer.seconds)
+        steps = self._next_local_steps(node, worker, outer.seconds)
         node.send(worker, Model(node.parameters, node.version, steps))
 
-    def _steps(self, node: Node, worker: int, seconds: dict[int, float]) -> int:
+    def _next_local_steps(self, node: Node, worker: int, seconds: dict[int, float]) -> int:
+        """Return H_w, from the worker's step duration relative to the fastest live worker's."""
         if not self.dynamic:
             return self.local_steps
-        there = [of for rank, of in seconds.items() if rank not in node.departed]
-        return dynamic_steps(seconds[worker], min(there, default=0.0), self.local_steps)
+        durations = [duration for rank, duration in seconds.items() if rank not in node.departed]
+        return dynamic_steps(seconds[worker], min(durations, default=0.0), self.local_steps)
 
     async def step(self, node: Node) -> None:
         run = node.state(LocalRun)
@@ -201,6 +202,7 @@ class AsyncLocalSGD(ServerMethod):
             await self._exchange(node, run, run.start - node.parameters)
 
     async def _exchange(self, node: Node, run: LocalRun, change: Tensor) -> None:
+        """Send the pseudo-gradient to the servers, and load the model that they return."""
         seconds = (node.now - run.began) / run.done
         for shard in node.shards:
             taken_at = run.versions[shard.index]

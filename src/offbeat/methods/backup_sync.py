@@ -73,7 +73,7 @@ class BackupSyncSGD(AsyncSGD):
                 pushes[worker] = push
                 arrived.waiting.append(worker)
             else:
-                node.drop()
+                node.drop()  # Discard the stale gradient, but count its samples.
                 node.send(worker, Pull(node.parameters, node.version))
         if not pushes or len(pushes) < self._needed(node, pushes):
             return

@@ -27,6 +27,8 @@ def block_update(
 
 @dataclass
 class Block:
+    """A worker's state for the current block, which is a period of H local steps."""
+
     model: Tensor | None = None
     """The global model W (d,)."""
     start: Tensor | None = None
@@ -98,5 +100,5 @@ class BMUF(LocalSGD):
         )
         ahead = eta if self.variant == "nesterov" else 0.0
         block.start = block.model + ahead * block.change
-        charge(node, "optimizer")
+        charge(node, "optimizer")  # Count the outer step in simulated time.
         node.load(block.start)

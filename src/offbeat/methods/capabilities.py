@@ -2,6 +2,9 @@
 
 The lists below hold class names, so that asking about one method imports no other. They match the
 exact type: a subclass may communicate differently, so it does not inherit a fast path.
+
+A backend is a `torch.distributed` library such as NCCL. A script can use one instead of offbeat's
+own transport only if all ranks issue the same operations in the same order.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ def runs_in_script(method: Method) -> bool:
 
 
 def why_not_in_script(method: Method) -> str | None:
-    """Return the reason and the remedy, worded to follow the method's name."""
+    """Return why `distribute` rejects the method, worded to follow its name, or else None."""
     if method.chooses_samples:
         return (
             "chooses the samples for each gradient, but with distribute() your loop loads the "
@@ -127,10 +130,13 @@ def gossip_message(method: Method) -> type | None:
 
 
 def all_gathers(method: Method) -> bool:
-    compressor = getattr(method, "compressor", method)  # A custom compressor's sizes may vary.
+    """Return whether one fixed-size all-gather can carry the method's messages."""
+    # Exclude custom compressors, whose sizes may vary. Without that field, check the method itself.
+    compressor = getattr(method, "compressor", method)
     return is_one_of(method, ALL_GATHERING) and type(compressor).__module__.startswith("offbeat.")
 
 
 def _all_reduces(method: Method) -> bool:
+    """Return whether the method communicates only through uncompressed all-reduces."""
     is_compressed = getattr(method, "compressor", Identity()) != Identity()
     return is_one_of(method, ALL_REDUCING) and not is_compressed

@@ -96,10 +96,10 @@ class ChocoSGD(Method):
         for rank in (node.rank, *peers.into):
             copies.setdefault(rank, torch.zeros_like(node.parameters))
         difference = node.parameters - copies[node.rank]
-        own = compress(node, self.compressor, difference, node.layout)
+        sent = compress(node, self.compressor, difference, node.layout)
         for peer in peers.out:
-            node.send(peer, own)
-        copies[node.rank] += decompress(node, self.compressor, own, node.layout)
+            node.send(peer, sent)
+        copies[node.rank] += decompress(node, self.compressor, sent, node.layout)
         drift = torch.zeros_like(node.parameters)
         for peer in peers.into:
             _, received = await node.recv(Compressed, source=peer)

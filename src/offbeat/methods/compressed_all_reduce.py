@@ -62,18 +62,19 @@ class CompressedAllReduceSGD(Method):
 
     @property
     def needs_whole_vector(self) -> bool:
-        # Also with `Half`: `distribute` reads this to learn that unused parameters are not marked.
+        # Include `Half`, although it is elementwise. `distribute` also takes True to mean that the
+        # mean gradient does not preserve the marks of unused parameters (see `tensors.missing`).
         return self.compressor != Identity()
 
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
         memory = node.state(ErrorMemory)
-        wanted = gradient.vector if memory.error is None else gradient.vector + memory.error
-        own = compress(node, self.compressor, wanted, node.layout)
-        everyone = await exchange(node, own, node.workers)
-        vectors = [decompress(node, self.compressor, each, node.layout) for each in everyone]
+        corrected = gradient.vector if memory.error is None else gradient.vector + memory.error
+        sent = compress(node, self.compressor, corrected, node.layout)
+        gathered = await exchange(node, sent, node.workers)
+        vectors = [decompress(node, self.compressor, each, node.layout) for each in gathered]
         if self.error_feedback:
-            memory.error = wanted - vectors[node.rank]
+            memory.error = corrected - vectors[node.rank]
         node.apply(ring_mean(vectors), taken_at=gradient.version)
 
     def agreed(self, round: int) -> bool:

@@ -66,5 +66,5 @@ class DPSGD(Method):
         own_weight = peers.self_weight
         for _, weighted in received:
             node.mix(scale=own_weight, add=weighted.parameters)
-            own_weight = 1.0
+            own_weight = 1.0  # Scale this worker's own parameters only once.
         node.apply(gradient)

@@ -30,6 +30,7 @@ class Momenta:
         return renewed
 
     def forget(self, worker: int) -> None:
+        """Remove a departed worker's momentum from the sum."""
         momentum = self.of.pop(worker, None)
         if momentum is not None and self.total is not None:
             self.total -= momentum

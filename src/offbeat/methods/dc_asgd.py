@@ -20,7 +20,8 @@ def delay_compensated(
     Products are elementwise. All tensors have shape (d,); lambda may be a scalar. See Zheng et al.
     2017, eq. (5), with the diagonal approximation of section 3.2.
     """
-    # Written so that -0.0, which marks a missing gradient, keeps its sign.
+    # A missing gradient is marked as -0.0. Adding 0.0 makes its correction +0.0, and subtracting
+    # that keeps the mark.
     return gradient - (strength * gradient * gradient * (backup - now)).add_(0.0)
 
 

@@ -1,4 +1,12 @@
-"""Decoupled DiLoCo."""
+"""Decoupled DiLoCo.
+
+The server synchronizes one fragment of the parameters at a time, while the workers keep training:
+
+1. Each worker sends an empty `Report` after every step, from which the server counts its steps.
+2. Once a quorum has taken enough steps and the grace window has ended, the server sends those
+   workers a `FragmentRequest`. Each replies with a `Report` that contains the fragment.
+3. The server merges the replies, takes an outer step and sends all workers a `FragmentUpdate`.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +28,15 @@ from .diloco import check_outer, nesterov
 SMOOTHING = 0.1
 """The weight of a new duration in the moving averages."""
 ANY_ROUND = 1 << 40
+"""A round after all real ones, in which every worker that has not departed counts as live."""
 
 
 @message
 class Report:  # worker -> server, after each step and in reply to a FragmentRequest
     version: int  # the latest outer step that the worker has trained on
     values: Tensor  # the requested fragment; empty after a step
-    fragment: int = -1
-    weight: float = 0.0
+    fragment: int = -1  # -1 after a step
+    weight: float = 0.0  # w_i, the worker's weight in the merge
 
 
 @message
@@ -53,6 +62,8 @@ def merge(changes: Tensor, weights: Sequence[float], *, radial: bool) -> Tensor:
 
 @dataclass
 class Learner:
+    """A worker's progress. `version` is the latest outer step that it has received."""
+
     version: int = 0
     steps: list[int] = field(default_factory=list[int])
     """Local steps since each fragment was last overwritten."""
@@ -64,24 +75,30 @@ class Sync:
 
     fragment: int = 0
     workers: set[int] = field(default_factory=set[int])
-    """The workers that qualified and have not sent the fragment yet."""
+    """The workers that are ready and have not sent the fragment yet."""
     reports: list[Report] = field(default_factory=list[Report])
     since: float = 0.0
-    """When the first worker qualified, and later when the fragment was requested."""
+    """When the first worker became ready, and later when the fragment was requested."""
     deadline: float | None = None
     """The end of the grace window, once there is a quorum."""
 
 
 @dataclass
 class Syncer:
+    """The server's state."""
+
     upcoming: Sync = field(default_factory=Sync)
+    """The synchronization that is still collecting a quorum."""
     requested: dict[int, Sync] = field(default_factory=dict[int, Sync])
+    """The synchronizations that are waiting for replies, by fragment."""
     versions: dict[int, int] = field(default_factory=dict[int, int])
     """The latest outer step of each fragment."""
     steps: dict[int, int] = field(default_factory=dict[int, int])
     """Each worker's steps since the previous quorum."""
     heard: dict[int, float] = field(default_factory=dict[int, float])
+    """When each worker last reported a step."""
     seconds: dict[str, float] = field(default_factory=dict[str, float])
+    """Moving averages of the durations "step", "quorum" and "sync", which `track` updates."""
 
     def track(self, name: str, seconds: float) -> None:
         mean = self.seconds.get(name, seconds)
@@ -163,6 +180,7 @@ class DecoupledDiLoCo(ServerMethod):
         if not learner.steps:
             learner.version, learner.steps = node.version, [0] * self.fragments
             if model := timed_model(node):
+                # If the simulator times a larger model, give each fragment an equal share of it.
                 model.partition([span.stop - span.start for span in spans])
         node.apply(await node.gradient())
         learner.steps = [steps + 1 for steps in learner.steps]
@@ -196,6 +214,7 @@ class DecoupledDiLoCo(ServerMethod):
             elif sync := syncer.requested.get(report.fragment):
                 sync.workers.discard(worker)
                 sync.reports.append(report)
+        # Stop waiting for departed workers, and merge each fragment that lacks no more replies.
         for sync in (syncer.upcoming, *syncer.requested.values()):
             sync.workers -= gone | node.departed
             if sync is not syncer.upcoming and not sync.workers:
@@ -211,6 +230,7 @@ class DecoupledDiLoCo(ServerMethod):
                     node.send(worker, FragmentUpdate(node.parameters[spans[p]], p, latest))
 
     def _count_step(self, node: Node, syncer: Syncer, worker: int, version: int) -> None:
+        """Count a worker's step, and request the upcoming fragment if its workers are ready."""
         now, sync, p = node.now, syncer.upcoming, syncer.upcoming.fragment
         if worker in syncer.heard:
             syncer.track("step", now - syncer.heard[worker])
@@ -218,6 +238,7 @@ class DecoupledDiLoCo(ServerMethod):
         syncer.steps[worker] = syncer.steps.get(worker, 0) + 1
         if p in syncer.requested or version < syncer.versions.get(p, 0):
             return  # The worker has not trained on the latest value of this fragment.
+        # About H / P steps, rounded so that the intervals of all fragments sum to H.
         interval = (self.local_steps + p) // self.fragments
         if sync.deadline is None and syncer.steps[worker] < interval:
             return
@@ -227,7 +248,8 @@ class DecoupledDiLoCo(ServerMethod):
         if len(sync.workers) < min(self.quorum, live):
             return
         if sync.deadline is None:
-            # A step that is still in progress belongs to the interval that ends here.
+            # The quorum has just formed, so restart the step counts and open the grace window.
+            # Workers that are behind restart at -1: their current step is in the old interval.
             syncer.steps = {
                 rank: -int(syncer.steps.get(rank, 0) < interval) for rank in node.workers
             }
@@ -241,6 +263,7 @@ class DecoupledDiLoCo(ServerMethod):
                 node.send(rank, FragmentRequest(p))
 
     def _outer_step(self, node: Node, syncer: Syncer, sync: Sync) -> None:
+        """Merge the replies for one fragment, step it, and send the result to all live workers."""
         if not sync.reports:
             return
         p, span = sync.fragment, node.layout.split_spans(self.fragments)[sync.fragment]
@@ -249,7 +272,7 @@ class DecoupledDiLoCo(ServerMethod):
         changes = theta - torch.stack([report.values for report in sync.reports])
         weights = [report.weight for report in sync.reports]
         change = merge(changes, weights, radial=self.merging == "radial")
-        charge(node, "optimizer", len(theta))
+        charge(node, "optimizer", len(theta))  # Count the outer step in simulated time.
         node.load(outer.step(change), node.version + 1, span)
         syncer.versions[p] = node.version
         syncer.track("sync", node.now - sync.since)

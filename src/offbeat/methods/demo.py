@@ -52,7 +52,7 @@ class DeMo(Method):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        self.sparsifier()
+        self.sparsifier()  # Its constructor checks `k` and `block`.
         check_decay("momentum", self.momentum)
 
     @property
@@ -65,11 +65,11 @@ class DeMo(Method):
     async def step(self, node: Node) -> None:
         gradient = await node.gradient()
         node.optimizer.scale(node.schedule.factor(node.samples))  # This step's learning rate.
-        memory, wanted = node.state(ErrorMemory), gradient.vector * node.optimizer.rates
+        memory, momentum = node.state(ErrorMemory), gradient.vector * node.optimizer.rates
         if memory.error is not None:
-            wanted.add_(memory.error, alpha=self.momentum)
-        mean, memory.error = await sparse_mean(node, wanted, self.sparsifier())
-        # `sign` would turn NaN into 0 and hide a divergence.
+            momentum.add_(memory.error, alpha=self.momentum)
+        mean, memory.error = await sparse_mean(node, momentum, self.sparsifier())
+        # Keep NaN, because `sign` would turn it into 0 and hide a divergence.
         node.apply(mean.where(mean.isnan(), mean.sign()), taken_at=gradient.version)
 
     def agreed(self, round: int) -> bool:

@@ -70,36 +70,42 @@ class DESLOC(LocalSGD):
         await super().step(node)
         t, periods = node.round + 1, self.state_steps or {}
         if all(t % period for period in (self.local_steps, *periods.values())):
-            return
-        own = _states(node)
-        known = await _agree(node, own)
-        is_waiting = not known and isinstance(node.optimizer.inner, Delayed)
-        if (unknown := sorted(periods.keys() - known.keys())) and not is_waiting:
+            return  # No period ends at this step.
+        local = _local_states(node)
+        known = await _agree_on_states(node, local)
+        # A `Delayed` optimizer has no state until its first gradient is due.
+        awaits_first_update = not known and isinstance(node.optimizer.inner, Delayed)
+        if (unknown := sorted(periods.keys() - known.keys())) and not awaits_first_update:
             raise ValueError(
                 f"state_steps names {', '.join(unknown)}, but the optimizer's states are: "
                 f"{', '.join(known) or 'none'}; change the name or the optimizer"
             )
         for name, tensors in known.items():
             if t % periods.get(name, self.local_steps) == 0:
-                await _average(node, name, tensors, own.get(name, {}))
+                await _average_state(node, name, tensors, local.get(name, {}))
 
 
-def _states(node: Node) -> dict[str, dict[int, Tensor]]:
+def _local_states(node: Node) -> dict[str, dict[int, Tensor]]:
     """Return views of the elementwise optimizer states, by state name and tensor number."""
-    found: dict[str, dict[int, Tensor]] = {}
-    held, layout = node.optimizer.states_by_name(), node.layout
+    states: dict[str, dict[int, Tensor]] = {}
+    by_parameter, layout = node.optimizer.states_by_name(), node.layout
     for number, (tensor, shape) in enumerate(zip(layout.names, layout.shapes, strict=True)):
-        for name, value in held.get(tensor, {}).items():
+        for name, value in by_parameter.get(tensor, {}).items():
             if name != "step" and isinstance(value, Tensor) and value.shape == shape:
-                found.setdefault(name, {})[number] = value
-    return found
+                states.setdefault(name, {})[number] = value
+    return states
 
 
-async def _agree(node: Node, own: dict[str, dict[int, Tensor]]) -> dict[str, list[int]]:
-    """Return the states of all workers. An optimizer creates them when a tensor is first used."""
+async def _agree_on_states(node: Node, local: dict[str, dict[int, Tensor]]) -> dict[str, list[int]]:
+    """Return, by state name, the numbers of the tensors that have that state on any worker.
+
+    An optimizer creates a tensor's state at its first gradient, so workers can differ. They
+    exchange their lists until every tensor has state, so that their all-reduces have equal sizes.
+    """
     known = node.state(KnownStates)
-    if len({n for numbers in known.tensors.values() for n in numbers}) < len(node.layout.names):
-        text = json.dumps({name: list(tensors) for name, tensors in own.items()}).encode()
+    with_state = {number for numbers in known.tensors.values() for number in numbers}
+    if len(with_state) < len(node.layout.names):
+        text = json.dumps({name: list(tensors) for name, tensors in local.items()}).encode()
         names = StateNames(torch.frombuffer(bytearray(text), dtype=torch.uint8))
         union: dict[str, set[int]] = {}
         for each in await exchange(node, names, node.workers):
@@ -109,13 +115,16 @@ async def _agree(node: Node, own: dict[str, dict[int, Tensor]]) -> dict[str, lis
     return known.tensors
 
 
-async def _average(node: Node, name: str, tensors: list[int], own: dict[int, Tensor]) -> None:
+async def _average_state(
+    node: Node, name: str, tensors: list[int], local: dict[int, Tensor]
+) -> None:
+    """Average one state of these tensors in place, contributing zeros where it is absent."""
     sizes = [node.layout.sizes[number] for number in tensors]
     flat = node.parameters.new_zeros(sum(sizes))
     for number, part in zip(tensors, flat.split(sizes), strict=True):
-        if number in own:
-            part.copy_(own[number].reshape(-1))
+        if number in local:
+            part.copy_(local[number].reshape(-1))
     mean = await node.all_reduce(flat, key=hash_of(name))
     for number, part in zip(tensors, mean.split(sizes), strict=True):
-        if number in own:
-            own[number].copy_(part.view_as(own[number]))
+        if number in local:
+            local[number].copy_(part.view_as(local[number]))

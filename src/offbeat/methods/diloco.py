@@ -22,7 +22,7 @@ def nesterov(node: Node, name: str, start: Tensor, lr: float, momentum: float) -
 
     Its step is m <- mu m + Delta;  theta <- theta - lr (Delta + mu m), or plain SGD if mu is 0.
     """
-    # With `foreach`, SGD writes to the gradient, which would then have to be copied.
+    # Disable `foreach`, with which SGD modifies the gradient, so that it would have to be copied.
     return node.outer(
         name, start, torch.optim.SGD, lr=lr, momentum=momentum, nesterov=momentum > 0, foreach=False
     )
@@ -94,7 +94,7 @@ class DiLoCo(OuterCompression, LocalSGD):
         outer = self._outer(node)
         change = outer.pseudo_gradient(node.parameters)
         change = await self.outer_mean(node, change, node.layout, None, node.round)
-        charge(node, "optimizer")
+        charge(node, "optimizer")  # Count the outer step in simulated time.
         is_warmup = node.round < self.outer_warmup * self.local_steps
         node.load(outer_step(outer, change, is_warmup=is_warmup))
 

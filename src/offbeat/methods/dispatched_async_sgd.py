@@ -80,17 +80,19 @@ class DispatchedAsyncSGD(ServerMethod):
 
     async def serve(self, node: Node) -> None:
         worker, result = await node.recv(Result)
-        begins = len(result.gradient) == 0
-        if not begins:
+        is_first_request = len(result.gradient) == 0
+        if not is_first_request:
             node.apply(result.gradient, taken_at=result.taken_at)
         batch = torch.empty(0, dtype=torch.int64)
         if node.rank == node.servers[0]:
-            batch = node.minibatch(self._next(node, worker, begins=begins))
+            number = self._assign_minibatch(node, worker, is_first_request=is_first_request)
+            batch = node.minibatch(number)
         node.send(worker, Work(node.parameters, node.version, batch))
 
-    def _next(self, node: Node, worker: int, *, begins: bool) -> int:
+    def _assign_minibatch(self, node: Node, worker: int, *, is_first_request: bool) -> int:
+        """Mark the worker's minibatch as done, if it had one, and return its next one's number."""
         dispatch = node.state(Dispatch)
-        if not begins:
+        if not is_first_request:
             del dispatch.out[worker]
         # Reclaim the minibatches of departed workers, and of this one if it has restarted.
         for other in sorted(dispatch.out):

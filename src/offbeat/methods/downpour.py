@@ -96,8 +96,8 @@ class Downpour(ServerMethod):
     async def _receive(self, node: Node) -> tuple[int, AccruedPush]:
         """Receive a push or a fetch. During the warm start, accept only the first live worker."""
         while node.version < self.warm_start:
-            there = (w for w in node.workers if w not in node.departed and node.is_live(w))
-            if (first := next(there, None)) is None:
+            live = (w for w in node.workers if w not in node.departed and node.is_live(w))
+            if (first := next(live, None)) is None:
                 break
             with contextlib.suppress(PeerLost):
                 return await node.recv(AccruedPush, source=first)
@@ -123,13 +123,14 @@ class Downpour(ServerMethod):
 
     def _push(self, node: Node, total: Tensor, taken_at: list[tuple[int, ...]]) -> None:
         for shard in node.shards:
-            versions = torch.tensor([of_all[shard.index] for of_all in taken_at])
+            versions = torch.tensor([by_shard[shard.index] for by_shard in taken_at])
             node.send(shard.server, AccruedPush(total[shard.span], versions))
 
     async def _fetch(self, node: Node) -> None:
-        nothing = AccruedPush(node.parameters[:0], torch.empty(0, dtype=torch.int64))
+        """Load the parameters of every server. An empty push requests them."""
+        request = AccruedPush(node.parameters[:0], torch.empty(0, dtype=torch.int64))
         for shard in node.shards:
-            node.send(shard.server, nothing)
+            node.send(shard.server, request)
         for shard in node.shards:
             _, pull = await node.recv(Pull, source=shard.server)
             node.load(pull.parameters, pull.version, shard)

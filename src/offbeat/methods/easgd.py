@@ -23,6 +23,7 @@ def _sum(values: Tensor) -> Tensor:
 
 
 def _carried(message: Any) -> Tensor | None:
+    """Return the sum of the parameter change that a message carries, for the `ledger`."""
     return _sum(message.delta) if isinstance(message, Difference) else None
 
 
@@ -54,7 +55,8 @@ class ElasticAveragingSGD(ServerMethod):
     family: ClassVar[str] = "local updates"
     messages: ClassVar[tuple[type, ...]] = (Offer, Difference)
     serial: ClassVar[dict[str, Any] | None] = None
-    # The invariant sums over all coordinates, because each server holds only a shard.
+    # Conformance checks use this to verify that exchanges conserve the sum of x_i and c. It sums
+    # over all coordinates, because each server holds only a shard.
     ledger: ClassVar[Ledger | None] = Ledger(
         held=lambda node: _sum(node.parameters), carried=_carried
     )

@@ -1,4 +1,8 @@
-"""The `min_workers` option of methods that are built on all-reduce."""
+"""The `min_workers` option of methods that are built on all-reduce.
+
+This module validates the option. If it is set, the runtime provides `node.elastic`, which runs the
+worker's rounds and retries an all-reduce among the remaining workers when one fails.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ class ElasticMethod(Method):
         super().__post_init__()
         if self.min_workers is not None:
             object.__setattr__(self, "survives_loss", True)
-            # A worker that fails while updating a shared replica would corrupt it.
+            # Do not share one copy of the parameters: a failure during a step would corrupt it.
             object.__setattr__(self, "replicated", False)
             object.__setattr__(self, "supports_replicas", False)
 
@@ -58,7 +62,7 @@ class ElasticMethod(Method):
         return super().model(self._contributors(nodes))
 
     def _contributors(self, nodes: Sequence[Holder]) -> Sequence[Holder]:
-        """With `min_workers`, omit the workers whose next contribution will be dropped."""
+        """With `min_workers`, omit workers with non-finite parameters, which all-reduces drop."""
         if self.min_workers is None:
             return nodes
         return [node for node in nodes if are_finite(node.parameters)] or nodes

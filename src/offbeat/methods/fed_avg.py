@@ -33,8 +33,10 @@ class Cohort:
     awaited: list[int] = field(default_factory=list[int])
     """The sampled workers that have not replied yet, in ascending order."""
     models: dict[int, Any] = field(default_factory=dict[int, Any])
+    """The replies so far, by worker."""
 
     def position(self, worker: int) -> int | None:
+        """Return the worker's index in `awaited`, or None, by binary search."""
         index = bisect_left(self.awaited, worker)
         return index if self.awaited[index : index + 1] == [worker] else None
 
@@ -123,13 +125,15 @@ class FedAvg(ServerMethod):
         require_one_server(self.servers, type(self).__name__)
 
     def active_workers(self, workers: int) -> int:
-        is_known = type(self).step is FedAvg.step and type(self).model is FedAvg.model
-        return max(1, round(self.fraction * workers)) if is_known else workers
+        # A subclass that overrides `step` or `model` may also use the workers that are not sampled.
+        is_standard = type(self).step is FedAvg.step and type(self).model is FedAvg.model
+        return max(1, round(self.fraction * workers)) if is_standard else workers
 
     def staleness_bound(self, workers: int) -> int | None:
         return 0
 
     async def serve(self, node: Node) -> None:
+        # Each call either starts a round, or handles one sampled worker's reply or departure.
         cohort = node.state(Cohort)
         if not cohort.awaited and (live := live_workers(node)):
             count = max(1, round(self.fraction * len(live)))
@@ -155,6 +159,7 @@ class FedAvg(ServerMethod):
             node.load(theta, node.version + 1, taken_at=node.version)
 
     def _outer_step(self, node: Node, mean: Tensor) -> Tensor:
+        """Return the new theta, after a server step with theta - mean as the gradient."""
         lr, momentum, theta = self.outer_lr, self.outer_momentum, node.parameters
         if self.outer_optimizer == "adam":
             betas = (0.9 if momentum is None else float(momentum), 0.99)
@@ -167,6 +172,7 @@ class FedAvg(ServerMethod):
 
     async def step(self, node: Node) -> None:
         client = node.state(Client)
+        # Each call either waits to be sampled, or takes one local step. The last step replies.
         if not client.remaining:
             await self.begin(node)
             node.optimizer.reset()

@@ -19,6 +19,8 @@ from .fed_avg import absent_workers, live_workers, require_one_server
 
 @dataclass
 class Buffer:
+    """The workers' changes that the server has received since its last step."""
+
     total: Tensor | None = None
     """The weighted sum (d,) of the buffered changes."""
     count: int = 0
@@ -29,7 +31,7 @@ class Buffer:
 @dataclass
 class Sampled:
     workers: dict[int, None] = field(default_factory=dict[int, None])
-    """The workers that are training under a concurrency limit."""
+    """The workers that are training under a concurrency limit, as an ordered set."""
 
 
 @dataclass
@@ -37,6 +39,7 @@ class Training:
     """A worker's local steps since it last received the model."""
 
     start: Tensor | None = None
+    """The parameters (d,) before these steps, or None if the next step is the first."""
     versions: tuple[int, ...] = ()
     steps: int = 0
 
@@ -103,15 +106,16 @@ class FedBuff(ServerMethod):
     async def serve(self, node: Node) -> None:
         if self.concurrency is None:
             worker, push = await node.recv(Push)
-            self._add(node, push)
+            self._buffer_change(node, push)
             node.send(worker, Pull(node.parameters, node.version))
             return
+        # With a concurrency limit, a push gets no reply. The worker idles until it is sampled.
         training = node.state(Sampled).workers
         if self._sample(node, training):
             return
         try:
             worker, push = await node.recv(Push, departures=True)
-            self._add(node, push)
+            self._buffer_change(node, push)
         except PeerLost as lost:
             worker = lost.peer
         training.pop(worker, None)
@@ -127,7 +131,8 @@ class FedBuff(ServerMethod):
                 node.send(worker, Pull(node.parameters, node.version))
         return len(training) > before
 
-    def _add(self, node: Node, push: Push) -> None:
+    def _buffer_change(self, node: Node, push: Push) -> None:
+        """Add a change, weighted by its staleness, and take a server step if the buffer is full."""
         buffer = node.state(Buffer)
         weight: float = (1 + node.version - push.taken_at) ** -self.staleness_exponent
         change = push.gradient * weight

@@ -89,7 +89,8 @@ class GatheringSGD(AsyncSGD):
         if gathered.pushes == self.gathers(workers):
             gradient, weight, taken_at = gathered.take()
             if weight != 1.0 and node.optimizer.heeds_length:
-                # Scale the gradient, not lr, or the momentum would keep a stale one at full weight.
+                # With SGD, scale the gradient instead of the learning rate. Otherwise the momentum
+                # would keep a stale gradient at full weight.
                 gradient, weight = gradient.mul_(weight), 1.0
             node.apply(self.reduced(gradient, len(taken_at)), taken_at, lr_scale=weight)
         node.send(worker, Pull(node.parameters, node.version))

@@ -33,11 +33,11 @@ class Tracking:
 
 
 def _held(node: Node) -> Tensor:
-    """Return y - g (d,), this worker's term of the conservation invariant."""
-    own = node.state(Tracking)
-    if own.tracker is None or own.gradient is None:
+    """Return y - g (d,). Conformance checks verify that its sum, with y in flight, stays zero."""
+    state = node.state(Tracking)
+    if state.tracker is None or state.gradient is None:
         return torch.zeros_like(node.parameters)
-    return own.kept * own.tracker - own.gradient
+    return state.kept * state.tracker - state.gradient
 
 
 def _carried(message: Any) -> Tensor | None:
@@ -69,28 +69,29 @@ class GradientTracking(DPSGD):
     supports_replicas: ClassVar[bool] = True
 
     async def step(self, node: Node) -> None:
-        own = node.state(Tracking)
-        if own.tracker is None or own.gradient is None:
-            # -0.0 marks parameters that have had no gradient yet.
-            own.tracker = torch.full_like(node.parameters, -0.0)
-            own.gradient = torch.zeros_like(node.parameters)
+        state = node.state(Tracking)
+        if state.tracker is None or state.gradient is None:
+            # Start y at -0.0, which makes the optimizer skip parameters without a gradient so far.
+            state.tracker = torch.full_like(node.parameters, -0.0)
+            state.gradient = torch.zeros_like(node.parameters)
         peers = node.peers(self.topology)
         for peer, weight in peers.out.items():
-            node.send(peer, WeightedPair(node.scaled(weight), weight * own.tracker))
+            node.send(peer, WeightedPair(node.scaled(weight), weight * state.tracker))
         # Leave y unchanged until the gradient is ready, so that a restarted round resends the same.
-        own.kept = peers.self_weight
+        state.kept = peers.self_weight
         gradient = await node.gradient()
-        own.tracker, own.kept = own.kept * own.tracker, 1.0
+        state.tracker, state.kept = state.kept * state.tracker, 1.0
         received: list[Tensor] = []
         for peer in peers.into:
             _, pair = await node.recv(WeightedPair, source=peer)
             received.append(pair.parameters)
-            own.tracker = own.tracker + pair.tracker
+            state.tracker = state.tracker + pair.tracker
         own_weight = peers.self_weight
         for parameters in received:
             node.mix(scale=own_weight, add=parameters)
-            own_weight = 1.0
+            own_weight = 1.0  # Scale this worker's own parameters only once.
         # In this order of operations, a single worker's y is bitwise identical to its g.
-        own.tracker = own.tracker - own.gradient + gradient.vector
-        own.gradient = gradient.vector + 0.0  # Subtracting 0.0, unlike -0.0, keeps the mark.
-        node.apply(own.tracker, taken_at=gradient.version)
+        state.tracker = state.tracker - state.gradient + gradient.vector
+        # Store -0.0 as 0.0, so that subtracting it in the next round keeps a -0.0 in y.
+        state.gradient = gradient.vector + 0.0
+        node.apply(state.tracker, taken_at=gradient.version)

@@ -79,7 +79,7 @@ class MaleniaSGD(AsyncSGD):
         if push.taken_at == node.version:
             table.add(worker, push)
         else:
-            node.drop()
+            node.drop()  # Discard the stale gradient, but count its samples.
         if table.sums and table.is_complete(node):
             table.apply(node)
             table.sums, table.counts = {}, {}

@@ -1,4 +1,8 @@
-"""Look up methods by the names in their papers, in any letter case."""
+"""Look up methods by the names in their papers, in any letter case.
+
+The command line and config files pass method names through here before parsing them, so that
+"dc-asgd" selects `DelayCompensatedSGD`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ ALIASES = {
 }
 """The class name for each paper name that differs from it in more than case and punctuation."""
 
-_NAME = re.compile(r"""(^|\b(?:inner|class_path)['"]?\s*[=:]\s*['"]?)(\w[\w !-]*)(?=[(,)}'"]|$)""")
+_METHOD_NAME = re.compile(
+    r"""(^|\b(?:inner|class_path)['"]?\s*[=:]\s*['"]?)(\w[\w !-]*)(?=[(,)}'"]|$)"""
+)
+"""Matches each method name in text such as "slowmo(inner=sgp)". Group 1 is its prefix."""
 
 
 def class_name_of(name: str) -> str:
@@ -33,28 +40,30 @@ def class_name_of(name: str) -> str:
     Case, hyphens, underscores and spaces are ignored, so "ad-psgd" gives "ADPSGD". The exact name
     of any imported method takes precedence.
     """
-    own = importlib.import_module("offbeat.methods").METHODS  # The package imports this module.
-    if any(made.__name__ == name for made in _subclasses(Method)):
+    # Import here, because the package imports this module.
+    built_in = importlib.import_module("offbeat.methods").METHODS
+    if any(subclass.__name__ == name for subclass in _subclasses(Method)):
         return name
-    known = {_plain(key): value for key, value in (ALIASES | {n: n for n in own}).items()}
-    return known.get(_plain(name), name)
+    class_names = ALIASES | {n: n for n in built_in}
+    known = {_normalized(key): value for key, value in class_names.items()}
+    return known.get(_normalized(name), name)
 
 
 def with_class_names(method: Any) -> Any:
     """Apply `class_name_of` to a method and its inner methods, as a name, a call or a mapping."""
     if isinstance(method, str):
-        return _NAME.sub(lambda match: match[1] + class_name_of(match[2]), method)
+        return _METHOD_NAME.sub(lambda match: match[1] + class_name_of(match[2]), method)
     if isinstance(method, dict):
-        named = method.keys() & {"class_path", "init_args", "inner"}
-        return method | {key: with_class_names(method[key]) for key in named}
+        nested_keys = method.keys() & {"class_path", "init_args", "inner"}
+        return method | {key: with_class_names(method[key]) for key in nested_keys}
     return method
 
 
-def _plain(name: str) -> str:
+def _normalized(name: str) -> str:
     return re.sub(r"[ _!-]", "", name).lower()
 
 
 def _subclasses(base: type) -> Iterator[type]:
-    for made in base.__subclasses__():
-        yield made
-        yield from _subclasses(made)
+    for subclass in base.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)

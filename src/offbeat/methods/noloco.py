@@ -101,17 +101,17 @@ class NoLoCo(Method):
         check_outer(self.outer_lr, self.outer_momentum)
 
     async def step(self, node: Node) -> None:
-        own = node.state(SlowWeights)
-        if own.slow is None or own.momentum is None:
-            own.slow = node.parameters.clone()
-            own.momentum = torch.zeros_like(own.slow)
+        state = node.state(SlowWeights)
+        if state.slow is None or state.momentum is None:
+            state.slow = node.parameters.clone()
+            state.momentum = torch.zeros_like(state.slow)
         gradient = await node.gradient()
         node.apply(gradient)
         if (node.round + 1) % self.local_steps:
             return
-        mean_slow, mean_change = own.slow, node.parameters - own.slow
-        outer = node.round // self.local_steps
-        peers = neighbors(self.topology, len(node.workers), node.rank, outer, node.is_live)
+        mean_slow, mean_change = state.slow, node.parameters - state.slow
+        outer_round = node.round // self.local_steps
+        peers = neighbors(self.topology, len(node.workers), node.rank, outer_round, node.is_live)
         for partner in peers.out:
             node.send(partner, Progress(mean_slow, mean_change))
             try:
@@ -120,8 +120,8 @@ class NoLoCo(Method):
                 continue  # Take the outer step without a partner.
             mean_slow = (mean_slow + theirs.slow) / 2
             mean_change = (mean_change + theirs.change) / 2
-        own.slow, own.momentum = pulled_momentum(
-            own.slow, own.momentum, mean_slow, mean_change, self.outer_lr, self.outer_momentum
+        state.slow, state.momentum = pulled_momentum(
+            state.slow, state.momentum, mean_slow, mean_change, self.outer_lr, self.outer_momentum
         )
-        charge(node, "optimizer")
-        node.load(own.slow)
+        charge(node, "optimizer")  # Count the outer step in simulated time.
+        node.load(state.slow)

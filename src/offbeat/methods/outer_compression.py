@@ -1,4 +1,8 @@
-"""Compressed outer gradients, shared by DiLoCo and Streaming DiLoCo."""
+"""Compressed outer gradients, shared by DiLoCo and Streaming DiLoCo.
+
+An outer gradient, Delta, is the change of a worker's parameters over its local steps. Streaming
+DiLoCo averages it one fragment of the model at a time. For DiLoCo, the fragment is None.
+"""
 
 from __future__ import annotations
 
@@ -48,11 +52,13 @@ class OuterCompression(ElasticMethod):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if self._scatters:  # The chunks of stacked replicas would differ from a single run's.
+        if self._scatters:
+            # Runs cannot be stacked in one vector, because that would move the chunk boundaries.
             object.__setattr__(self, "supports_replicas", False)
 
     @property
     def _scatters(self) -> bool:
+        """Whether the mean uses a reduce-scatter of chunks instead of an all-gather."""
         return self.reduce_scatter is not False and self.compressor.quantizes
 
     def validate(self, workers: int) -> None:
@@ -85,7 +91,7 @@ class OuterCompression(ElasticMethod):
         node.require_finite(change)  # A compressor could hide non-finite values.
         key, residual = fragment or 0, None
         if self.error_feedback:
-            residual = torch.empty_like(change)
+            residual = torch.empty_like(change)  # The collective writes the new error here.
             if (error := node.state(OuterErrors).errors.get(key)) is not None:
                 change += self.error_decay * error
         collective = scattered_mean if self._scatters else compressed_mean

@@ -40,4 +40,5 @@ class PostLocalSGD(LocalSGD):
             raise ValueError(f"switch is {self.switch}; it must not be negative")
 
     def agreed(self, round: int) -> bool:
+        """Return whether `LocalSGD.step` averages the parameters at the end of `round`."""
         return round < self.switch or (round - self.switch + 1) % self.local_steps == 0

@@ -92,14 +92,14 @@ class PowerSGD(Method):
 
     def matrices(self, layout: Layout) -> list[Matrix]:
         """Return the tensors that are compressed."""
-        found: list[Matrix] = []
+        matrices: list[Matrix] = []
         for span, shape, size in zip(layout.spans, layout.shapes, layout.sizes, strict=True):
             n = shape[0] if len(shape) > 1 else 0
             m = size // n if n else 0
             r = min(self.rank, n, m)
             if (n + m) * r * self.min_compression_rate < n * m:
-                found.append(Matrix(span=span, rows=n, columns=m, rank=r))
-        return found
+                matrices.append(Matrix(span=span, rows=n, columns=m, rank=r))
+        return matrices
 
     def reduced_sizes(self, layout: Layout) -> tuple[int, int]:
         """Return the number of elements in the first and the second all-reduce of a step."""
@@ -116,35 +116,37 @@ class PowerSGD(Method):
         ]
 
     async def step(self, node: Node) -> None:
-        matrices, kept = self.matrices(node.layout), node.state(LowRank)
-        if matrices and not kept.factors:
-            kept.factors = self.first_factors(node.layout, node.parameters, node.seed)
-            kept.errors = [node.parameters.new_zeros(M.rows, M.columns) for M in matrices]
+        matrices, state = self.matrices(node.layout), node.state(LowRank)
+        if matrices and not state.factors:
+            state.factors = self.first_factors(node.layout, node.parameters, node.seed)
+            state.errors = [node.parameters.new_zeros(M.rows, M.columns) for M in matrices]
         gradient = await node.gradient()
         mean = gradient.vector.clone()  # The local gradient, which is averaged in place below.
-        others = [mean[span] for span in _without(node.layout, matrices)]
+        uncompressed = [mean[span] for span in _uncompressed_spans(node.layout, matrices)]
         Ms = [
             mean[matrix.span].view_as(error) + error
-            for matrix, error in zip(matrices, kept.errors, strict=True)
+            for matrix, error in zip(matrices, state.errors, strict=True)
         ]
-        Ps = [M @ Q for M, Q in zip(Ms, kept.factors, strict=True)]
+        Ps = [M @ Q for M, Q in zip(Ms, state.factors, strict=True)]
+        # The simulator may time the messages of a larger model than the one being trained. That
+        # model then decides the sizes of the two all-reduces, and whether there is a second one.
         model = timed_model(node)
-        first, second = self.reduced_sizes(model.layout) if model else (0, 0)
-        compresses = second > 0 if model else bool(matrices)
+        first_size, second_size = self.reduced_sizes(model.layout) if model else (0, 0)
+        compresses = second_size > 0 if model else bool(matrices)
         if compresses:
             charge(node, "compress")
-        means = await _all_reduce(node, [*others, *Ps], first)
-        for other in others:
+        means = await _all_reduce(node, [*uncompressed, *Ps], first_size)
+        for other in uncompressed:
             other.copy_(means.pop(0))
         if matrices:
             Ps = [orthonormal(P) for P in means]
             Qs = [M.T @ P for M, P in zip(Ms, Ps, strict=True)]
-            kept.errors = [M - P @ Q.T for M, P, Q in zip(Ms, Ps, Qs, strict=True)]
-            kept.factors = await _all_reduce(node, Qs, second)
-            for matrix, P, Q in zip(matrices, Ps, kept.factors, strict=True):
+            state.errors = [M - P @ Q.T for M, P, Q in zip(Ms, Ps, Qs, strict=True)]
+            state.factors = await _all_reduce(node, Qs, second_size)
+            for matrix, P, Q in zip(matrices, Ps, state.factors, strict=True):
                 mean[matrix.span] = (P @ Q.T).view(-1)
-        elif compresses:  # The proxy has no matrices, but the timed model does.
-            await _all_reduce(node, [mean[:1]], second)
+        elif compresses:  # Only the timed model has matrices, so reduce a placeholder.
+            await _all_reduce(node, [mean[:1]], second_size)
         if compresses:
             charge(node, "decompress")
         node.apply(mean, taken_at=gradient.version)
@@ -153,14 +155,17 @@ class PowerSGD(Method):
         return True
 
 
-def _without(layout: Layout, matrices: list[Matrix]) -> list[slice]:
+def _uncompressed_spans(layout: Layout, matrices: list[Matrix]) -> list[slice]:
     """Return the slices of the tensors that are averaged uncompressed."""
     compressed = [matrix.span for matrix in matrices]
     return [span for span in layout.spans if span not in compressed]
 
 
 async def _all_reduce(node: Node, tensors: list[Tensor], timed_size: int) -> list[Tensor]:
-    """Return each tensor's mean over all workers, using one collective."""
+    """Return each tensor's mean over all workers, using one collective.
+
+    If the simulator times a larger model, the collective counts as `timed_size` elements.
+    """
     flat = torch.cat([tensor.reshape(-1) for tensor in tensors])
     if model := timed_model(node):
         model.declare(flat, timed_size * model.itemsize)

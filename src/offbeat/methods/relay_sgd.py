@@ -92,6 +92,7 @@ class RelaySGD(Method):
             node.mix(add=received[peer].models)
         count = 1 + sum(received[peer].count for peer in peers)
         if self.padding and (initial := node.state(Padding).initial) is not None:
+            # Count the initial model once for each model that has not arrived yet.
             missing, count = len(node.workers) - count, len(node.workers)
             if missing:
                 node.mix(add=missing * initial)
@@ -101,5 +102,5 @@ class RelaySGD(Method):
 
     def restart(self, node: Node, x: Tensor) -> None:
         node.load(x)
-        # Relaying the old messages would bring back the models from before the restart.
+        # Drop the old messages, which would bring back the models from before the restart.
         node.state(Relays).of.clear()

@@ -15,6 +15,8 @@ from .malenia import Table, require_one_server
 
 @dataclass
 class Round:
+    """The server's gradient tables for this round and the next."""
+
     table: Table = field(default_factory=Table)
     following: Table = field(default_factory=Table)
     due: list[int] = field(default_factory=list[int])
@@ -59,10 +61,12 @@ class RingleaderASGD(AsyncSGD):
     async def serve(self, node: Node) -> None:
         worker, push = await node.recv(Push)
         round = node.state(Round)
+        # Stop waiting for workers that have departed.
         round.remove_due([rank for rank in round.due if rank != worker and not node.is_live(rank)])
-        (round.following if round.due and worker not in round.due else round.table).add(
-            worker, push
-        )
+        # A worker that has already caused its step of this round contributes to the next round.
+        has_stepped = bool(round.due) and worker not in round.due
+        table = round.following if has_stepped else round.table
+        table.add(worker, push)
         if not round.due and round.table.is_complete(node):
             round.due = sorted(round.table.sums)
         if worker in round.due:

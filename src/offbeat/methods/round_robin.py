@@ -40,13 +40,13 @@ class RoundRobinSGD(AsyncSGD):
 
     async def serve(self, node: Node) -> None:
         turn = node.state(Turn)
-        with contextlib.suppress(PeerLost):
-            worker, push = await node.recv(Push, source=self._next_of(node, turn.worker))
+        with contextlib.suppress(PeerLost):  # If the worker departs, the next call skips it.
+            worker, push = await node.recv(Push, source=self._next_live_worker(node, turn.worker))
             turn.worker = (worker + 1) % len(node.workers)
             node.apply(push.gradient, taken_at=push.taken_at)
             node.send(worker, Pull(node.parameters, node.version))
 
-    def _next_of(self, node: Node, first: int) -> int | None:
+    def _next_live_worker(self, node: Node, first: int) -> int | None:
         """Return the first live worker from `first` on, wrapping around, or None if none is."""
         workers = [*node.workers[first:], *node.workers[:first]]
         return next((worker for worker in workers if node.is_live(worker)), None)

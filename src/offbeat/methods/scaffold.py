@@ -63,9 +63,9 @@ class SCAFFOLD(FedAvg):
         controls, absent = node.state(Controls), absent_workers(node)
         for rank in absent:
             controls.total = controls.total - controls.clients.pop(rank, 0.0)
-        own = controls.clients.get(worker, torch.zeros_like(node.parameters))
+        client_control = controls.clients.get(worker, torch.zeros_like(node.parameters))
         mean = controls.total / (len(node.workers) - len(absent))
-        return ControlledModel(node.parameters, mean - own)
+        return ControlledModel(node.parameters, mean - client_control)
 
     async def begin(self, node: Node) -> None:
         _, received = await node.recv(ControlledModel, source=node.server)

@@ -39,7 +39,7 @@ class PushSum:
 
 
 def _held(node: Node) -> Tensor:
-    """Return this worker's part of x and w (d + 1,), its term of the conservation invariant."""
+    """Return this worker's part of x and w (d + 1,), whose sum the conformance checks track."""
     push_sum = node.state(PushSum)
     weight = node.parameters.new_tensor([push_sum.weight])
     return push_sum.kept * torch.cat([node.parameters, weight])
@@ -100,19 +100,21 @@ class StochasticGradientPush(Method):
         push_sum = node.state(PushSum)
         z = node.parameters if push_sum.weight == 1.0 else node.parameters / push_sum.weight
         gradient = await node.gradient(at=z)
-        # A rank that has finished its training loop still took part in this round.
-        has_all = not node.first_round and all(map(node.is_live, node.departed))
-        lr_scale = 1.0 if has_all else min(1.0, push_sum.weight)
+        # Check that no worker joined late or left before this round. One that departed after this
+        # round, because its training loop finished, still counts as present.
+        all_present = not node.first_round and all(map(node.is_live, node.departed))
+        lr_scale = 1.0 if all_present else min(1.0, push_sum.weight)
         node.apply(gradient, lr_scale=lr_scale)
         peers = node.peers(self.topology)
-        drained = not has_all and push_sum.weight < LEAST
+        drained = not all_present and push_sum.weight < LEAST
         for peer, weight in peers.out.items():
             share = 0.0 if drained else weight
             node.send(peer, Share(node.scaled(share), push_sum.weight * share))
+        # `_mix` scales x and w by `kept` later, in the same pass that adds the first share.
         push_sum.kept = 1.0 if drained else peers.self_weight
         push_sum.owed += [(node.round, peer) for peer in peers.into]
         await self._add_shares(node, due=node.round - self.overlap)
-        self._mix(node)
+        self._mix(node)  # Applies `kept` if no share did.
 
     def _mix(self, node: Node, x: Tensor | None = None, w: float = 0.0) -> None:
         """Scale x and w by the fraction that was not sent, and add a received share, if any."""
@@ -130,16 +132,16 @@ class StochasticGradientPush(Method):
                 continue  # The share was lost when its sender failed and restarted.
             if round <= due:
                 try:
-                    found = await node.recv(Share, source=peer)
+                    received = await node.recv(Share, source=peer)
                 except PeerLost:
                     continue  # The share was lost with its sender.
             else:
                 # One sender's shares arrive in order, so this gets the oldest outstanding one.
-                found = node.poll(Share, source=peer)
-            if found is None:
+                received = node.poll(Share, source=peer)
+            if received is None:
                 late.append((round, peer))
             else:
-                self._mix(node, found[1].parameters, found[1].weight)
+                self._mix(node, received[1].parameters, received[1].weight)
         push_sum.owed = late
 
     async def settle(self, node: Node) -> None:
@@ -160,8 +162,8 @@ class StochasticGradientPush(Method):
         if not nodes:
             raise ModelLost("no worker is left")
         states = [node.state(PushSum) for node in nodes]
-        own = zip(nodes, states, strict=True)
-        total = torch.stack([state.kept * node.parameters for node, state in own]).sum(dim=0)
+        pairs = zip(nodes, states, strict=True)
+        total = torch.stack([state.kept * node.parameters for node, state in pairs]).sum(dim=0)
         return total / sum(state.kept * state.weight for state in states)
 
     def worker_model(self, worker: Holder) -> Tensor:

@@ -77,6 +77,8 @@ class SlowMo(ElasticMethod):
     }
 
     def __post_init__(self) -> None:
+        # Check that `inner` is a method, and take over its settings before `ElasticMethod` reads
+        # them. The dataclass is frozen, so this needs `object.__setattr__`.
         Method.__post_init__(self)
         if self.min_workers is None:
             object.__setattr__(self, "min_workers", min_workers_of(self.inner))
@@ -134,14 +136,14 @@ class SlowMo(ElasticMethod):
         await self.inner.step(node)
         if (node.round + 1) % self.period:
             return
-        await self.inner.settle(node)
+        await self.inner.settle(node)  # Receive messages in flight, so the mean includes them.
         mean = node.parameters
         if not self.inner.agreed(node.round):
             mean = await node.all_reduce(mean)
         assert slow.momentum is not None
         lr = node.optimizer.lr
         x, slow.momentum = slow_momentum(slow.start, mean, slow.momentum, lr, self.alpha, self.beta)
-        charge(node, "optimizer")
+        charge(node, "optimizer")  # Count the outer step in simulated time.
         slow.start = x
         self.inner.restart(node, x)
         if self.buffers == "reset":

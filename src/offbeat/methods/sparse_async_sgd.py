@@ -31,13 +31,13 @@ def part_of(indices: Tensor, values: Tensor, span: slice) -> tuple[Tensor, Tenso
     """
     ends = torch.tensor([span.start, span.stop], device=indices.device)
     start, stop = torch.searchsorted(indices, ends).tolist()
-    counted = torch.int32 if span.stop - span.start <= INT32.max else torch.int64
-    return (indices[start:stop] - span.start).to(counted), values[start:stop]
+    index_dtype = torch.int32 if span.stop - span.start <= INT32.max else torch.int64
+    return (indices[start:stop] - span.start).to(index_dtype), values[start:stop]
 
 
 def dense(indices: Tensor, values: Tensor, like: Tensor) -> Tensor:
     """Return a vector shaped like `like`, with `values` at `indices` and zeros elsewhere."""
-    # -0.0 marks a missing gradient.
+    # Fill with -0.0, which marks a missing gradient (see `tensors.missing`).
     return torch.full_like(like, -0.0).index_copy_(0, indices.long(), values)
 
 
@@ -72,10 +72,11 @@ class SparseAsyncSGD(AsyncSGD):
             taken_at = gradient.versions[shard.index]
             part = part_of(indices, values, shard.span)
             if model := timed_model(node):
-                own = shard.span.stop - shard.span.start
-                size = model.elements(own)
-                entries = len(part[0]) * size // own
-                model.declare(part[0], entries * index_bytes(size))
+                # The simulator times a larger model, so declare its size at the same density.
+                shard_size = shard.span.stop - shard.span.start
+                timed_size = model.elements(shard_size)
+                entries = len(part[0]) * timed_size // shard_size
+                model.declare(part[0], entries * index_bytes(timed_size))
                 model.declare(part[1], entries * model.itemsize)
             node.send(shard.server, SparsePush(*part, taken_at))
         for shard in node.shards:

@@ -63,7 +63,7 @@ class SparseLoCo(LocalSGD):
 
     def validate(self, workers: int) -> None:
         super().validate(workers)
-        self.sparsifier()
+        self.sparsifier()  # Its constructor checks `k`, `block` and `bits`.
         check_outer(self.outer_lr, 0.0, self.outer_warmup)
         check_decay("error_decay", self.error_decay)
 
@@ -85,7 +85,7 @@ class SparseLoCo(LocalSGD):
             if memory.error is not None:
                 change.add_(memory.error, alpha=self.error_decay)
             mean, memory.error = await sparse_mean(node, change, self.sparsifier())
-        charge(node, "optimizer")
+        charge(node, "optimizer")  # Count the outer step in simulated time.
         node.load(outer_step(outer, mean, is_warmup=is_warmup))
 
     def _outer(self, node: Node) -> OuterOptimizer:

@@ -57,7 +57,8 @@ class SPARTA(Method):
         indices = self.selected(node).to(node.parameters.device)
         values = node.parameters[indices]
         if model := timed_model(node):
-            # The timed model's mask may have entries although the proxy's has none.
+            # The simulator times the messages of a larger model, so draw that model's mask size.
+            # If only the trained model's mask is empty, reduce a placeholder in order to be timed.
             count = int(_generator(node).binomial(model.layout.size, self.fraction))
             if count and not len(values):
                 values = node.parameters.new_zeros(1)
@@ -67,4 +68,5 @@ class SPARTA(Method):
 
 
 def _generator(node: Node) -> np.random.Generator:
+    """Return a generator that is the same on all workers, and different in each round."""
     return np.random.default_rng([hash_of((node.seed, "SPARTA")), node.round])

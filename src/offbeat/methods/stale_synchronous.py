@@ -78,12 +78,12 @@ class StaleSynchronousSGD(AsyncSGD):
             clocks.of[worker] = update.clock
             clocks.waiting.append(worker)
         slowest = self._slowest(node, clocks)
-        ready = [rank for rank in clocks.waiting if self._may_go_on(clocks.of[rank], slowest)]
+        ready = [rank for rank in clocks.waiting if self._is_within_bound(clocks.of[rank], slowest)]
         clocks.waiting = [rank for rank in clocks.waiting if rank not in ready]
         for rank in ready:
             node.send(rank, Pull(node.parameters, node.version))
 
-    def _may_go_on(self, clock: int, slowest: int) -> bool:
+    def _is_within_bound(self, clock: int, slowest: int) -> bool:
         return self.bound is None or clock - slowest <= self.bound
 
     def _slowest(self, node: Node, clocks: Clocks) -> int:

@@ -32,10 +32,10 @@ def fragment_spans(layout: Layout, fragments: int, pattern: str) -> tuple[Spans,
     """
     if pattern == "consecutive":
         return tuple((span,) for span in layout.split_spans(fragments))
-    named = zip(layout.names, layout.spans, strict=True)
+    named_spans = zip(layout.names, layout.spans, strict=True)
     layers = [
         [span for _, span in tensors]
-        for _, tensors in groupby(named, key=lambda tensor: tensor[0].rpartition(".")[0])
+        for _, tensors in groupby(named_spans, key=lambda tensor: tensor[0].rpartition(".")[0])
     ]
     if fragments > len(layers):
         raise ValueError(
@@ -56,8 +56,8 @@ def layout_of(layout: Layout, spans: Spans) -> Layout:
     """Return the layout of the tensors within these slices."""
     inside = [
         (name, shape)
-        for name, shape, own in zip(layout.names, layout.shapes, layout.spans, strict=True)
-        if any(span.start <= own.start and own.stop <= span.stop for span in spans)
+        for name, shape, tensor_span in zip(layout.names, layout.shapes, layout.spans, strict=True)
+        if any(span.start <= tensor_span.start and tensor_span.stop <= span.stop for span in spans)
     ]
     return Layout(tuple(name for name, _ in inside), tuple(shape for _, shape in inside))
 
@@ -155,7 +155,9 @@ class StreamingDiLoCo(OuterCompression):
     async def step(self, node: Node) -> None:
         fragments = fragment_spans(node.layout, self.fragments, self.pattern)
         if model := timed_model(node):
+            # The simulator times a larger model, so give each fragment an equal share of it.
             model.partition([sum(_sizes(spans)) for spans in fragments])
+        # On the first step, this creates each fragment's outer optimizer, which holds theta_p.
         outers = [
             nesterov(
                 node,
@@ -171,16 +173,17 @@ class StreamingDiLoCo(OuterCompression):
         t, pending = node.round + 1, node.state(Reductions).pending
         for p, spans in enumerate(fragments):
             offset = p * self.local_steps // self.fragments
-            if (t - offset) % self.local_steps == 0:
+            if (t - offset) % self.local_steps == 0:  # Start averaging in the background.
                 change = outers[p].pseudo_gradient(part_of(node.parameters, spans))
                 node.require_finite(change)  # Fail in this round, not later when the mean is due.
                 layout = layout_of(node.layout, spans)
                 pending[p] = node.start(self.outer_mean(node, change, layout, p, node.round))
             if p in pending and (t - offset - self.overlap) % self.local_steps == 0:
+                # `overlap` steps later, wait for the mean, take the outer step and merge it in.
                 is_warmup = t - self.overlap <= self.outer_warmup * self.local_steps
                 theta = outer_step(outers[p], await pending.pop(p), is_warmup=is_warmup)
-                charge(node, "optimizer", len(theta))
-                own = part_of(node.parameters, spans)
-                merged = self.mixing * own + (1 - self.mixing) * theta
+                charge(node, "optimizer", len(theta))  # Count the outer step in simulated time.
+                local = part_of(node.parameters, spans)
+                merged = self.mixing * local + (1 - self.mixing) * theta
                 for span, values in zip(spans, merged.split(_sizes(spans)), strict=True):
                     node.load(values, part=span)

@@ -52,7 +52,7 @@ class SyncSGD(ServerMethod):
     supports_replicas: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        # The class attribute is correct only for the default value of `returns`.
+        # Override the class attribute, because returning gradients requires all workers.
         object.__setattr__(self, "survives_loss", self.returns == "parameters")
 
     async def serve(self, node: Node) -> None:
@@ -76,21 +76,21 @@ class SyncSGD(ServerMethod):
         """
         pushes: dict[int, Push] = {}
         # Recheck after each push, because workers may join or leave while the server waits.
-        while (awaited := self._next_of(node, pushes)) is not None or not pushes:
+        while (awaited := self._next_awaited(node, pushes)) is not None or not pushes:
             try:
                 worker, push = await node.recv(Push, source=awaited)
                 pushes[worker] = push
             except PeerLost:
                 if not self.survives_loss:
                     raise
-                if not pushes and self._next_of(node, pushes) is None:
+                if not pushes and self._next_awaited(node, pushes) is None:
                     break
         for worker in sorted(node.departed - pushes.keys()):
-            if found := node.poll(Push, source=worker):
-                pushes[worker] = found[1]
+            if unread := node.poll(Push, source=worker):
+                pushes[worker] = unread[1]
         return pushes
 
-    def _next_of(self, node: Node, pushes: dict[int, Push]) -> int | None:
+    def _next_awaited(self, node: Node, pushes: dict[int, Push]) -> int | None:
         """Return the next worker to wait for, or None if no required worker has yet to push."""
         needed = (w for w in node.workers if node.is_live(w) or not self.survives_loss)
         return next((worker for worker in needed if worker not in pushes), None)

@@ -70,14 +70,14 @@ def test_without_learning_workers_and_center_converge_to_their_mean():
         close(node.parameters, starts.sum(dim=0) / 5)
 
 
-def test_the_model_is_the_center():
+def test_the_evaluated_easgd_model_is_the_center_on_the_server():
     simulation = Simulation(small_experiment(ElasticAveragingSGD()))
     run = simulation.run()
     assert torch.equal(run.vector, simulation.nodes[4].parameters)
     assert not torch.equal(run.vector, simulation.nodes[0].parameters)
 
 
-def test_local_steps_save_messages():
+def test_more_local_steps_reduce_easgd_traffic():
     sent = {
         local_steps: len(
             simulated(

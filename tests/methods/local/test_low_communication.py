@@ -58,7 +58,9 @@ def test_quantized_outer_gradients_cut_traffic_at_eight_workers(method, compress
 
 @pytest.mark.parametrize("collective", [compressed_mean, scattered_mean])
 @pytest.mark.parametrize(("n", "compressor"), [(1, E3M0()), (3, QSGD(bits=4)), (9, Sign())])
-def test_the_result_and_the_residuals_sum_to_the_mean(script, collective, n, compressor):
+def test_a_compressed_mean_plus_the_mean_residual_equals_the_exact_mean(
+    script, collective, n, compressor
+):
     x = torch.randn(n, 7, generator=torch.Generator().manual_seed(n), dtype=torch.double)
     layout, residuals, means = Layout(("a", "b"), ((2, 2), (3,))), torch.empty_like(x), []
 
@@ -98,7 +100,7 @@ def test_scattered_error_feedback_passes_the_conformance_checks():
     testing.check_loss_of_workers(DiLoCo(compressor=Half(), local_steps=4, min_workers=1))
 
 
-def test_only_elementwise_compression_runs_on_shards():
+def test_only_methods_with_elementwise_compression_do_not_need_the_whole_vector():
     assert not DiLoCo(compressor=Half(), error_feedback=True).needs_whole_vector
     others = DiLoCo(compressor=E3M0()), DeMo(), SparseLoCo(), SPARTA()
     assert all(method.needs_whole_vector for method in others)
@@ -129,7 +131,7 @@ def test_desloc_rejects_a_state_that_the_optimizer_lacks():
     assert "names exp_av, but the optimizer's states are: exp_avg, exp_avg_sq" in run.error
 
 
-def test_plans_count_the_bytes_of_the_full_model():
+def test_plan_predicts_the_traffic_of_desloc_sparta_and_sparseloco_for_a_large_model():
     cluster = Cluster(workers=2, compute=Constant(seconds=1), shapes=((1024, 1024),) * 4)
     desloc = DESLOC(local_steps=2, state_steps={"exp_avg": 4, "exp_avg_sq": 8})
     methods = [LocalSGD(local_steps=1), desloc, SPARTA(), SparseLoCo()]
@@ -191,6 +193,6 @@ def test_float32_muon_agrees_with_pytorch_to_the_precision_of_bfloat16(nesterov)
         (DESLOC(state_steps={"exp_avg": 0}), "state_steps of exp_avg is 0"),
     ],
 )
-def test_invalid_settings_are_rejected(method, text):
+def test_invalid_settings_of_low_communication_methods_are_rejected(method, text):
     with pytest.raises(ValueError, match=text):
         method.validate(4)

@@ -119,5 +119,5 @@ def test_choosing_samples_under_distribute_is_an_error(monkeypatch):
         in_a_loop(Undeclared(), monkeypatch)
 
 
-def test_per_epoch_matches_the_quadratic_problem():
+def test_the_per_epoch_test_constant_is_the_batch_count_of_the_quadratic_problem():
     assert Quadratic().samples == PER_EPOCH * Quadratic().batch_size

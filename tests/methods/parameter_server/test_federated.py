@@ -81,7 +81,9 @@ def trained(theta, client, mu=0.0, drift=0.0):
     ],
     ids=["small client", "momentum", "adam", "proximal"],
 )
-def test_the_server_steps_toward_the_weighted_average(method, sizes, server):
+def test_the_federated_server_optimizer_steps_toward_the_sample_weighted_client_average(
+    method, sizes, server
+):
     theta, mu = ZERO.clone(), getattr(method, "mu", 0.0)
     optimizer = server([theta])
     for _ in range(3):
@@ -95,7 +97,7 @@ def test_the_server_steps_toward_the_weighted_average(method, sizes, server):
 
 
 @pytest.mark.parametrize(("fraction", "cohort"), [(1.0, 3), (0.6, 2)])
-def test_scaffold_is_option_two_of_its_paper(fraction, cohort):
+def test_scaffold_matches_option_two_of_its_paper(fraction, cohort):
     run = run_of(SCAFFOLD(fraction=fraction, outer_lr=0.8), (16, 16, 40), 6 * cohort * STEPS)
     theta, shared, own = ZERO, ZERO, [ZERO] * 3
     for ranks in run.trace.gradients["node"].reshape(6, -1):
@@ -116,7 +118,7 @@ def test_scaffold_forgets_a_departed_client():
     close(controls.total, sum(controls.clients.values()))
 
 
-def test_a_small_client_keeps_its_samples_under_fedbuff():
+def test_a_fedbuff_client_with_less_than_a_batch_trains_on_its_own_samples():
     run = run_of(FedBuff(concurrency=1), (5, 40, 80))
     theta, clients = ZERO, run.trace.gradients["node"][::STEPS].tolist()
     for client in clients:
@@ -174,7 +176,7 @@ def test_building_clients_on_demand_changes_no_result(method, seconds, monkeypat
 
 
 @pytest.mark.parametrize("method", SAMPLING)
-def test_clients_built_on_demand_resume(method, monkeypatch):
+def test_a_simulation_that_builds_clients_on_demand_resumes_identically(method, monkeypatch):
     monkeypatch.setattr(simulator, "MOST_PREBUILT", 0)
     experiment = replace(crowd(method, 16, 24), evaluate_every=10**6)
     expected = simulated(experiment)
@@ -208,7 +210,7 @@ def calls(experiment):
     [lambda n: FedAvg(fraction=5 / n, local_steps=2), lambda n: FedBuff(concurrency=5)],
     ids=["FedAvg", "FedBuff"],
 )
-def test_idle_clients_cost_no_calls(method):
+def test_idle_clients_add_almost_no_function_calls_to_a_simulation(method):
     few, many = (calls(crowd(method(n), n, 80)) for n in (2000, 20_000))
     assert many < 1.1 * few
 
@@ -225,7 +227,7 @@ def test_non_federated_methods_reject_shards_smaller_than_a_batch():
         )
 
 
-def test_new_settings_are_not_saved_at_their_defaults():
+def test_outer_optimizer_and_concurrency_defaults_are_omitted_from_the_config():
     saved = {*to_config(FedAvg())["init_args"], *to_config(FedBuff())["init_args"]}
     assert not saved & {"outer_optimizer", "outer_momentum", "outer_eps", "concurrency"}
     assert "outer_lr" not in to_config(FedAvg())["init_args"]

@@ -104,7 +104,7 @@ def test_invalid_settings_are_rejected(method, text):
 # Aggregating gradients into a step
 
 
-def test_gathered_returns_the_weighted_mean_and_resets():
+def test_the_gathered_gradient_buffer_returns_the_weighted_mean_and_resets():
     gathered = Gathered()
     first = torch.tensor([1.0, 4.0])
     gathered.add(first, 1.0, [7])

@@ -47,7 +47,9 @@ def leads(run, workers):
     st.integers(1, 2),
     st.integers(0, 1000),
 )
-def test_the_bound_is_never_exceeded(bound, workers, compute, slowness, latency, servers, seed):
+def test_ssp_never_exceeds_its_staleness_bound(
+    bound, workers, compute, slowness, latency, servers, seed
+):
     cluster = Cluster(workers=workers, compute=compute, latency=latency, slow={0: slowness})
     method = StaleSynchronousSGD(bound=bound, servers=servers)
     experiment = small_experiment(

@@ -89,7 +89,7 @@ def test_ringleader_matches_its_pseudocode_and_respects_its_staleness_bound():
     assert N <= max(ages) <= 2 * N - 2
 
 
-def test_equal_weights_find_the_minimizer_of_the_mean_loss_and_async_sgd_does_not():
+def test_malenia_and_ringleader_minimize_the_mean_loss_of_unequal_workers_unlike_async_sgd():
     problem = Quadratic(dimension=2, tensors=1, condition=1.0, noise=1.0)
     settings = {"cluster": CLUSTER, "partition": Unequal(), "problem": problem, "full_batch": True}
     experiment = small_experiment(
@@ -128,7 +128,7 @@ def test_fedavg_weights_the_sampled_workers_by_their_samples(method, steps, coho
     assert len(set(cohorts)) > (cohort < N)
 
 
-def test_sampled_fedavg_resumes():
+def test_fedavg_with_client_sampling_passes_the_resume_check():
     testing.check_resume(FedAvg(fraction=0.5, local_steps=2))
 
 
