@@ -69,7 +69,7 @@ def test_a_missing_ratings_file_is_reported(tmp_path):
         read_ratings(tmp_path / "none", 0.5, 5)
 
 
-def test_factors_are_learned_from_a_file(tmp_path):
+def test_matrix_completion_learns_from_a_ratings_file(tmp_path):
     rng = np.random.default_rng(0)
     left, right = rng.uniform(0.8, 1.5, (40, 2)), rng.uniform(0.8, 1.5, (30, 2))
     lines = [f"{u}::{v}::{left[u] @ right[v]:.4f}::0" for u in range(40) for v in range(30)]

@@ -273,7 +273,7 @@ def test_the_default_hold_amortizes_the_cost_of_exchanges():
     assert train(SMALL, Settings(epochs=1)).settings.hold is None
 
 
-def test_the_default_is_one_cluster_per_worker_up_to_four():
+def test_hogwild_plus_plus_defaults_to_one_cluster_per_worker_up_to_four():
     for workers, clusters in ((1, 1), (3, 3), (9, 4)):
         assert Settings(scheme="hogwild++", workers=workers).copies == clusters
     assert Settings(scheme="hogwild++", workers=9, clusters=6).copies == 6

@@ -219,7 +219,7 @@ def test_blocks_of_edges_stay_together_when_shuffled_and_partitioned(block):
     assert [share.tolist() for share in in_turn] == [order[k::3].tolist() for k in range(3)]
 
 
-def test_averaging_is_the_mean_of_independent_runs():
+def test_the_averaging_scheme_returns_the_mean_of_independent_runs():
     problem = SparseLeastSquares(rows=300, features=100, nonzeros=5)
     outcome = train(problem, Settings(scheme="averaging", workers=2, epochs=1))
     instance, rng = problem.instance(), np.random.default_rng(0)

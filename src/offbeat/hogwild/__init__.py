@@ -3,6 +3,10 @@
 A sparse update takes less than a microsecond, so gradients and training loops are compiled with
 Numba instead of using PyTorch. For multiprocess training of dense models, see
 `offbeat.methods.Hogwild`.
+
+As in the paper, a problem is a hypergraph. An edge is one term of the objective, such as a sample,
+and its vertices are the coordinates of the parameters x, or blocks of them, that the term uses.
+`train` runs real threads on a problem, and `simulate` runs any number of workers in virtual time.
 """
 
 from .completion import MatrixCompletion

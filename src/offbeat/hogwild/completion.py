@@ -1,4 +1,7 @@
-"""Low-rank matrix completion."""
+"""Low-rank matrix completion.
+
+Each observed entry is an edge of the hypergraph. Its two vertices are a row of L and a row of R.
+"""
 
 from __future__ import annotations
 
@@ -93,6 +96,7 @@ class MatrixCompletion(SparseProblem):
             vertices=pairs.ravel(),
             count=vertices,
         )
+        # Scale the initial factors so that their products are about as large as the ratings.
         scale = (max(np.mean(train.values**2), 1e-12) / self.rank) ** 0.25
         factors = scale * rng.standard_normal((vertices, self.rank))
         costs = FactorCosts(
@@ -101,7 +105,7 @@ class MatrixCompletion(SparseProblem):
             shrinkage=(self.penalty / np.maximum(edges.degrees(), 1)).astype(precision),
             rank=self.rank,
         )
-        exact = self.ratings is None and self.noise == 0 and self.penalty == 0
+        has_zero_optimum = self.ratings is None and self.noise == 0 and self.penalty == 0
         return Instance(
             costs=costs,
             hypergraph=edges,
@@ -113,10 +117,11 @@ class MatrixCompletion(SparseProblem):
                 for name, part in (("train error", train), ("test error", test))
                 if len(part.values)
             },
-            optimum=0.0 if exact else None,
+            optimum=0.0 if has_zero_optimum else None,
         )
 
     def _draw(self, rng: np.random.Generator) -> Ratings:
+        """Sample noisy entries of a random low-rank matrix."""
         places = rng.choice(self.rows * self.columns, self.entries, replace=False)
         row, column = np.divmod(np.sort(places), self.columns)
         left = rng.standard_normal((self.rows, self.rank)) / self.rank**0.25

@@ -97,12 +97,13 @@ class GraphCut(SparseProblem):
 
 def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
     """Build the cut problem for a graph."""
+    # List each edge's vertices: both ends, or only one if the other end is a terminal.
     sizes = np.where(graph.terminals < 0, 2, 1)
     offsets = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
     vertices = np.empty(offsets[-1], np.int32)
     vertices[offsets[:-1]] = graph.ends[:, 0]
-    pairs = graph.terminals < 0
-    vertices[offsets[:-1][pairs] + 1] = graph.ends[pairs, 1]
+    has_two_vertices = graph.terminals < 0
+    vertices[offsets[:-1][has_two_vertices] + 1] = graph.ends[has_two_vertices, 1]
     edges = Hypergraph(offsets=offsets, vertices=vertices, count=graph.vertices)
     ways = graph.ways
     costs = CutCosts(
@@ -117,12 +118,12 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
     def rounded(x: NDArray[Any]) -> dict[str, float]:
         """Return the cost of assigning each vertex its nearest label."""
         labels = x.reshape(-1, ways).argmax(1)
-        ends = np.where(pairs, labels[graph.ends[:, 1]], graph.terminals)
-        apart = labels[graph.ends[:, 0]] != ends
-        return {"cut": float(graph.weights[apart].sum())}
+        other_labels = np.where(has_two_vertices, labels[graph.ends[:, 1]], graph.terminals)
+        is_cut = labels[graph.ends[:, 0]] != other_labels
+        return {"cut": float(graph.weights[is_cut].sum())}
 
-    # SciPy sums the flow in 32 bits, and the total weight bounds the flow.
-    small = ways == 2 and graph.vertices <= SOLVED and graph.weights.sum() < 2**31
+    # Compute the optimum only if the total weight, which bounds the flow, fits SciPy's 32 bits.
+    is_solvable = ways == 2 and graph.vertices <= SOLVED and graph.weights.sum() < 2**31
     return Instance(
         costs=costs,
         hypergraph=edges,
@@ -131,5 +132,5 @@ def cut_instance(graph: Graph, precision: DTypeLike = np.float32) -> Instance:
         start=start.astype(precision),
         errors=rounded,
         # A cut edge costs twice its weight, since its ends differ by 1 in both coordinates.
-        optimum=2 * graph.minimum_cut() / edges.edges if small else None,
+        optimum=2 * graph.minimum_cut() / edges.edges if is_solvable else None,
     )

@@ -70,21 +70,21 @@ def grid(image: NDArray[np.float64], ways: int, capacity: int) -> Graph:
     max(0, 1 - distance * (ways - 1)). Edges of weight 0 are omitted, but each pixel keeps at least
     one edge, to a neighbor or to its nearest terminal.
     """
-    number = np.arange(image.size).reshape(image.shape)
+    pixel_ids = np.arange(image.size).reshape(image.shape)
     ends, terminals, weights = list[NDArray[np.int64]](), list[NDArray[np.int64]](), []
     for axis, length in enumerate(image.shape):
         if length == 1:
             continue
-        here = np.take(number, range(length - 1), axis).ravel()
-        there = np.take(number, range(1, length), axis).ravel()
-        apart = (image.ravel()[here] - image.ravel()[there]) * (ways - 1)
+        here = np.take(pixel_ids, range(length - 1), axis).ravel()
+        there = np.take(pixel_ids, range(1, length), axis).ravel()
+        difference = (image.ravel()[here] - image.ravel()[there]) * (ways - 1)
         ends.append(np.stack([here, there], axis=1))
         terminals.append(np.full(len(here), -1))
-        weights.append(np.rint(capacity * np.exp(-(apart**2))).astype(np.int64))
-    inside = np.clip(image.ravel(), 0, 1)
+        weights.append(np.rint(capacity * np.exp(-(difference**2))).astype(np.int64))
+    intensities = np.clip(image.ravel(), 0, 1)
     for label in range(ways):
-        distance = np.abs(inside - label / (ways - 1)) * (ways - 1)
-        ends.append(np.stack([number.ravel()] * 2, axis=1))
+        distance = np.abs(intensities - label / (ways - 1)) * (ways - 1)
+        ends.append(np.stack([pixel_ids.ravel()] * 2, axis=1))
         terminals.append(np.full(image.size, label))
         weights.append(np.rint(capacity * np.maximum(0, 1 - distance)).astype(np.int64))
     weight = np.concatenate(weights)
@@ -127,25 +127,25 @@ def read_dimacs(path: Path) -> Graph:
     """
     reader = _Dimacs()
     for number, line in enumerate(read_lines(path, "graph file"), 1):
-        fault = reader.take(line.split())
-        if fault:
-            raise DataError(f"{path}, line {number}: {fault}")
-    fault = reader.lacking()
-    if fault:
-        raise DataError(f"{path} {fault}")
+        error = reader.take(line.split())
+        if error:
+            raise DataError(f"{path}, line {number}: {error}")
+    error = reader.lacking()
+    if error:
+        raise DataError(f"{path} {error}")
     graph = reader.graph()
     if not len(graph.weights):
         raise DataError(f"{path} has no arc with positive capacity except between the terminals")
     return graph
 
 
-def _whole(word: str) -> bool:
+def _is_natural(word: str) -> bool:
     """Return whether `word` is a nonnegative integer of at most 18 digits."""
     return word.isascii() and word.isdigit() and len(word) <= 18
 
 
 class _Dimacs:
-    """A line-by-line parser of DIMACS maximum-flow files."""
+    """A line-by-line parser of DIMACS maximum-flow files. Checks return a message or None."""
 
     def __init__(self) -> None:
         self.vertices = 0
@@ -159,24 +159,28 @@ class _Dimacs:
                 return None
             case ["p", "max", *_] if self.vertices:
                 return "duplicate `p max VERTICES ARCS` line"
-            case ["p", "max", count, _] if _whole(count) and int(count) > 2:
+            case ["p", "max", count, _] if _is_natural(count) and int(count) > 2:
                 self.vertices = int(count)
                 return None
             case ["n", name, ("s" | "t") as kind]:
-                return self._vertex(name) or self._terminal(int(name), kind)
+                return self._check_vertex(name) or self._add_terminal(int(name), kind)
             case ["a", begin, end, capacity]:
-                return self._vertex(begin) or self._vertex(end) or self._arc(begin, end, capacity)
+                return (
+                    self._check_vertex(begin)
+                    or self._check_vertex(end)
+                    or self._add_arc(begin, end, capacity)
+                )
             case _:
                 return f"expected a p max, n, a or c line, got {' '.join(words)[:60]!r}"
 
-    def _vertex(self, name: str) -> str | None:
+    def _check_vertex(self, name: str) -> str | None:
         if not self.vertices:
             return "the `p max VERTICES ARCS` line must come first"
-        if not _whole(name) or not 1 <= int(name) <= self.vertices:
+        if not _is_natural(name) or not 1 <= int(name) <= self.vertices:
             return f"invalid vertex {name[:20]}: expected 1 to {self.vertices}"
         return None
 
-    def _terminal(self, vertex: int, kind: str) -> str | None:
+    def _add_terminal(self, vertex: int, kind: str) -> str | None:
         if kind in self.terminals or vertex in self.terminals.values():
             return (
                 f"vertex {vertex} cannot be {kind}: expected one s and one t at distinct vertices"
@@ -184,8 +188,8 @@ class _Dimacs:
         self.terminals[kind] = vertex
         return None
 
-    def _arc(self, begin: str, end: str, capacity: str) -> str | None:
-        if not _whole(capacity) or int(capacity) > LARGEST:
+    def _add_arc(self, begin: str, end: str, capacity: str) -> str | None:
+        if not _is_natural(capacity) or int(capacity) > LARGEST:
             return f"capacity {capacity[:20]} is not an integer from 0 to {LARGEST:,}"
         if begin == end:
             return f"vertex {begin} has an arc to itself"
@@ -198,6 +202,7 @@ class _Dimacs:
         return None
 
     def lacking(self) -> str | None:
+        """After the last line, return a message about what the file lacks, or None."""
         if not self.vertices:
             return "has no line `p max VERTICES ARCS`"
         if len(self.terminals) < 2:
@@ -209,21 +214,22 @@ class _Dimacs:
         return None
 
     def graph(self) -> Graph:
+        """Build the graph, renumbering the vertices from 0 without the two terminals."""
         source, sink = self.terminals["s"], self.terminals["t"]
         label = {sink: 0, source: 1}
-        rest = [v for v in range(1, self.vertices + 1) if v not in label]
-        place = {vertex: k for k, vertex in enumerate(rest)}
+        non_terminals = [v for v in range(1, self.vertices + 1) if v not in label]
+        index_of = {vertex: k for k, vertex in enumerate(non_terminals)}
         ends, terminals, weights = [], [], []
         for (low, high), weight in self.arcs.items():
             # An arc between the terminals is in every cut, so it does not affect the solution.
             if not weight or (low in label and high in label):
                 continue
-            inner = [place[v] for v in (low, high) if v in place]
+            inner = [index_of[v] for v in (low, high) if v in index_of]
             ends.append((inner[0], inner[-1]))
             terminals.append(next((label[v] for v in (low, high) if v in label), -1))
             weights.append(weight)
         return Graph(
-            vertices=len(rest),
+            vertices=len(non_terminals),
             ways=2,
             ends=np.array(ends, np.int64).reshape(-1, 2),
             terminals=np.array(terminals, np.int64),

@@ -1,5 +1,8 @@
 """Hypergraphs of separable costs: sparsity statistics and generators.
 
+An edge is one term of the objective, and its vertices are the coordinates that the term uses. The
+less the edges overlap, the less lock-free updates interfere with each other.
+
 Source: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient Descent",
 NIPS 2011, section 2.
 """
@@ -62,14 +65,14 @@ class Hypergraph:
     count: int
 
     def __post_init__(self) -> None:
-        wrong = "each edge must have at least one vertex, in increasing order"
+        message = "each edge must have at least one vertex, in increasing order"
         if (np.diff(self.offsets) < 1).any():
-            raise ValueError(wrong)
-        inside = np.ones(len(self.vertices), bool)
-        inside[self.offsets[:-1]] = False
-        # Threads acquire vertex locks in this order, which prevents deadlock.
-        if (inside[1:] & (np.diff(self.vertices) <= 0)).any():
-            raise ValueError(wrong)
+            raise ValueError(message)
+        continues_edge = np.ones(len(self.vertices), bool)
+        continues_edge[self.offsets[:-1]] = False
+        # Require increasing vertices, because threads lock them in this order to avoid deadlock.
+        if (continues_edge[1:] & (np.diff(self.vertices) <= 0)).any():
+            raise ValueError(message)
 
     @property
     def edges(self) -> int:
@@ -85,10 +88,13 @@ class Hypergraph:
         # `incident[starts[v] : starts[v + 1]]` lists the edges that contain vertex v.
         incident = np.repeat(np.arange(self.edges), sizes)[np.argsort(self.vertices, kind="stable")]
         starts = np.concatenate([[0], np.cumsum(degrees)])
+        # An edge intersects at most itself and the other edges of each of its vertices.
         bounds = np.add.reduceat(degrees[self.vertices], self.offsets[:-1]) - sizes + 1
         bounds = np.minimum(bounds, self.edges)
         order = np.argsort(-bounds, kind="stable")
-        most, exact = _most_met(self.offsets, self.vertices, starts, incident, bounds, order, WORK)
+        most, exact = _max_intersections(
+            self.offsets, self.vertices, starts, incident, bounds, order, WORK
+        )
         return Sparsity(
             omega=int(sizes.max()),
             delta=float(degrees.max() / self.edges),
@@ -98,7 +104,7 @@ class Hypergraph:
 
 
 @compiled
-def _most_met(
+def _max_intersections(
     offsets: Any, vertices: Any, starts: Any, incident: Any, bounds: Any, order: Any, work: int
 ) -> Any:
     """Return the most edges that intersect one edge, and whether the search was exhaustive.
@@ -106,22 +112,22 @@ def _most_met(
     Edges are tried in decreasing `order` of their upper `bounds`, until no bound exceeds the best
     count or `work` incidences have been visited.
     """
-    met_by = np.full(len(order), -1)
+    counted_for = np.full(len(order), -1)
     most = 0
     for edge in order:
         if bounds[edge] <= most:
             return most, True
         if work < 0:
             return most, False
-        met = 0
+        count = 0
         for k in range(offsets[edge], offsets[edge + 1]):
             vertex = vertices[k]
             work -= starts[vertex + 1] - starts[vertex]
             for i in range(starts[vertex], starts[vertex + 1]):
-                if met_by[incident[i]] != edge:
-                    met_by[incident[i]] = edge
-                    met += 1
-        most = max(most, met)
+                if counted_for[incident[i]] != edge:
+                    counted_for[incident[i]] = edge
+                    count += 1
+        most = max(most, count)
     return most, True
 
 
@@ -145,17 +151,18 @@ def pattern_for(omega: int, vertices: int, rho: float) -> NDArray[np.int64]:
     difference occurs twice gives the maximum, (Omega^2 - Omega + 1) / vertices. The patterns in
     between start with consecutive vertices and continue with widely spaced ones.
     """
-    few, many = 1, omega
-    found: list[NDArray[np.int64]] = []
-    while few <= many:
-        together = (few + many) // 2
-        pattern = _spread(omega, vertices, together)
-        found.append(pattern)
+    # Bisect the number of consecutive vertices. More of them give a smaller rho.
+    low, high = 1, omega
+    candidates: list[NDArray[np.int64]] = []
+    while low <= high:
+        consecutive = (low + high) // 2
+        pattern = _spread(omega, vertices, consecutive)
+        candidates.append(pattern)
         if differences(pattern, vertices) > rho * vertices:
-            few = together + 1
+            low = consecutive + 1
         else:
-            many = together - 1
-    return min(found, key=lambda pattern: abs(differences(pattern, vertices) - rho * vertices))
+            high = consecutive - 1
+    return min(candidates, key=lambda pattern: abs(differences(pattern, vertices) - rho * vertices))
 
 
 def differences(pattern: NDArray[np.int64], vertices: int) -> int:
@@ -167,15 +174,15 @@ def differences(pattern: NDArray[np.int64], vertices: int) -> int:
     return int(present.sum())
 
 
-def _spread(omega: int, vertices: int, together: int) -> NDArray[np.int64]:
-    """Start with `together` consecutive vertices, then greedily add those with new differences."""
+def _spread(omega: int, vertices: int, consecutive: int) -> NDArray[np.int64]:
+    """Start with `consecutive` adjacent vertices, then greedily add those with new differences."""
     rng = np.random.default_rng(omega)
-    pattern = np.arange(together, dtype=np.int64)
+    pattern = np.arange(consecutive, dtype=np.int64)
     present = np.zeros(vertices, bool)
     # Mark the differences between the consecutive vertices.
     present[pattern] = present[-pattern % vertices] = True
     while len(pattern) < omega:
-        candidates = rng.integers(together, vertices, 32)
+        candidates = rng.integers(consecutive, vertices, 32)
         candidates = candidates[~np.isin(candidates, pattern)]
         gaps = (candidates[:, None] - pattern) % vertices
         if len(candidates):
@@ -197,25 +204,25 @@ def random_edges(
         ValueError: if `skew` is so large that drawing distinct vertices would take too long.
     """
     weights = np.arange(1, vertices + 1, dtype=np.float64) ** -skew
-    chances = np.cumsum(weights)
-    most = int(sizes.max())
-    left = weights[most - 1 :].sum() / chances[-1]
-    if left < RAREST:
+    cumulative = np.cumsum(weights)
+    largest = int(sizes.max())
+    chance_of_new = weights[largest - 1 :].sum() / cumulative[-1]
+    if chance_of_new < RAREST:
         raise ValueError(
-            f"skew is {skew:g}, too large to sample an edge of {most:,} distinct vertices; use a "
-            "smaller skew"
+            f"skew is {skew:g}, too large to sample an edge of {largest:,} distinct vertices; "
+            "use a smaller skew"
         )
-    names = rng.permutation(vertices)
+    vertex_ids = rng.permutation(vertices)
     offsets = np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
-    owners = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
-    drawn, taken_by = np.empty(len(owners), np.int32), np.full(vertices, -1)
-    chances /= chances[-1]
-    place = 0
-    while place < len(drawn):
+    edge_of = np.repeat(np.arange(len(sizes), dtype=np.int32), sizes)
+    drawn, last_edge = np.empty(len(edge_of), np.int32), np.full(vertices, -1)
+    cumulative /= cumulative[-1]
+    filled = 0
+    while filled < len(drawn):
         # Draw no more than is certainly needed, since extra draws would change later results.
-        numbers = np.searchsorted(chances, rng.random(min(len(drawn) - place, DRAWS)))
-        numbers = np.minimum(numbers, vertices - 1)
-        place = _give(numbers, names, owners, taken_by, drawn, place)
+        ranks = np.searchsorted(cumulative, rng.random(min(len(drawn) - filled, DRAWS)))
+        ranks = np.minimum(ranks, vertices - 1)
+        filled = _fill_edges(ranks, vertex_ids, edge_of, last_edge, drawn, filled)
     # Sort outside the compiled code, because Numba's sort takes seconds to compile.
     for begin, end in pairwise(offsets.tolist()):
         drawn[begin:end].sort()
@@ -223,11 +230,17 @@ def random_edges(
 
 
 @compiled
-def _give(numbers: Any, names: Any, owners: Any, taken_by: Any, drawn: Any, place: int) -> int:
-    """Fill `drawn` from index `place`, skipping duplicates in an edge. Return the next index."""
-    for number in numbers:
-        if taken_by[number] != owners[place]:
-            taken_by[number] = owners[place]
-            drawn[place] = names[number]
-            place += 1
-    return place
+def _fill_edges(
+    ranks: Any, vertex_ids: Any, edge_of: Any, last_edge: Any, drawn: Any, filled: int
+) -> int:
+    """Append the sampled vertices to `drawn` from index `filled`, and return the next index.
+
+    `ranks` are samples of k - 1, which `vertex_ids` maps to vertices. `edge_of` has the edge of
+    each position in `drawn`, and `last_edge` the edge that last got each rank, to skip duplicates.
+    """
+    for rank in ranks:
+        if last_edge[rank] != edge_of[filled]:
+            last_edge[rank] = edge_of[filled]
+            drawn[filled] = vertex_ids[rank]
+            filled += 1
+    return filled

@@ -1,4 +1,7 @@
-"""Sparse linear models: SVM, logistic regression, least squares."""
+"""Sparse linear models: SVM, logistic regression, least squares.
+
+Each sample is an edge of the hypergraph, and its nonzero features are that edge's vertices.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +81,7 @@ class LinearProblem(SparseProblem):
 
     loss: ClassVar[int]
     classes: ClassVar[bool] = True
+    """Whether synthetic labels are the classes -1 and 1, instead of real-valued scores."""
 
     def __post_init__(self) -> None:
         at_least(1, rows=self.rows, features=self.features, nonzeros=self.nonzeros)
@@ -108,15 +112,16 @@ class LinearProblem(SparseProblem):
         )
 
     def _samples(self) -> tuple[Samples, Samples | None, float | None]:
+        """Return the training set, the test set if any, and the optimal objective if known."""
         if self.name is not None:
             paths = files_of(self.name, self.data_dir)
             return *self._read(paths, SETS[self.name].features), None
         if self.train is not None:
-            given = [Path(path).expanduser() for path in (self.train, self.test) if path]
-            return *self._read(given, None), None
+            files = [Path(path).expanduser() for path in (self.train, self.test) if path]
+            return *self._read(files, None), None
         drawn = self._draw()
-        exact = self.noise == 0 and self.l2 == 0
-        return *drawn, 0.0 if exact else None
+        has_zero_optimum = self.noise == 0 and self.l2 == 0
+        return *drawn, 0.0 if has_zero_optimum else None
 
     def _read(self, paths: list[Path], features: int | None) -> tuple[Samples, Samples | None]:
         parts = read_svmlight_files(paths, features, empty=False, binary=True)
@@ -126,30 +131,34 @@ class LinearProblem(SparseProblem):
         return read[0], read[1] if len(read) > 1 else None
 
     def _draw(self) -> tuple[Samples, Samples]:
+        """Generate the synthetic training and test sets."""
         rng = np.random.default_rng(self.seed)
-        tested = max(1, round(self.rows * HELD_OUT))
+        test_rows = max(1, round(self.rows * HELD_OUT))
         if self.rho is not None:
             pattern = pattern_for(self.nonzeros, self.features, self.rho)
             edges = circulant(self.rows, self.features, pattern)
-            held = circulant(tested, self.features, pattern)
+            test_edges = circulant(test_rows, self.features, pattern)
         else:
-            edges = self._random(self.rows, rng)
-            held = self._random(tested, rng)
-        hidden = rng.standard_normal(self.features)
-        return self._labelled(edges, hidden, rng), self._labelled(held, hidden, rng)
+            edges = self._random_features(self.rows, rng)
+            test_edges = self._random_features(test_rows, rng)
+        true_weights = rng.standard_normal(self.features)
+        return self._labelled(edges, true_weights, rng), self._labelled(
+            test_edges, true_weights, rng
+        )
 
-    def _random(self, rows: int, rng: np.random.Generator) -> Hypergraph:
+    def _random_features(self, rows: int, rng: np.random.Generator) -> Hypergraph:
         sizes = np.clip(rng.poisson(self.nonzeros, rows), 1, self.features)
         return random_edges(sizes, self.features, self.skew, rng)
 
     def _labelled(
-        self, edges: Hypergraph, hidden: NDArray[np.float64], rng: np.random.Generator
+        self, edges: Hypergraph, true_weights: NDArray[np.float64], rng: np.random.Generator
     ) -> Samples:
+        """Draw feature values of unit norm for each sample, and label it with a noisy score."""
         values = rng.standard_exponential(len(edges.vertices))
         lengths = np.sqrt(np.add.reduceat(values**2, edges.offsets[:-1]))
         values /= np.repeat(lengths, np.diff(edges.offsets))
         samples = Samples(hypergraph=edges, values=values, labels=np.empty(0))
-        scores = samples.scores(hidden)
+        scores = samples.scores(true_weights)
         scores += self.noise * scores.std() * rng.standard_normal(len(scores))
         labels = np.where(scores > 0, 1.0, -1.0) if self.classes else scores
         return Samples(hypergraph=edges, values=values, labels=labels)

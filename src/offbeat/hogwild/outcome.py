@@ -121,7 +121,8 @@ class Outcome:
         """A short description of the run, such as "hogwild, 2 threads"."""
         kind = "simulated worker" if self.simulated else "thread"
         settings = self.settings
-        parts = [settings.scheme, f"{settings.workers} {kind}{'s' * (settings.workers != 1)}"]
+        plural = "" if settings.workers == 1 else "s"
+        parts = [settings.scheme, f"{settings.workers} {kind}{plural}"]
         if settings.clusters is not None:
             parts.append(f"{settings.clusters} clusters")
         if settings.adds == "atomic":
@@ -131,44 +132,46 @@ class Outcome:
         return ", ".join(parts)
 
 
-_PLAIN = ("problem", "simulated", "edges", "width", "optimum", "machine", "notes")
-_OVERALL = ("mean_lag", "max_lag", "gradient_collision_rate")
-_BY_VERTEX = ("updates", "collided", "lost")
+_PLAIN_FIELDS = ("problem", "simulated", "edges", "width", "optimum", "machine", "notes")
+_COLLISION_SCALARS = ("mean_lag", "max_lag", "gradient_collision_rate")
+_COLLISION_ARRAYS = ("updates", "collided", "lost")
 
 
 def _to_json(outcome: Outcome) -> dict[str, Any]:
     """Return an outcome as JSON-compatible data, without x and the per-vertex arrays."""
-    found = {name: getattr(outcome, name) for name in _PLAIN}
-    met = outcome.collisions
-    found |= {
+    data = {name: getattr(outcome, name) for name in _PLAIN_FIELDS}
+    scalars = None
+    if outcome.collisions is not None:
+        scalars = {name: getattr(outcome.collisions, name) for name in _COLLISION_SCALARS}
+    data |= {
         "settings": asdict(outcome.settings),
         "sparsity": asdict(outcome.sparsity),
         "epochs": [asdict(epoch) for epoch in outcome.epochs],
-        "collisions": None if met is None else {name: getattr(met, name) for name in _OVERALL},
+        "collisions": scalars,
     }
-    return _finite(found)
+    return _without_non_finite(data)
 
 
-def _finite(data: Any) -> Any:
+def _without_non_finite(data: Any) -> Any:
     """Replace infinities and NaN, which JSON cannot represent, with None."""
     if isinstance(data, dict):
-        return {name: _finite(value) for name, value in data.items()}
+        return {name: _without_non_finite(value) for name, value in data.items()}
     if isinstance(data, list):
-        return [_finite(value) for value in data]
+        return [_without_non_finite(value) for value in data]
     if isinstance(data, float) and not math.isfinite(data):
         return None
     return data
 
 
-def _from_json(data: dict[str, Any], met: dict[str, Any]) -> Outcome:
+def _from_json(data: dict[str, Any], arrays: dict[str, Any]) -> Outcome:
     collisions = data["collisions"]
     return Outcome(
-        **{name: data[name] for name in _PLAIN},
+        **{name: data[name] for name in _PLAIN_FIELDS},
         settings=Settings(**data["settings"]),
         sparsity=Sparsity(**data["sparsity"]),
         epochs=[Epoch(**epoch) for epoch in data["epochs"]],
         x=np.empty(0),
-        collisions=None if collisions is None else Collisions(**collisions, **met),
+        collisions=None if collisions is None else Collisions(**collisions, **arrays),
     )
 
 
@@ -178,9 +181,10 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
     arrays = {
         f"{name}_{k}": getattr(outcome.collisions, name)
         for k, outcome in enumerate(outcomes)
-        for name in _BY_VERTEX
+        for name in _COLLISION_ARRAYS
         if outcome.collisions is not None
     }
+    # `whole` yields a temporary path, and moves it into place only if the write succeeds.
     with whole(directory / ARRAYS) as part, part.open("wb") as file:
         np.savez_compressed(file, **arrays)
     with whole(directory / FILE) as part:
@@ -204,7 +208,7 @@ def load(directory: Path | str) -> list[Outcome]:
         with np.load(directory / ARRAYS) as arrays:
             outcomes = list[Outcome]()
             for k, data in enumerate(written):
-                names = _BY_VERTEX if data["collisions"] is not None else ()
+                names = _COLLISION_ARRAYS if data["collisions"] is not None else ()
                 outcomes.append(_from_json(data, {name: arrays[f"{name}_{k}"] for name in names}))
             return outcomes
     except FormatError:
@@ -224,4 +228,5 @@ def machine() -> str:
     except OSError:
         pass
     cores = available_cores()
-    return f"{name}, {cores} core{'s' * (cores != 1)}"
+    plural = "" if cores == 1 else "s"
+    return f"{name}, {cores} core{plural}"

@@ -13,6 +13,7 @@ from .kernels.kinds import PerceptronCosts
 from .problem import Instance, SparseProblem, at_least
 
 TESTED = 0.2
+"""The fraction of the samples used as the test set."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,13 +78,14 @@ def perceptron_instance(
     )
     parts = {"train error": (inputs, labels)} | ({} if test is None else {"test error": test})
 
-    def wrong(x: NDArray[Any], images: NDArray[Any], wanted: NDArray[np.int64]) -> float:
+    def error_rate(x: NDArray[Any], images: NDArray[Any], targets: NDArray[np.int64]) -> float:
+        # x holds the first layer's weights and biases, then the second layer's.
         split = hidden * features
-        before = images @ x[:split].reshape(hidden, features).T + x[split : split + hidden]
-        outer = x[split + hidden :]
-        weights = outer[: classes * hidden].reshape(classes, hidden)
-        scores = np.maximum(before, 0) @ weights.T + outer[classes * hidden :]
-        return float(np.mean(scores.argmax(1) != wanted))
+        preactivations = images @ x[:split].reshape(hidden, features).T + x[split : split + hidden]
+        second_layer = x[split + hidden :]
+        weights = second_layer[: classes * hidden].reshape(classes, hidden)
+        scores = np.maximum(preactivations, 0) @ weights.T + second_layer[classes * hidden :]
+        return float(np.mean(scores.argmax(1) != targets))
 
     return Instance(
         costs=costs,
@@ -91,5 +93,5 @@ def perceptron_instance(
         edges=len(labels),
         vertices=len(start),
         start=start.astype(precision),
-        errors=lambda x: {name: wrong(x, *part) for name, part in parts.items()},
+        errors=lambda x: {name: error_rate(x, *part) for name, part in parts.items()},
     )

@@ -1,4 +1,9 @@
-"""The interface of problems with separable costs."""
+"""The interface of problems with separable costs.
+
+A separable cost is a mean of terms, called edges. Each uses only a few vertices, which are
+coordinates of x or blocks of them. A `SparseProblem` holds settings, and builds the `Instance` with
+the data that `train` and `simulate` pass to the compiled kernels.
+"""
 
 from __future__ import annotations
 
@@ -90,6 +95,7 @@ class SparseProblem(ABC):
 
 
 def _named_files(problem: SparseProblem, precision: object) -> list[str]:
+    """Return the files that the settings name. Changing one invalidates the cached instance."""
     texts = (str(value) for value in vars(problem).values() if isinstance(value, str | os.PathLike))
     return [path for path in texts if os.path.isfile(os.path.expanduser(path))]
 

@@ -65,30 +65,34 @@ def read_ratings(path: Path, least: float, most: float) -> Ratings:
         raise DataError(f"{path} has no ratings")
     user, item, rating = _columns(table)
     row, column, values = _indices(table, user), _indices(table, item), table.numbers(rating)
-    for k in np.flatnonzero((values < least) | (values > most))[:1].tolist():
+    out_of_range = (values < least) | (values > most)
+    if out_of_range.any():
+        k = int(out_of_range.argmax())
         raise table.error(k, f"rating {values[k]:g} is outside the range {least:g} to {most:g}")
     rows, columns = int(row.max()) + 1, int(column.max()) + 1
     entries = row * columns + column
     firsts = np.unique(entries, return_index=True)[1]
-    if len(firsts) < len(entries):
+    if len(firsts) < len(entries):  # Report the first repeated pair of user and item.
         k = int(np.setdiff1d(np.arange(len(entries)), firsts)[0])
         first = table.line(int(np.argmax(entries == entries[k])))
-        who, what = table.text(user)[k], table.text(item)[k]
-        raise table.error(k, f"user {who} already rated item {what} on line {first}")
+        user_id, item_id = table.text(user)[k], table.text(item)[k]
+        raise table.error(k, f"user {user_id} already rated item {item_id} on line {first}")
     return Ratings(row=row, column=column, values=values, rows=rows, columns=columns)
 
 
 def _columns(table: Table) -> list[int]:
     """Return the positions of user, item and rating: by name, or else the first three."""
-    found = [
+    by_name = [
         table.find("userId", "user"),
         table.find("movieId", "itemId", "productId", "movie", "item", "product"),
         table.find("rating", "score", "stars"),
     ]
-    if None not in found:
-        return [k for k in found if k is not None]
+    if None not in by_name:
+        return [k for k in by_name if k is not None]
+    # Skip index columns. A column that was found by name must also be in its usual position.
     first = [k for k, name in enumerate(table.names) if name.lower() not in ("", "#", "index")][:3]
-    if len(first) < 3 or any(k not in (None, own) for k, own in zip(found, first, strict=True)):
+    pairs = zip(by_name, first, strict=True)
+    if len(first) < 3 or any(k not in (None, usual) for k, usual in pairs):
         raise table.error(0, "expected columns user, item and rating, by name or in this order")
     return first
 
@@ -101,6 +105,7 @@ def _indices(table: Table, column: int) -> NDArray[np.int64]:
     else:
         ids = np.array(table.text(column))
         invalid = ids == ""
-    for k in np.flatnonzero(invalid)[:1].tolist():
+    if invalid.any():
+        k = int(invalid.argmax())
         raise table.error(k, f"{table.text(column)[k]!r} is not a valid user or item ID")
     return np.unique(ids, return_inverse=True)[1]

@@ -1,4 +1,8 @@
-"""Synchronization schemes and training settings."""
+"""Synchronization schemes and training settings.
+
+A scheme is the way in which threads share the parameters x. An edge is one term of the objective,
+such as a sample, and its vertices are the coordinates that it uses.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ LOCKED: dict[Scheme, int] = {
     "vector-lock": VECTOR,
     "averaging": NOTHING,
 }
+"""What each scheme locks during an update, as a locking mode of the compiled loop."""
 UNWATCHED: tuple[Scheme, ...] = ("hogwild++", "averaging")
 """Schemes with several replicas of x, for which `watch` is not supported."""
 Adds = Literal["plain", "atomic"]
@@ -145,7 +150,8 @@ def orders(edges: int, settings: Settings, rng: np.random.Generator) -> list[NDA
 def _order(edges: int, block: int, rng: np.random.Generator) -> NDArray[np.int64]:
     """Return the edge indices, shuffled in blocks of `block` consecutive edges."""
     block = min(block, edges)
-    begins = block * rng.permutation(-(-edges // block))
+    blocks = -(-edges // block)  # Rounded up, so the last block may be incomplete.
+    begins = block * rng.permutation(blocks)
     order = (begins[:, None] + np.arange(block)).ravel()
     return order if edges % block == 0 else order[order < edges]
 

@@ -1,4 +1,8 @@
-"""Simulated Hogwild! training with any number of workers, in virtual time."""
+"""Simulated Hogwild! training with any number of workers, in virtual time.
+
+This module prepares the arrays for `kernels.interleaving`, which runs the simulation. An edge is
+one term of the objective, and its vertices are the coordinates of x that it uses.
+"""
 
 from __future__ import annotations
 
@@ -105,8 +109,8 @@ def simulate(
         return workers.epoch(step, shares, slower)
 
     training.run(epoch, report)
-    met = None if settings.scheme == "averaging" else workers.collisions()
-    return training.outcome(simulated=True, collisions=met)
+    collisions = None if settings.scheme == "averaging" else workers.collisions()
+    return training.outcome(simulated=True, collisions=collisions)
 
 
 class Interleaved:
@@ -132,6 +136,7 @@ class Interleaved:
         fields = {name: getattr(times, name) for name in Times._fields if name != "delay"}
         # Convert to float, because an int would make Numba compile everything again.
         self.times = Times(*map(float, Times(**fields, delay=settings.delay)))
+        # One record per vertex of each replica, with its counters, last writer and lock holder.
         self.memory = np.zeros(instance.vertices * len(x), VERTEX)
         self.memory["writer"] = self.memory["holder"] = NOBODY
         self.counts = np.zeros(1, COUNTS)
@@ -146,6 +151,7 @@ class Interleaved:
             shares: each worker's edges, in processing order.
             slower: the factor on each edge's gradient time, in the order of `shares`.
         """
+        # Reset the number of completed edges, and the previous and current holder of the lock.
         self.counts[["left", "had", "has"]] = 0, NOBODY, NOBODY
         taken = interleave(
             self.instance.costs,
@@ -169,8 +175,8 @@ class Interleaved:
         """Return the collision statistics of all epochs so far."""
         memory, counts = self.memory, self.counts[0]
 
-        def by_vertex(of_all: NDArray[np.int64]) -> NDArray[np.int64]:
-            return of_all.reshape(len(self.x), -1).sum(0)
+        def by_vertex(of_replicas: NDArray[np.int64]) -> NDArray[np.int64]:
+            return of_replicas.reshape(len(self.x), -1).sum(0)
 
         return Collisions(
             updates=by_vertex(memory["stores"]),
@@ -185,6 +191,7 @@ class Interleaved:
 def _workers(
     instance: Instance, shares: list[NDArray[np.int64]], slower: NDArray[np.float64], copies: int
 ) -> Workers:
+    """Create the workers' state for one epoch. `WORKER` describes its fields."""
     count = len(shares)
     ends = np.cumsum([len(share) for share in shares])
     state = np.zeros(count, WORKER)

@@ -1,4 +1,4 @@
-"""The paper's step size and number of updates, as functions of the hypergraph.
+"""The step size and number of updates with which the Hogwild! paper guarantees convergence.
 
 Source: Niu et al., "HOGWILD!: A Lock-Free Approach to Parallelizing Stochastic Gradient Descent",
 NIPS 2011, proposition 4.1 and section 5.

@@ -1,4 +1,8 @@
-"""Multithreaded training on shared parameters."""
+"""Multithreaded training on shared parameters.
+
+In each epoch, every thread runs the compiled loop `kernels.loops.work`, which releases the GIL. The
+threads claim chunks of a shuffled list of edges, the terms of the objective, until none is left.
+"""
 
 from __future__ import annotations
 
@@ -44,29 +48,31 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     instance, workers = training.instance, settings.workers
     watch = _watch(instance, settings) if settings.watch else no_watch(workers)
     block = min(settings.block, instance.edges)
-    turns = instance.edges // (workers * LEAST_TURNS * block)
-    chunk = block * min(MOST_BLOCKS, max(1, turns))
+    blocks_per_chunk = instance.edges // (workers * LEAST_TURNS * block)
+    chunk = block * min(MOST_BLOCKS, max(1, blocks_per_chunk))
     rules = Rules(*settings.rules, most=instance.most, chunk=chunk)
     stop = np.zeros(1, np.int64)
     # Only HogWild++ exchanges. The replicas of "averaging" stay independent during training.
     exchanged = training.x if settings.scheme == "hogwild++" else training.x[:1]
     ring = ring_of(exchanged, training.settings.hold or 0)
 
-    def take(thread: int, x: Any, order: Any, shared: Shared, step: Any) -> None:
+    def run_thread(thread: int, x: Any, order: Any, shared: Shared, step: Any) -> None:
         work(instance.costs, order, x, step, rules, shared, watch, ring, thread)
 
     def epoch(step: Any, rng: np.random.Generator) -> float:
         begun = time.perf_counter()
-        drawn = orders(instance.edges, settings, rng)
+        edge_orders = orders(instance.edges, settings, rng)
         # Threads with separate orders ("averaging") also get separate locks and counters.
-        every = [shared_by_threads(instance.vertices)._replace(stop=stop) for _ in drawn]
+        shared_states = [
+            shared_by_threads(instance.vertices)._replace(stop=stop) for _ in edge_orders
+        ]
         jobs = [
             pool.submit(
-                take,
+                run_thread,
                 thread,
                 training.x[thread % len(training.x)],
-                drawn[thread % len(drawn)],
-                every[thread % len(every)],
+                edge_orders[thread % len(edge_orders)],
+                shared_states[thread % len(shared_states)],
                 step,
             )
             for thread in range(workers)
@@ -74,10 +80,10 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
         wait(jobs)
         if len(ring.x) > 1:
             go_round(instance.costs, ring)
-        taken = time.perf_counter() - begun
+        seconds = time.perf_counter() - begun
         for job in jobs:
             job.result()
-        return taken
+        return seconds
 
     with ThreadPoolExecutor(settings.workers) as pool:
         try:
@@ -109,8 +115,10 @@ def require_threads(count: int) -> None:
 
 
 def _watch(instance: Instance, settings: Settings) -> Watch:
-    def by_vertex(*first: int) -> Any:
-        return np.zeros((*first, instance.vertices), np.int64)
+    """Allocate the counters in which the threads record collisions."""
+
+    def by_vertex(*leading: int) -> Any:
+        return np.zeros((*leading, instance.vertices), np.int64)
 
     return no_watch(settings.workers)._replace(
         on=True,
@@ -122,6 +130,7 @@ def _watch(instance: Instance, settings: Settings) -> Watch:
 
 
 def _collisions(watch: Watch) -> Collisions:
+    """Sum the threads' counters into the statistics of the run."""
     made = watch.made.sum(0)
     finished, collided = watch.finished[:, :2].sum(0)
     return Collisions(
@@ -138,8 +147,9 @@ def _notes(settings: Settings) -> list[str]:
     notes = list[str]()
     cores = available_cores()
     if settings.workers > cores:
+        plural = "" if cores == 1 else "s"
         notes.append(
-            f"{settings.workers} threads on {cores} core{'s' * (cores != 1)}: the CPU is "
+            f"{settings.workers} threads on {cores} core{plural}: the CPU is "
             "oversubscribed, so lock waits may include scheduling delays"
         )
     if settings.watch:

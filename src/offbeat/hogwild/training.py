@@ -1,4 +1,8 @@
-"""The epoch loop shared by threaded and simulated training."""
+"""The epoch loop shared by threaded and simulated training.
+
+`train` and `simulate` each create a `Training` and give it a function that runs one epoch. It
+decays the step size, evaluates after each epoch and builds the `Outcome`.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +61,7 @@ class Training:
         self.settings = dataclasses.replace(settings, step=self.step, hold=hold)
         self.x: NDArray[Any] = np.repeat(self.instance.start[None], settings.copies, axis=0)
         """The replicas (copies, d): one per averaged worker or HogWild++ cluster, else one."""
-        self.epochs = [self._state(0.0)]
+        self.epochs = [self._evaluate(0.0)]
 
     def run(
         self, epoch: Callable[[Any, np.random.Generator], float], report: Report | None
@@ -75,8 +79,8 @@ class Training:
         rng = np.random.default_rng(self.settings.seed)
         for number in range(self.settings.epochs):
             step = self.x.dtype.type(self.step * self.settings.decay**number)
-            taken = epoch(step, rng)
-            self.epochs.append(self._state(self.epochs[-1].seconds + taken))
+            seconds = epoch(step, rng)
+            self.epochs.append(self._evaluate(self.epochs[-1].seconds + seconds))
             if report is not None:
                 report(number + 1, self.epochs[-1])
             if not np.isfinite(self.epochs[-1].objective):
@@ -85,7 +89,7 @@ class Training:
                     f"{self.step:g}; use a smaller step size"
                 )
 
-    def _state(self, seconds: float) -> Epoch:
+    def _evaluate(self, seconds: float) -> Epoch:
         mean = self.x.mean(0)
         return Epoch(
             seconds=seconds,

@@ -3,7 +3,8 @@
 An edge is one term of the objective, such as a sample, and depends on a few vertices. A vertex is
 one coordinate of x or a block of them, such as a row of a factor or the label of a pixel. The
 vertices of edge e are `vertices[begin(costs, e):end(costs, e)]`. Each kind of cost is a named tuple
-of arrays in `kinds`, with functions for an edge's gradient and value.
+of arrays in `kinds`, with functions for an edge's gradient and value. The training loops call the
+functions of this module, so that one loop serves every kind.
 """
 
 from __future__ import annotations
@@ -82,33 +83,34 @@ def projected(costs: Any) -> bool:
     raise NotImplementedError
 
 
-def _of(costs: Any) -> type:
+def _kind_of(costs: Any) -> type:
+    """Return the named tuple class. In an overload, `costs` is a Numba type, not a value."""
     return costs.instance_class
 
 
 @overload(width, strict=False)
 def _width(costs: Any) -> Any:
-    if _of(costs) is FactorCosts:
+    if _kind_of(costs) is FactorCosts:
         return lambda costs: costs.rank
-    if _of(costs) is CutCosts:
+    if _kind_of(costs) is CutCosts:
         return lambda costs: costs.ways
     return lambda costs: 1
 
 
 @overload(begin, strict=False)
 def _begin(costs: Any, edge: Any) -> Any:
-    if _of(costs) is FactorCosts:
+    if _kind_of(costs) is FactorCosts:
         return lambda costs, edge: 2 * edge
-    if _of(costs) is PerceptronCosts:
+    if _kind_of(costs) is PerceptronCosts:
         return lambda costs, edge: 0
     return lambda costs, edge: costs.offsets[edge]
 
 
 @overload(end, strict=False)
 def _end(costs: Any, edge: Any) -> Any:
-    if _of(costs) is FactorCosts:
+    if _kind_of(costs) is FactorCosts:
         return lambda costs, edge: 2 * edge + 2
-    if _of(costs) is PerceptronCosts:
+    if _kind_of(costs) is PerceptronCosts:
         return lambda costs, edge: len(costs.vertices)
     return lambda costs, edge: costs.offsets[edge + 1]
 
@@ -120,7 +122,7 @@ def _gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
         FactorCosts: factor_gradient,
         CutCosts: cut_gradient,
         PerceptronCosts: perceptron_gradient,
-    }[_of(costs)]
+    }[_kind_of(costs)]
 
 
 @overload(value, strict=False)
@@ -130,14 +132,14 @@ def _value(costs: Any, edge: Any, seen: Any) -> Any:
         FactorCosts: factor_value,
         CutCosts: cut_value,
         PerceptronCosts: perceptron_value,
-    }[_of(costs)]
+    }[_kind_of(costs)]
 
 
 @overload(fetch, strict=False)
 def _fetch(costs: Any, edge: Any, x: Any) -> Any:
-    if _of(costs) is LinearCosts:
+    if _kind_of(costs) is LinearCosts:
         return _fetch_row
-    if _of(costs) is PerceptronCosts:
+    if _kind_of(costs) is PerceptronCosts:
         return lambda costs, edge, x: None
     return _fetch_blocks
 
@@ -149,18 +151,18 @@ def _update(costs: Any, x: Any, first: Any, change: Any, at: Any, step: Any) -> 
         FactorCosts: _update_block,
         CutCosts: projected_update,
         PerceptronCosts: _update_one,
-    }[_of(costs)]
+    }[_kind_of(costs)]
 
 
 @overload(projected, strict=False)
 def _projected(costs: Any) -> Any:
-    if _of(costs) is CutCosts:
+    if _kind_of(costs) is CutCosts:
         return lambda costs: True
     return lambda costs: False
 
 
 def _fetch_row(costs: Any, edge: Any, x: Any) -> None:
-    # Prefetch the samples, which are read in random order. x usually fits in the core's cache.
+    # Prefetch the sample, because samples are read in random order. x is usually cached already.
     for k in range(costs.offsets[edge], costs.offsets[edge + 1], LINE):
         prefetch(costs.vertices, k)
         prefetch(costs.values, k)

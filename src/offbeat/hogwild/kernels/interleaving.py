@@ -1,7 +1,9 @@
 """Compiled simulation of interleaved vertex accesses in virtual time.
 
 A worker processes its edges like a thread in `loops`, but each memory access is a separate event.
-The events of all workers run in order of virtual time.
+The events of all workers run in order of virtual time. `interleave` repeatedly picks the earliest
+worker, runs the function for its phase, and schedules its next event. An edge is one term of the
+objective, and its vertices are the coordinates of x, or blocks of them, that it uses.
 
 The state of a worker or a vertex is one record of a structured array. One array per field would
 double the machine code and the compile time, because each call updates the reference counts of its
@@ -35,8 +37,8 @@ NOBODY = -1
 
 VERTEX = np.dtype(
     [
-        ("stores", np.int64),
-        ("collided", np.int64),
+        ("stores", np.int64),  # updates written to it
+        ("collided", np.int64),  # updates with another store between their read and their own
         ("kept", np.int64),  # updates that have not been overwritten
         ("writer", np.int64),  # the worker that wrote it last, or NOBODY
         ("holder", np.int64),  # the worker that holds its lock, or NOBODY
@@ -72,12 +74,12 @@ WORKER = np.dtype(
 COUNTS = np.dtype(
     [
         ("left", np.int64),  # edges completed in this epoch
-        ("waits", np.int64),
+        ("waits", np.int64),  # how often a worker has blocked, which orders the waiting ones
         ("had", np.int64),  # the latest worker to hold the global lock or the turn
         ("has", np.int64),  # the current holder of the global lock
         ("updates", np.int64),
         ("collided", np.int64),  # updates that collided in at least one vertex
-        ("lag", np.int64),  # the sum over all updates
+        ("lag", np.int64),  # other workers' updates during an update, summed over all updates
         ("most", np.int64),  # the largest lag
     ]
 )
@@ -99,6 +101,8 @@ class Times(NamedTuple):
 
 
 class Workers(NamedTuple):
+    """The state, edges and scratch space of all workers for one epoch."""
+
     state: NDArray[Any]  # (workers,) WORKER
     order: NDArray[np.int64]  # (|E|,) each worker's edges, concatenated
     slower: NDArray[np.float64]  # (|E|,) random factor on each gradient's compute time
@@ -123,38 +127,42 @@ def interleave(
     ring: Any,
     exchanging: bool,
 ) -> float:
-    """Run all workers through their edges, and return the elapsed virtual seconds."""
-    taken = 0.0
+    """Run all workers through their edges, and return the elapsed virtual seconds.
+
+    `locked` is the locking mode from `loops`. `memory` has one `VERTEX` record per vertex of each
+    replica, and `counts` one `COUNTS` record. `me` is always the current worker's `WORKER` record.
+    """
+    elapsed = 0.0
     for w in range(len(workers.state)):
         me = workers.state[w]
         schedule(workers, w, 0.0 if me.place < me.stop else NEVER)
     while True:
         me = workers.state[workers.earliest[1]]
-        after = me.time
-        if after == NEVER:
-            return taken
+        next_time = me.time
+        if next_time == NEVER:
+            return elapsed
         if me.doing == READ:
-            after = read(costs, x, locked, times, memory, workers, me)
+            next_time = read(costs, x, locked, times, memory, workers, me)
         elif me.doing == ENTER:
-            after = enter(costs.vertices, locked, times, memory, counts[0], me, after)
+            next_time = enter(costs.vertices, locked, times, memory, counts[0], me, next_time)
         elif me.doing == LOAD:
-            after = load(costs, x, times, memory, workers, counts[0], me)
+            next_time = load(costs, x, times, memory, workers, counts[0], me)
         elif me.doing == EXCHANGE:
-            after += times.exchange * len(ring.x[0])
+            next_time += times.exchange * len(ring.x[0])
             swap(costs, memory, ring, me)
         else:
             if me.doing == STORE:
-                after += times.store
+                next_time += times.store
                 store(costs, x, step, atomic, memory, workers, me)
             if me.doing == LEAVE:
-                leave(costs.vertices, locked, memory, workers, counts[0], me, after)
+                leave(costs.vertices, locked, memory, workers, counts[0], me, next_time)
                 if exchanging and me.number < len(ring.x):
                     attend(ring, me)
-        if me.doing == READ and me.place == me.stop:
-            taken = max(taken, after)
-            after = NEVER
+        if me.doing == READ and me.place == me.stop:  # The worker has finished its last edge.
+            elapsed = max(elapsed, next_time)
+            next_time = NEVER
             pass_on(ring, me)
-        schedule(workers, me.number, after)
+        schedule(workers, me.number, next_time)
 
 
 @inlined
@@ -270,6 +278,7 @@ def store(costs: Any, x: Any, step: Any, atomic: bool, memory: Any, workers: Any
     if atomic:
         me.kept = vertex.kept
     else:
+        # Write back the loaded value, which loses any update stored by others since the load.
         for k in range(wide):
             x[at * wide + k] = workers.register[w, k]
     update(costs, x, at * wide, workers.change[w], j * wide, step)

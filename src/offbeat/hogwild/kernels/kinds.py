@@ -1,6 +1,9 @@
 """Data layouts, gradients and values for each kind of separable cost.
 
-`costs` documents the interface of these functions, and dispatches to them by kind.
+The objective is the mean of one term f_e per edge e, such as a sample. Each function receives in
+`seen` a copy of the coordinates of x that the edge uses. A `*_value` function returns f_e. A
+`*_gradient` function writes its gradient to `change`, and returns False if it is known to be zero.
+The training loops reach them through the module `costs`, which dispatches by kind at compile time.
 """
 
 from __future__ import annotations
@@ -72,7 +75,7 @@ def linear_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
     # indices, because handling negative ones prevents vectorization.
     first = np.uint64(costs.offsets[edge])
     touched = np.uint64(costs.offsets[edge + 1]) - first
-    score = seen[0] * 0
+    score = seen[0] * 0  # A zero with the dtype of x.
     for k in range(touched):
         score += costs.values[first + k] * seen[k]
     slope = slope_of(costs.loss, costs.labels[edge], score)
@@ -147,12 +150,13 @@ def cut_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
 def cut_value(costs: Any, edge: Any, seen: Any) -> Any:
     ways, terminal, distance = costs.ways, costs.terminals[edge], 0.0
     for k in range(ways):
-        there = 1.0 * (k == terminal) if terminal >= 0 else seen[ways + k]
-        distance += abs(seen[k] - there)
+        other_end = 1.0 * (k == terminal) if terminal >= 0 else seen[ways + k]
+        distance += abs(seen[k] - other_end)
     return costs.weights[edge] * distance
 
 
 def projected_update(costs: Any, x: Any, first: Any, change: Any, at: Any, step: Any) -> None:
+    """Step the vertex at `x[first]` along `change[at]`, and project it onto the simplex."""
     moved = np.empty(costs.ways, x.dtype)
     for k in range(costs.ways):
         moved[k] = x[first + k] - step * change[at + k]
@@ -186,20 +190,21 @@ def project(point: Any) -> None:
 
 
 def perceptron_gradient(costs: Any, edge: Any, seen: Any, change: Any) -> Any:
+    # x holds the first layer's weights and biases, then the second layer's weights and biases.
     features, hidden, classes = costs.inputs.shape[1], costs.hidden, costs.classes
     first_bias = hidden * features
-    second = first_bias + hidden
-    second_bias = second + classes * hidden
+    second_weights = first_bias + hidden
+    second_bias = second_weights + classes * hidden
     active, probabilities = forward(costs, edge, seen)
-    back = np.zeros(hidden, seen.dtype)
+    hidden_gradient = np.zeros(hidden, seen.dtype)
     for c in range(classes):
         error = probabilities[c] - (c == costs.labels[edge])
         change[second_bias + c] = error
         for h in range(hidden):
-            change[second + c * hidden + h] = error * active[h]
-            back[h] += error * seen[second + c * hidden + h]
+            change[second_weights + c * hidden + h] = error * active[h]
+            hidden_gradient[h] += error * seen[second_weights + c * hidden + h]
     for h in range(hidden):
-        error = back[h] if active[h] > 0 else back[h] * 0
+        error = hidden_gradient[h] if active[h] > 0 else hidden_gradient[h] * 0
         change[first_bias + h] = error
         for f in range(features):
             change[h * features + f] = error * costs.inputs[edge, f]
@@ -216,8 +221,8 @@ def forward(costs: Any, edge: Any, seen: Any) -> Any:
     """Return a sample's hidden activations (hidden,) and class probabilities (classes,)."""
     features, hidden, classes = costs.inputs.shape[1], costs.hidden, costs.classes
     first_bias = hidden * features
-    second = first_bias + hidden
-    second_bias = second + classes * hidden
+    second_weights = first_bias + hidden
+    second_bias = second_weights + classes * hidden
     active, scores = np.empty(hidden, seen.dtype), np.empty(classes, seen.dtype)
     for h in range(hidden):
         total = seen[first_bias + h]
@@ -227,7 +232,7 @@ def forward(costs: Any, edge: Any, seen: Any) -> Any:
     for c in range(classes):
         scores[c] = seen[second_bias + c]
         for h in range(hidden):
-            scores[c] += seen[second + c * hidden + h] * active[h]
+            scores[c] += seen[second_weights + c * hidden + h] * active[h]
     # Explicit loops, because whole-array functions are slow to compile.
     top = scores[0]
     for c in range(1, classes):

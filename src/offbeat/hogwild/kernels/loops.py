@@ -1,6 +1,6 @@
 """Compiled per-thread training loops: the paper's algorithm 1 and its baselines.
 
-    for each edge e that the thread takes:
+    for each edge e (one term of the objective) that the thread takes:
         read x_e
         compute the gradient of f_e there
         unless it is 0:
@@ -33,7 +33,10 @@ SPINS = 256
 
 
 class Rules(NamedTuple):
+    """The settings of a run that the compiled loop needs."""
+
     locked: int
+    """The locking mode: NOTHING, EDGE, VECTOR or TURNS."""
     atomic: bool
     """Whether coordinates are updated with atomic additions, instead of a read and a write."""
     delay_ns: int
@@ -88,57 +91,60 @@ def work(
     cluster performs the exchanges.
     """
     seen, change = np.empty(rules.most, x.dtype), np.empty(rules.most, x.dtype)
+    # When watching, `stamps` holds the number of each vertex's last update at the time of the read.
     stamps = np.empty(rules.most if watch.on else 0, np.int64)
-    in_turn, threads = rules.locked == TURNS, len(watch.finished)
-    j, until = (thread, len(order)) if in_turn else (0, 0)
-    stride = threads if in_turn else 1
+    round_robin, threads = rules.locked == TURNS, len(watch.finished)
+    # j indexes `order`. In round-robin order, a thread takes every n-th edge instead of chunks.
+    j, until = (thread, len(order)) if round_robin else (0, 0)
+    stride = threads if round_robin else 1
     clusters = len(ring.x)
     # `held` is 0 without the token, and otherwise 1 + the edges processed since the exchange.
-    leads, held = clusters > 1 and thread < clusters, 0
+    leads_cluster, held = clusters > 1 and thread < clusters, 0
     while True:
-        if j >= until and not in_turn:
+        if j >= until and not round_robin:
             # Claim chunks dynamically, so that a slow thread takes fewer edges.
             j = atomic_add(shared.taken, 0, rules.chunk)
             until = min(j + rules.chunk, len(order))
         if j >= until or atomic_load(shared.stop, 0) != 0:
-            if held > 0:
+            if held > 0:  # Do not keep the HogWild++ token after finishing.
                 atomic_store(ring.token, 0, (thread + 1) % clusters)
             return
-        edge, before = order[j], 0
+        edge, updates_before = order[j], 0
         if j + AHEAD * stride < len(order):
             fetch(costs, order[j + AHEAD * stride], x)
         if watch.on:
-            before = total(watch.finished)
+            updates_before = total(watch.finished)
             for k in range(begin(costs, edge), end(costs, edge)):
                 stamps[k - begin(costs, edge)] = watch.last[costs.vertices[k]]
         look(costs, edge, x, seen)
         # Skip zero gradients: rewriting unchanged values would invalidate other cores' caches.
-        moves = gradient(costs, edge, seen, change)
+        is_nonzero = gradient(costs, edge, seen, change)
         if rules.delay_ns > 0:
             wait(rules.delay_ns, shared)
         # Passing arrays to a call updates their reference counts, so call only when needed.
-        locks = rules.locked != NOTHING and (moves or in_turn)
-        if locks:
+        needs_lock = rules.locked != NOTHING and (is_nonzero or round_robin)
+        if needs_lock:
             enter(costs, edge, rules, shared, j)
-        if not moves:
+        if not is_nonzero:
             pass
         elif watch.on:
-            others = total(watch.finished) - before
-            watch.lag[thread, 0] += others
-            watch.lag[thread, 1] = max(watch.lag[thread, 1], others)
+            lag = total(watch.finished) - updates_before
+            watch.lag[thread, 0] += lag
+            watch.lag[thread, 1] = max(watch.lag[thread, 1], lag)
             watched_write(costs, edge, x, change, step, rules, watch, stamps, thread)
             watch.finished[thread, 0] += 1
         elif rules.atomic:
             write_atomically(costs, edge, x, change, step)
         else:
             write(costs, edge, x, change, step)
-        if locks:
+        if needs_lock:
             leave(costs, edge, rules, shared, j)
-        if leads and held == 0:
+        # HogWild++: exchange when the token arrives, and pass it on `ring.hold` edges later.
+        if leads_cluster and held == 0:
             if atomic_load(ring.token, 0) == thread:
                 exchange(costs, ring, thread)
                 held = 1
-        elif leads:
+        elif leads_cluster:
             held += 1
             if held > ring.hold:
                 atomic_store(ring.token, 0, (thread + 1) % clusters)
@@ -235,6 +241,7 @@ def leave(costs: Any, edge: int, rules: Any, shared: Any, number: int) -> None:
 
 @part
 def acquire(locks: Any, at: int) -> None:
+    """Acquire the spin lock `locks[at]`. While it is held, only read it, which is cheaper."""
     spins = 0
     while atomic_swap(locks, at, 1) != 0:
         while atomic_load(locks, at) != 0:
@@ -245,6 +252,7 @@ def acquire(locks: Any, at: int) -> None:
 
 @part
 def wait(ns: int, shared: Any) -> None:
+    """Busy-wait for `ns` nanoseconds, or until the threads must stop."""
     until = nanoseconds() + ns
     while nanoseconds() < until and atomic_load(shared.stop, 0) == 0:
         pass
