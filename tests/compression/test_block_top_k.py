@@ -20,7 +20,7 @@ def compressed(compressor, x=X, layout=LAYOUT):
 
 
 @pytest.mark.parametrize("dct", [False, True])
-def test_kernels_are_matrices_and_scalars_and_prime_vectors_are_sent_whole(dct):
+def test_block_top_k_splits_kernels_as_matrices_and_keeps_scalars_and_prime_length_vectors(dct):
     compressor, expected = BlockTopK(k=2, block=4, proportional=False, dct=dct), X.clone()
     kernel, _, _, _, vector = LAYOUT.views(expected)
     for block in (*kernel.view(4, 8).split(4, dim=1), *vector.split(3)):
@@ -31,7 +31,7 @@ def test_kernels_are_matrices_and_scalars_and_prime_vectors_are_sent_whole(dct):
 
 
 @pytest.mark.parametrize("bits", [None, 2])
-def test_an_entry_of_a_full_block_takes_twelve_bits_and_its_value_or_code(bits):
+def test_block_top_k_sends_a_twelve_bit_index_and_a_value_or_code_per_entry(bits):
     compressor, layout = BlockTopK(bits=bits), Layout(("w",), ((128, 64),))
     message = compressed(compressor, torch.arange(8192.0), layout)
     expected = (4 * 4, 256 * 14 // 8) if bits else (256 * 4, 256 * 12 // 8)
@@ -40,14 +40,14 @@ def test_an_entry_of_a_full_block_takes_twelve_bits_and_its_value_or_code(bits):
 
 
 @pytest.mark.parametrize("compressor", [BlockTopK(bits=2), BlockTopK(dct=True)], ids=str)
-def test_zeros_stay_zero_and_nan_is_not_hidden(compressor):
+def test_block_top_k_preserves_zero_vectors_and_nan(compressor):
     x = torch.zeros(LAYOUT.size, dtype=torch.bfloat16)
     assert torch.equal(compressor.decompress(compressed(compressor, x), LAYOUT), x)
     x[3] = torch.nan
     assert compressor.decompress(compressed(compressor, x), LAYOUT).isnan().any()
 
 
-def test_bit_fields_are_the_digits_of_one_little_endian_number():
+def test_bit_fields_pack_into_one_little_endian_integer():
     rng = random.Random(0)
     widths = [rng.randrange(32) for _ in range(300)]
     numbers, whole = [rng.getrandbits(width) for width in widths], 0

@@ -88,7 +88,7 @@ def test_receiver_decompresses_bitwise_identically_to_sender(compressor):
 
 
 @every_compressor
-def test_zero_stays_zero(compressor):
+def test_compressing_a_zero_vector_gives_zeros(compressor):
     assert not sent(compressor, torch.zeros(D)).any()
 
 
@@ -193,7 +193,7 @@ def test_top_k_contracts_by_one_minus_k_over_d(fraction):
     assert error == pytest.approx(D - k)
 
 
-def test_whole_numbers_of_coordinates_are_not_rounded_up():
+def test_top_k_does_not_round_up_a_whole_number_of_coordinates():
     x = torch.arange(100.0)
     layout = Layout(("x",), ((100,),))
     for percent in range(1, 101):

@@ -47,7 +47,7 @@ def saved_and_loaded(state):
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", sorted(MAKERS.keys() - {"function"}))
-def test_copies_and_state_dicts_continue_bitwise_identically(name, dtype):
+def test_copied_pickled_and_reloaded_optimizers_continue_bitwise_identically(name, dtype):
     tensors = parameters(dtype)
     optimizer = MAKERS[name](tensors, np.float32, np.int64)
     torch.optim.lr_scheduler.StepLR(optimizer, 1)  # Binds `step` to this instance.
@@ -63,14 +63,14 @@ def test_copies_and_state_dicts_continue_bitwise_identically(name, dtype):
 
 
 @pytest.mark.parametrize("name", MAKERS)
-def test_numpy_scalars_act_as_numbers(name):
+def test_numpy_hyperparameters_give_the_same_steps_as_python_numbers(name):
     ours, theirs = parameters(), parameters()
     result = train(ours, MAKERS[name](ours, np.float32, np.int64))
     assert torch.equal(result, train(theirs, MAKERS[name](theirs, float, int)))
 
 
 @pytest.mark.parametrize("name", ["LAMB", "Delayed", "Combined"])
-def test_hooks_are_called(name):
+def test_optimizers_call_their_step_and_state_dict_hooks_in_order(name):
     tensors, calls = parameters(), []
     optimizer = MAKERS[name](tensors, float, int)
     kinds = [f"{c}_{w}" for c in ("step", "state_dict", "load_state_dict") for w in ("pre", "post")]

@@ -1,4 +1,9 @@
-"""Top-k sparsification in blocks, optionally of DCT coefficients or with quantized values."""
+"""Top-k sparsification in blocks, optionally of DCT coefficients or with quantized values.
+
+A message has one entry per kept value. `side` packs each entry's index within its block, and
+`coded` holds the values. With quantization, each index is followed by the code of the value's bin,
+and `coded` holds the means of each tensor's bins instead.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ def binned(values: Tensor, bins: int) -> tuple[Tensor, Tensor]:
     spread = values.std() if len(values) > 1 else values.new_zeros(())
     scaled = centered * bins / (6 * spread.where(spread > 0, 1.0))
     codes = (scaled + bins / 2).nan_to_num().round().clamp(0, bins - 1).long()
-    # Unlike `index_add`, these sums are deterministic on accelerators.
+    # Sum with masks, because `index_add` is not deterministic on accelerators.
     members = [codes == code for code in range(bins)]
     means = [values.where(member, 0).sum() / member.sum().clamp(min=1) for member in members]
     return codes, torch.stack(means)
@@ -99,7 +104,7 @@ class BlockTopK(Compressor):
             values, indices = rows.gather(1, indices).view(-1), indices.view(-1)
             if self.bits:
                 codes, values = binned(values, 1 << self.bits)
-                indices = indices << self.bits | codes
+                indices = (indices << self.bits) | codes
             coded.append(values)
             numbers.append(indices)
         fields = _entries(self, layout, x.device).fields
@@ -116,11 +121,14 @@ class BlockTopK(Compressor):
         numbers = entries.fields.unpack(torch.stack([message.side for message in messages]))
         values = torch.stack([message.coded for message in messages]).to(total.dtype)
         if self.bits:
-            values = values.gather(1, entries.tensor << self.bits | numbers & (1 << self.bits) - 1)
+            # The low bits are the bin's code. Look up its mean among those of the entry's tensor.
+            codes = numbers & ((1 << self.bits) - 1)
+            values = values.gather(1, (entries.tensor << self.bits) | codes)
             numbers >>= self.bits
         positions = numbers.add_(entries.block_start)
-        for own, sent in zip(positions, values, strict=True):  # Same order on every device.
-            total.index_add_(0, own, sent)
+        # Add one message at a time, so that the order of the sum is the same on every device.
+        for sent_positions, sent in zip(positions, values, strict=True):
+            total.index_add_(0, sent_positions, sent)
         if len(messages) > 1:
             flat = positions.view(-1)
             senders = torch.zeros_like(total).index_add_(0, flat, total.new_ones(len(flat)))

@@ -1,4 +1,4 @@
-"""Split the tensors of a flat vector into rectangular blocks."""
+"""Split the tensors of a flat vector into the rectangular blocks that `BlockTopK` selects from."""
 
 from __future__ import annotations
 
@@ -54,16 +54,17 @@ class Blocks:
 @lru_cache(maxsize=32)
 def blocks_of(layout: Layout, side: int) -> tuple[Blocks, ...]:
     """Return the blocks of each nonempty tensor. No side of a block exceeds `side`."""
-    found: list[Blocks] = []
+    blocks: list[Blocks] = []
     for span, shape, size in zip(layout.spans, layout.shapes, layout.sizes, strict=True):
         if size:
             rows = shape[0] if len(shape) > 1 else 1
+            # Each side is the largest divisor of its dimension, so the blocks tile the matrix.
             height, width = (
                 max(d for d in range(1, side + 1) if n % d == 0) for n in (rows, size // rows)
             )
             down, across = rows // height, size // rows // width
-            found.append(Blocks(span=span, down=down, across=across, height=height, width=width))
-    return tuple(found)
+            blocks.append(Blocks(span=span, down=down, across=across, height=height, width=width))
+    return tuple(blocks)
 
 
 @lru_cache(maxsize=128)

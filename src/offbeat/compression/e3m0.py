@@ -33,8 +33,10 @@ class E3M0(Compressor):
         largest = x.abs().amax(dim=0, keepdim=True) if len(x) else x.new_zeros(1)
         share = x.abs() / largest.where(largest > 0, 1.0)
         mantissa, exponent = torch.frexp(share)  # share = mantissa * 2^exponent, from 1/2 to 1
+        # Find the nearest index into LEVELS. 0.75 is halfway between two powers of two.
         level = 6 + exponent + (mantissa >= 0.75)
         level = torch.where(share < LEVELS[1] / 2, 0, level.clamp(1, 7))
+        # The fourth bit is the sign.
         return Compressed(pack((level + 8 * (x < 0)).to(torch.uint8), bits=4), largest)
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:

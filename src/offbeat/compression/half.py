@@ -33,6 +33,7 @@ class Half(Compressor):
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
         kind: torch.dtype = getattr(torch, self.dtype)
         largest = torch.finfo(kind).max
+        # The empty `side` tells the receiver the original dtype.
         return Compressed(x.clamp(-largest, largest).to(kind), x.new_empty(0))
 
     def decompress(self, compressed: Compressed, layout: Layout) -> Tensor:

@@ -1,4 +1,4 @@
-"""Bit packing of small integers."""
+"""Bit packing of small integers, for the codes and indices in compressed messages."""
 
 from __future__ import annotations
 
@@ -28,17 +28,23 @@ def _shifts(bits: int, like: Tensor) -> Tensor:
 
 
 class BitFields:
-    """Packs numbers (m,) int64 into consecutive fields of the given widths, each below 32 bits."""
+    """Packs numbers (m,) int64 into consecutive fields of the given widths, each below 32 bits.
+
+    The fields form one little-endian bit string, divided into 32-bit words. A field can extend into
+    the next word, so each word is processed as a 64-bit integer that includes its successor.
+    """
 
     def __init__(self, widths: Tensor) -> None:
         starts = widths.cumsum(0) - widths
+        # For each field: the word in which it starts, its offset there, and a mask of its width.
         self._word, self._shift, self._mask = starts >> 5, starts & 31, (1 << widths) - 1
         self._bytes = -(-int(widths.sum()) // 8)
         self._words = self._bytes // 4 + 2
 
     def pack(self, numbers: Tensor) -> Tensor:
         """Return the fields as uint8, the first in the lowest bits."""
-        # Each 64-bit sum holds the fields that start in its 32-bit word.
+        # Sum the fields that start in each word, move the bits that overflow to the next word, and
+        # keep the low four bytes of each sum.
         sums = numbers.new_zeros(self._words).index_add_(0, self._word, numbers << self._shift)
         sums[1:] |= sums[:-1] >> 32
         return sums.view(torch.uint8).view(-1, 8)[:, :4].reshape(-1)[: self._bytes]

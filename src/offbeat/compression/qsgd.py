@@ -24,7 +24,7 @@ def quantized(x: Tensor, norm: Tensor, levels: int, uniform: Tensor) -> Tensor:
     """
     ratio = levels * x.abs() / norm.where(norm > 0, 1.0)
     below = ratio.floor()
-    # If the norm was rounded down, a row's only nonzero coordinate can exceed s.
+    # Clamp, because a row's only nonzero coordinate can exceed s if the norm was rounded down.
     return x.sign() * (below + (uniform < ratio - below)).clamp_(max=levels)
 
 
@@ -76,7 +76,7 @@ class QSGD(Compressor):
         return not self.unbiased or self.variance < 1
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:
-        # Half precision has too few bits for 127 levels plus the probability of rounding up.
+        # Use at least float32: 16 bits cannot hold 127 levels and the probability of rounding up.
         rows = self._rows(x.to(torch.promote_types(x.dtype, torch.float32)))
         generator = generator_of(rng.getrandbits(63))
         uniform = torch.rand(rows.shape, generator=generator, dtype=rows.dtype).to(x.device)

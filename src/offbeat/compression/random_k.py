@@ -36,7 +36,7 @@ class RandomK(Compressor):
 
     @property
     def contracts(self) -> bool:
-        # k is rounded up, so d/k - 1 is no larger than with the fraction itself.
+        # The unbiased error d/k - 1 must be below 1. k is rounded up, so d/k <= 1 / fraction.
         return not self.unbiased or 1 / self.fraction - 1 < 1
 
     def compress(self, x: Tensor, layout: Layout, rng: random.Random) -> Compressed:

@@ -1,4 +1,9 @@
-"""Compression on a node, with its time and size reported to the simulator."""
+"""Compression on a node, with its time and size reported to the simulator.
+
+Methods call these functions instead of the compressor's own. In a simulation with timing settings,
+they add the time that compression takes. The simulator may also time a larger model than the one
+being trained. `compress` then declares the size that the message would have for that model.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,8 @@ def compress(node: Node, compressor: Compressor, x: Tensor, layout: Layout) -> C
     if model := timed_model(node):
         size = model.elements(layout.size)
         tensors = max(1, round(len(model.layout.shapes) * size / model.layout.size))
-        if type(compressor) is BlockTopK:  # A fragment takes its share of the whole.
+        if type(compressor) is BlockTopK:
+            # The size depends on the shapes. If x is part of the model, take its share of that.
             whole = compressor.message_bytes(model.layout, model.itemsize)
             sizes = [nbytes * size // model.layout.size for nbytes in whole]
         else:
@@ -58,7 +64,7 @@ def compressed_bytes(
     """Return the bytes of `coded` and `side` for a vector, or None for a custom compressor."""
     if not type(compressor).compress.__module__.startswith(f"{__package__}."):
         return None  # A subclass may use another format.
-    match compressor:
+    match compressor:  # -(-a // b) is a / b, rounded up.
         case Identity():
             return size * itemsize, 0
         case Half():

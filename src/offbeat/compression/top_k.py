@@ -42,8 +42,8 @@ class TopK(Compressor):
             indices = torch.cat([self._largest(x[span]) + span.start for span in layout.spans])
         else:
             indices = self._largest(x)
-        counted = torch.int32 if len(x) <= INT32.max else torch.int64
-        return Compressed(x[indices], indices.to(counted))
+        index_dtype = torch.int32 if len(x) <= INT32.max else torch.int64
+        return Compressed(x[indices], indices.to(index_dtype))
 
     def _largest(self, x: Tensor) -> Tensor:
         return x.abs().topk(kept_of(len(x), self.fraction), sorted=False).indices.sort().values

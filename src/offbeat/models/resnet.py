@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 Norm = Literal["group", "batch"]
 GROUPS = 8
-"""The number of groups in a group norm: its greatest common divisor with the channel count."""
+"""The most groups in a group norm. A layer has gcd(GROUPS, channels) groups."""
 
 
 class ResNet(nn.Module):
@@ -64,6 +64,8 @@ class ResNet(nn.Module):
 
 
 class _Block(nn.Module):
+    """Two 3x3 convolutions and a shortcut, from `before` to `after` channels."""
+
     def __init__(
         self, before: int, after: int, stride: int, normalized: Callable[[int], nn.Module]
     ) -> None:

@@ -55,7 +55,7 @@ class TranslationTransformer(nn.Module):
     def translate(self, source: Tensor) -> list[list[int]]:
         """Decode `source` (N, S) greedily, and return each sentence's tokens without EOS."""
         memory, padding = self._encode(source), source == PAD
-        # An undertrained model may never emit EOS.
+        # Limit each sentence's length, because an undertrained model may never emit EOS.
         limits = (2 * (~padding).sum(1) + 10).clamp(max=len(self.positions))
         tokens = source.new_full((len(source), len(self.positions) + 1), PAD)
         tokens[:, 0] = BOS
@@ -64,6 +64,7 @@ class TranslationTransformer(nn.Module):
         while len(active):
             step += 1
             hidden = self._decode(tokens[active, :step], memory[active], padding[active])
+            # Choose among EOS and the ordinary tokens, never PAD or BOS.
             chosen = F.linear(hidden[:, -1], self.embedding.weight[EOS:]).argmax(1) + EOS
             tokens[active, step] = chosen
             active = active[(chosen != EOS) & (step < limits[active])]

@@ -57,7 +57,8 @@ class _Polyak:
     def __call__(
         self, means: Sequence[Tensor], current: Sequence[Tensor], updates: Tensor | int
     ) -> None:
-        # AveragedModel copies its first update, then passes tensors of one device and dtype.
+        # AveragedModel copies the first iterate itself, so this is step `updates` + 1. Each call
+        # has tensors of one device and dtype, so the first tensor represents all.
         weight, first = 1 / max(1, int(updates) + 1 - self.start), means[0]
         if not (first.is_floating_point() or first.is_complex()):
             torch._foreach_copy_(list(means), list(current))
@@ -65,17 +66,20 @@ class _Polyak:
             torch._foreach_lerp_(list(means), list(current), weight)
         else:
             for mean, x, residual in zip(means, current, self._residuals_of(means), strict=True):
-                residual.add_(mean).lerp_(x.float(), weight)
-                residual.sub_(mean.copy_(residual))
+                residual.add_(mean).lerp_(x.float(), weight)  # The new mean, in float32.
+                mean.copy_(residual)  # Round it to 16 bits.
+                residual.sub_(mean)  # Keep what the rounding lost, for the next step.
 
     def _residuals_of(self, means: Sequence[Tensor]) -> list[Tensor]:
-        # Several averaged models may share this function.
+        """Return the residuals of these means, which are zero on first use."""
+        # Several averaged models may share this function, so key them by address. After a copy,
+        # the address is None until the copied model claims its residuals here.
         kind, address = (means[0].device, means[0].dtype), means[0].data_ptr()
-        found = self._residuals.get((*kind, address)) or self._residuals.pop((*kind, None), [])
-        if [residual.shape for residual in found] != [mean.shape for mean in means]:
-            found = [torch.zeros_like(mean, dtype=torch.float32) for mean in means]
-        self._residuals[*kind, address] = found
-        return found
+        residuals = self._residuals.get((*kind, address)) or self._residuals.pop((*kind, None), [])
+        if [residual.shape for residual in residuals] != [mean.shape for mean in means]:
+            residuals = [torch.zeros_like(mean, dtype=torch.float32) for mean in means]
+        self._residuals[*kind, address] = residuals
+        return residuals
 
     def __getstate__(self) -> dict[str, object]:
         # A copied model's tensors have different addresses, so drop them from the keys.

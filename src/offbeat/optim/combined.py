@@ -42,6 +42,7 @@ class Combined(Wrapper):
                     "optimizer; assign each parameter to one"
                 )
             seen.update(_parameters(optimizer))
+        # Keep only the defaults that all optimizers have, with the first one's values.
         first, *others = (optimizer.defaults for optimizer in self.optimizers)
         self.defaults = {key: first[key] for key in first if all(key in d for d in others)}
         self.state = _States(self.optimizers)  # pyright: ignore[reportAttributeAccessIssue]
@@ -71,14 +72,16 @@ class Combined(Wrapper):
         merged: dict[str, Any] = {"state": {}, "param_groups": []}
         offset = 0
         for position, optimizer in enumerate(self.optimizers):
-            own = dict(optimizer.state_dict())
-            merged["state"] |= {offset + index: held for index, held in own.pop("state").items()}
+            saved = dict(optimizer.state_dict())
+            merged["state"] |= {
+                offset + index: state for index, state in saved.pop("state").items()
+            }
             merged["param_groups"] += [
                 group | {"params": [offset + index for index in group["params"]]}
-                for group in own.pop("param_groups")
+                for group in saved.pop("param_groups")
             ]
-            if own:
-                merged[f"extra_{position}"] = own
+            if saved:  # Any other entries, such as the queue of a `Delayed`.
+                merged[f"extra_{position}"] = saved
             offset += len(_parameters(optimizer))
         return merged
 

@@ -134,13 +134,15 @@ class Delayed(Wrapper):
             with torch.enable_grad():
                 loss = closure()
         delay = self._delay
-        late = delay if isinstance(delay, int) else _require_steps(delay(self._steps, self._rng))
-        if late == 0 and not self._queue:
+        steps_late = (
+            delay if isinstance(delay, int) else _require_steps(delay(self._steps, self._rng))
+        )
+        if steps_late == 0 and not self._queue:
             self._step_wrapped()
         else:
             # Clone, because the next backward pass may reuse the memory of `.grad`.
             gradients = [None if p.grad is None else p.grad.clone() for p in self._parameters()]
-            self._queue.append(_Waiting(due=self._steps + late, gradients=gradients))
+            self._queue.append(_Waiting(due=self._steps + steps_late, gradients=gradients))
             while self._queue and self._queue[0].due <= self._steps:
                 self._apply(self._queue.popleft())
         self._steps += 1
@@ -195,7 +197,8 @@ class Delayed(Wrapper):
         ]
 
     def __getstate__(self) -> dict[str, Any]:
-        # A copy must not step the original, so it drops the shortcut that a run installs.
+        # A run may replace `_step_wrapped` on this instance with a faster function that is bound to
+        # the wrapped optimizer. Omit it, so that a copy does not step the original.
         return {
             key: value for key, value in super().__getstate__().items() if key != "_step_wrapped"
         }
@@ -206,14 +209,14 @@ class Delayed(Wrapper):
     def _apply(self, waiting: _Waiting) -> None:
         """Step the wrapped optimizer with queued gradients, then restore `.grad`."""
         parameters = self._parameters()
-        present = [p.grad for p in parameters]
+        current = [p.grad for p in parameters]
         # Parameters that were added after the gradients were queued get None.
         for parameter, gradient in zip_longest(parameters, waiting.gradients):
             parameter.grad = gradient
         try:
             self._step_wrapped()
         finally:
-            for parameter, gradient in zip(parameters, present, strict=True):
+            for parameter, gradient in zip(parameters, current, strict=True):
                 parameter.grad = gradient
 
 

@@ -1,4 +1,8 @@
-"""Base class and helpers for layer-wise adaptive optimizers."""
+"""Base class and helpers for layer-wise adaptive optimizers.
+
+LARS and LAMB scale each tensor's update by a trust ratio, which relates the norm of the tensor to
+the norm of its update. `Layerwise.step` batches the tensors, and a subclass updates each batch.
+"""
 
 # pyright: reportPrivateImportUsage=false
 # torch does not declare its _foreach functions as exports, although its own optimizers use them.
@@ -37,20 +41,23 @@ class Layerwise(Optimizer, ABC):
         group |= {key: _native(value) for key, value in group.items() if key in self.defaults}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        # PyTorch casts the state to the dtype of its parameter, after the hooks that may edit it.
-        wide: dict[Tensor, dict[str, Tensor]] = {}
+        # PyTorch would round the float32 state of 16-bit parameters to their dtype. Copy that state
+        # in a last pre-hook, after any user hooks have edited it, and put it back afterwards.
+        float32_states: dict[Tensor, dict[str, Tensor]] = {}
 
-        def keep(_: Optimizer, saved: dict[str, Any]) -> None:
+        def copy_float32_state(_: Optimizer, saved: dict[str, Any]) -> None:
             keys = (key for group in saved["param_groups"] for key in group["params"])
             parameters = (p for group in self.param_groups for p in group["params"])
             for key, p in zip(keys, parameters, strict=False):
                 if p.itemsize == 2 and (state := saved["state"].get(key)):
                     tensors = ((k, v) for k, v in state.items() if isinstance(v, Tensor))
-                    wide[p] = {k: v.to(p.device, torch.float32, copy=True) for k, v in tensors}
+                    float32_states[p] = {
+                        k: v.to(p.device, torch.float32, copy=True) for k, v in tensors
+                    }
 
-        with self.register_load_state_dict_pre_hook(keep):
+        with self.register_load_state_dict_pre_hook(copy_float32_state):
             super().load_state_dict(state_dict)
-        for parameter, state in wide.items():
+        for parameter, state in float32_states.items():
             self.state[parameter].update(state)
 
     @torch.no_grad()
@@ -72,15 +79,15 @@ class Layerwise(Optimizer, ABC):
             if any(p.grad.is_sparse for p in trained):
                 raise RuntimeError(f"{type(self).__name__} needs dense gradients, not sparse ones")
             for adapts in (True, False):
-                alike = [p for p in trained if _adapts(p, group["adapt"]) == adapts]
-                for some in chunks(alike):
-                    gradients = [p.grad for p in some if p.grad is not None]
+                selected = [p for p in trained if _adapts(p, group["adapt"]) == adapts]
+                for chunk in chunks(selected):
+                    gradients = [p.grad for p in chunk if p.grad is not None]
                     update = self._adapted if adapts else self._plain
-                    if some[0].itemsize > 2:
-                        update(some, gradients, group)
+                    if chunk[0].itemsize > 2:
+                        update(chunk, gradients, group)
                     else:
-                        with self._in_float32(some) as wide:
-                            update(wide, [gradient.float() for gradient in gradients], group)
+                        with self._in_float32(chunk) as copies:
+                            update(copies, [gradient.float() for gradient in gradients], group)
         return loss
 
     @contextmanager
@@ -96,7 +103,8 @@ class Layerwise(Optimizer, ABC):
         finally:
             for parameter, copy in zip(parameters, copies, strict=True):
                 state = self.state.pop(copy)
-                state["residual"] = copy.sub_(parameter.copy_(copy))
+                parameter.copy_(copy)  # Round to 16 bits.
+                state["residual"] = copy.sub_(parameter)  # The next step adds this back.
 
     @abstractmethod
     def _adapted(
@@ -112,13 +120,13 @@ class Layerwise(Optimizer, ABC):
 
     def _buffers(self, name: str, parameters: Iterable[Tensor]) -> list[Tensor]:
         """Return each parameter's state tensor called `name`, initialized to zeros."""
-        found: list[Tensor] = []
+        buffers: list[Tensor] = []
         for parameter in parameters:
             state = self.state[parameter]
             if name not in state:
                 state[name] = torch.zeros_like(parameter)
-            found.append(state[name])
-        return found
+            buffers.append(state[name])
+        return buffers
 
     def _require_usable(self, group: Mapping[str, Any]) -> None:
         """Raise ValueError if a hyperparameter of the group is invalid."""
@@ -143,22 +151,22 @@ class Layerwise(Optimizer, ABC):
 
 def chunks(parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     """Group parameters by device and dtype. CPU groups are split into about `CHUNK` bytes."""
-    alike: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+    by_kind: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
     for parameter in parameters:
-        alike.setdefault((parameter.device, parameter.dtype), []).append(parameter)
-    for (device, _), together in alike.items():
+        by_kind.setdefault((parameter.device, parameter.dtype), []).append(parameter)
+    for (device, _), same_kind in by_kind.items():
         if device.type != "cpu":
-            yield together
+            yield same_kind
             continue
-        some: list[Tensor] = []
+        chunk: list[Tensor] = []
         size = 0
-        for parameter in together:
-            if some and size + parameter.nbytes > CHUNK:
-                yield some
-                some, size = [], 0
-            some.append(parameter)
+        for parameter in same_kind:
+            if chunk and size + parameter.nbytes > CHUNK:
+                yield chunk
+                chunk, size = [], 0
+            chunk.append(parameter)
             size += parameter.nbytes
-        yield some
+        yield chunk
 
 
 def norms(tensors: list[Tensor]) -> Tensor:

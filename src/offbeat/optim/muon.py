@@ -87,6 +87,8 @@ def _split(
 
 
 class _Float32Muon(Optimizer):
+    """Muon without weight decay: a step along the orthogonalized momentum of each matrix."""
+
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # pyright: ignore[reportIncompatibleMethodOverride]
         loss = None if closure is None else torch.enable_grad()(closure)()
@@ -96,6 +98,7 @@ class _Float32Muon(Optimizer):
                 update = average.lerp_(matrix.grad, 1 - group["momentum"])
                 if group["nesterov"]:
                     update = matrix.grad.lerp(average, group["momentum"])
+                # Scale the update to the size of AdamW's, like PyTorch's "match_rms_adamw".
                 rate = group["lr"] * 0.2 * math.sqrt(max(matrix.shape))
                 matrix.sub_(_orthogonalized(update.float()), alpha=rate)
         return loss

@@ -12,7 +12,11 @@ from ..util.torch_private import OPTIMIZER_HOOKS, enable_hooks, hooks_of
 
 
 class Wrapper(Optimizer, ABC):
-    """Supports hooks, `copy.deepcopy` and `pickle` without having groups or state of its own."""
+    """An optimizer without groups or state of its own, such as `Combined` or `Delayed`.
+
+    It supports hooks, `copy.deepcopy` and `pickle`. Subclasses implement `_save` and `_load`, and
+    `state_dict` and `load_state_dict` run the registered hooks around them.
+    """
 
     def __init__(self) -> None:
         # Optimizer.__init__ is skipped because it would create groups and state.
