@@ -109,36 +109,39 @@ def resolve(
     *,
     complete: bool = True,
 ) -> Namespace:
-    """Like `parse`, but for arguments that were already read."""
+    """Merge and validate arguments that `read_arguments` returned. See `parse` for the rules."""
     options: list[Assignment] = []
-    own: list[Assignment] = []
+    own_options: list[Assignment] = []
     for name, value in arguments.options:
         name = "cluster.workers" if name == "workers" else name
         if name.partition(".")[0] in FIELDS:
             options.append((name, expanded(name, value)))
         elif name == "methods":
-            own.append((name, [import_path(v) if is_reference(v) else v for v in value]))
+            own_options.append((name, [import_path(v) if is_reference(v) else v for v in value]))
         else:
-            own.append((name, value))
+            own_options.append((name, value))
     config, options = _merge_files(defaults, arguments.files, options)
     config = {key: value for key, value in config.items() if key not in ignored}
     settings: Config = applied(options, Experiment, old=validated(config, Experiment, ""))
-    prints = "print_config" in dict(own)
-    for action in actions_of(parser) if prints else ():
-        action.required = False
+    prints_config = "print_config" in dict(own_options)
+    if prints_config:
+        for action in actions_of(parser):
+            action.required = False
+    # A required field may stay unset if the config is only printed, or the command supplies it.
     for key in FIELDS:
-        is_optional = prints or f"--{key}" not in options_of(parser)
+        is_optional = prints_config or f"--{key}" not in options_of(parser)
         if is_optional and isinstance(settings.get(key), Missing):
             del settings[key]
     require_complete(settings)
-    # jsonargparse cannot bind the settings of a function that returns an optimizer.
     optimizer: Config = settings.get("optimizer", DEFAULTS["optimizer"])
     if not inspect.isfunction(pkgutil.resolve_name(optimizer["class_path"])):
-        return parse_values(parser, own, settings, complete=complete)
-    if prints:
+        return parse_values(parser, own_options, settings, complete=complete)
+    if prints_config:
         raise ValueError("--print_config needs an optimizer class; use the run's experiment.yaml")
+    # jsonargparse cannot bind the settings of a function that returns an optimizer, so parse with
+    # the default optimizer and then put the function back.
     settings["optimizer"] = DEFAULTS["optimizer"]
-    parsed = parse_values(parser, own, settings, complete=complete)
+    parsed = parse_values(parser, own_options, settings, complete=complete)
     parsed.optimizer = Namespace(**optimizer | {"init_args": Namespace(**optimizer["init_args"])})
     return parsed
 
@@ -148,44 +151,46 @@ def _merge_files(
 ) -> tuple[Config, list[Assignment]]:
     """Return the settings that the options start from, and the options that remain to apply."""
     config: Config = dict(defaults)
-    workers = None
+    workers = None  # The last `workers:` of a file, unless a later cluster has its own number.
     for settings in map(imported_in, files):
-        if isinstance(own := settings.get("cluster"), dict) and "workers" in own:
+        if isinstance(cluster := settings.get("cluster"), dict) and "workers" in cluster:
             workers = None
         if "method" in settings:
             settings["method"] = with_class_names(settings["method"])
         workers = settings.pop("workers", workers)
         config = merged(config, settings)
+    # A preset or file name for `--cluster` merges like one more file. `--budget FILE` is read too.
     rest: list[Assignment] = []
     for name, value in options:
-        is_word = isinstance(value, str | int | float) and not str(value).lstrip().startswith("{")
-        if name == "cluster" and is_word:
+        is_name = isinstance(value, str | int | float) and not str(value).lstrip().startswith("{")
+        if name == "cluster" and is_name:
             section = _read_cluster(str(value))
             workers = None if isinstance(section, dict) and "workers" in section else workers
             config = merged(config, {name: section})
         else:
-            rest.append((name, _read_budget(str(value)) if name == "budget" and is_word else value))
+            rest.append((name, _read_budget(str(value)) if name == "budget" and is_name else value))
     rest = rest if workers is None else [("cluster.workers", workers), *rest]
     last = dict(rest)
     config["cluster"] = _with_preset(config.get("cluster", {}), last.get("cluster.workers"))
     _drop_replaced(config["cluster"], "compute", last.get("cluster.compute"), {})
     for key in CLASSES:
         _drop_replaced(config, key, last.get(key), defaults)
-    saved = (imported_in(file["problem"]) for file in files if has_data_version_1(file))
-    if class_name(config.get("problem")) in map(class_name, saved):
+    # The problem of an old saved run keeps splitting its data as it did then.
+    old_problems = (imported_in(file["problem"]) for file in files if has_data_version_1(file))
+    if class_name(config.get("problem")) in map(class_name, old_problems):
         config.setdefault("data_version", 1)
     limits = _require_mapping("budget", config.setdefault("budget", {}))
-    is_given = not last.keys().isdisjoint(["budget", *(f"budget.{name}" for name in _LIMITS)])
-    if not is_given and all(limits.get(name) is None for name in _LIMITS):
+    sets_budget = not last.keys().isdisjoint(["budget", *(f"budget.{name}" for name in _LIMITS)])
+    if not sets_budget and all(limits.get(name) is None for name in _LIMITS):
         config["budget"] = limits | {"samples": DEFAULT_SAMPLES}
     return config, rest
 
 
 def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment:
     """Build an experiment from parsed options; `given` supplies fields the parser skips."""
-    others = parsed.clone()
-    others.pop("optimizer")
-    fields = instantiate(parser, others)
+    without_optimizer = parsed.clone()
+    without_optimizer.pop("optimizer")
+    fields = instantiate(parser, without_optimizer)
     values = {name: fields[name] for name in FIELDS if name in fields} | given
     values["optimizer"] = _optimizer(parsed.optimizer)
     problem = parsed.problem
@@ -194,8 +199,8 @@ def build(parser: ArgumentParser, parsed: Namespace, **given: Any) -> Experiment
         raise ValueError(f"problem: {made}, which is not a Problem")
     path = problem.class_path if isinstance(problem, Namespace) else None
     if path is None or not isinstance(pkgutil.resolve_name(path), type):
-        # A function or a module created this problem, so its fields cannot recreate it.
-        object.__setattr__(values["problem"], "made_by", _written(problem))
+        # Record the function or module that made this problem, as its fields cannot recreate it.
+        object.__setattr__(values["problem"], "made_by", _as_plain_data(problem))
     return Experiment(**values)
 
 
@@ -254,18 +259,19 @@ def read_config(path: Path) -> Config:
 
 def _optimizer(parsed: Namespace) -> OptimizerClass:
     """Return the optimizer as a plain partial, as jsonargparse's cannot be pickled or saved."""
-    made = pkgutil.resolve_name(parsed.class_path)
+    factory = pkgutil.resolve_name(parsed.class_path)
     settings = parsed.get("init_args") or Namespace()
-    defaults = {n: p.default for n, p in inspect.signature(made).parameters.items()}
+    defaults = {n: p.default for n, p in inspect.signature(factory).parameters.items()}
+    # Keep the learning rate, and the other settings only where they differ from the defaults.
     chosen = {
         key: value
         for key, value in settings.as_dict().items()
         if key == "lr" or key not in defaults or defaults[key] != value
     }
-    return functools.partial(made, **chosen | dict(parsed.get("dict_kwargs") or {}))
+    return functools.partial(factory, **chosen | dict(parsed.get("dict_kwargs") or {}))
 
 
-def _written(parsed: Any) -> Any:
+def _as_plain_data(parsed: Any) -> Any:
     """Convert a parsed value back into plain data for a config file.
 
     Settings that a file cannot express are omitted. They must be defaults, because any value that
@@ -278,14 +284,14 @@ def _written(parsed: Any) -> Any:
         result: Config = {}
         for key, value in vars(parsed).items():
             with suppress(Unwritable):
-                result[key] = _written(value)
+                result[key] = _as_plain_data(value)
         return result
     if isinstance(parsed, Mapping):
-        return {key_of(key): _written(value) for key, value in parsed.items()}
+        return {key_of(key): _as_plain_data(value) for key, value in parsed.items()}
     if isinstance(parsed, set | frozenset):
         parsed = in_order(parsed)
     if isinstance(parsed, list | tuple):
-        return [_written(value) for value in parsed]
+        return [_as_plain_data(value) for value in parsed]
     return _referenced_in(scalar(parsed))
 
 
@@ -303,6 +309,7 @@ def _referenced_in(config: Any) -> Any:
 
 
 def _read_budget(text: str) -> Any:
+    """Return the settings in the file that `--budget` names, or raise if it is not a file."""
     if os.path.isfile(text):
         return _require_mapping("budget", _read_section("budget", Path(text)))
     samples = text if text.isdecimal() else DEFAULT_SAMPLES
@@ -335,17 +342,21 @@ def _require_mapping(key: str, value: Any) -> Config:
 
 def _with_preset(cluster: Any, workers: Any) -> Config:
     """Merge a cluster's settings over its preset, resized to `workers` if an option set that."""
-    own = {"preset": cluster} if isinstance(cluster, str) else _require_mapping("cluster", cluster)
-    own = dict(own)
-    if "preset" not in own:
-        return own
-    count = int(workers) if str(workers).isdecimal() else own.get("workers")
-    known = count if isinstance(count, int) and count > 0 else None
-    return merged(preset_config(str(own.pop("preset")), known), own)
+    data = {"preset": cluster} if isinstance(cluster, str) else _require_mapping("cluster", cluster)
+    data = dict(data)
+    if "preset" not in data:
+        return data
+    count = int(workers) if str(workers).isdecimal() else data.get("workers")
+    valid_count = count if isinstance(count, int) and count > 0 else None
+    return merged(preset_config(str(data.pop("preset")), valid_count), data)
 
 
 def _drop_replaced(config: Config, key: str, chosen: Any, defaults: Mapping[str, Any]) -> None:
-    """Drop the settings of a class if an option names another, or gives a call such as `SGD()`."""
+    """Drop a class's settings from `config[key]` if the option `chosen` replaces that class.
+
+    Naming the same class keeps them, and naming the default class restores its defaults. Any other
+    name, or a call such as `SGD()`, starts afresh.
+    """
     is_name = isinstance(chosen, str) and not chosen.lstrip().startswith("{")
     if is_name and class_name(chosen) == class_name(config.get(key)):
         return

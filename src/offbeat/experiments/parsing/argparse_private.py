@@ -1,4 +1,8 @@
-"""The private names that offbeat uses from jsonargparse, including those it has from argparse."""
+"""The private names that offbeat uses from jsonargparse, including those it has from argparse.
+
+Other modules use these wrappers instead. Each name is declared on `LIBRARY`, so `offbeat doctor`
+can report one that the installed version lacks.
+"""
 
 from __future__ import annotations
 

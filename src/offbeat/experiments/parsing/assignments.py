@@ -1,4 +1,4 @@
-"""Apply settings with dotted names, such as `optimizer.lr`, and build objects from them."""
+"""Apply settings with dotted names such as `optimizer.lr` for `config`, and build objects."""
 
 from __future__ import annotations
 
@@ -45,30 +45,36 @@ def expanded(name: str, value: Any) -> Any:
 
 
 def with_overrides(given: Sequence[Assignment], overrides: Mapping[str, Any]) -> list[Assignment]:
-    """Append overrides. An overriding class gets the settings that were given for the old one."""
+    """Append overrides, such as the values of one cell of a sweep.
+
+    Settings like `method.servers` move behind an override of `method`, so that they apply to the
+    new class.
+    """
     result = list(given)
     for name, value in sorted(overrides.items()):
-        own = [entry for entry in result if entry[0].startswith(f"{name}.")]
-        result = [*(entry for entry in result if entry not in own), (name, value), *own]
+        settings = [entry for entry in result if entry[0].startswith(f"{name}.")]
+        result = [*(entry for entry in result if entry not in settings), (name, value), *settings]
     return result
 
 
 def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = None) -> Any:
-    """Validate expanded assignments and merge them over `old` in order. All start with `name`.
+    """Validate expanded assignments against the type `hint`, and merge them over `old` in order.
 
-    Settings may precede their class, as in `--optimizer.lr 0.1 --optimizer Adam`.
+    If `name` is given, it is the first component of every assignment's name. Settings may precede
+    their class, as in `--optimizer.lr 0.1 --optimizer Adam`.
     """
     # For each name that has not been reached yet, its first value.
     upcoming = dict(reversed(given))
     for key, value in given:
         upcoming.pop(key, None)
-        steps: list[Assignment] = []
+        # If a later assignment names the class that this setting belongs to, select it now.
+        class_choices: list[Assignment] = []
         for owner in sorted(other for other in upcoming if key.startswith(f"{other}.")):
             chosen = upcoming.pop(owner)
             chosen = chosen.get("class_path") if isinstance(chosen, dict) else chosen
             if isinstance(chosen, str) and not chosen.lstrip().startswith("{"):
-                steps.append((owner, chosen))
-        for path, item in (*steps, (key, value)):
+                class_choices.append((owner, chosen))
+        for path, item in (*class_choices, (key, value)):
             tree = nested(path, item)
             old = validated(tree[name] if name else tree, hint, name, old)
     return old
@@ -92,7 +98,7 @@ def instantiate(parser: ArgumentParser, parsed: Namespace) -> Namespace:
     try:
         return parser.instantiate(parsed)
     except ValueError as error:
-        # jsonargparse wraps the error of an optional setting, such as cluster.backbone.
+        # Unwrap the error, which jsonargparse wraps if the setting is optional (cluster.backbone).
         frames = traceback.extract_tb(error.__traceback__)
         if error.__cause__ and PurePath(frames[-1].filename).parent.name == "jsonargparse":
             raise error.__cause__ from None

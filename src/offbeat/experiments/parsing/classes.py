@@ -1,4 +1,8 @@
-"""Find the class that a setting names, and read the settings that it takes."""
+"""Find the class that a setting names, and read the settings that it takes.
+
+`validation` uses this to resolve `--method LocalSGD`, and to check `--method.local_steps 4` against
+the signature of that class. An unknown name gets an error with suggestions.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,11 @@ class Parameter(NamedTuple):
 
 
 def selectable_base(hint: Any) -> type | None:
-    """Return the base class if a setting of this type selects one of its subclasses by name."""
+    """Return the base class if a setting of this type selects one of its subclasses by name.
+
+    That holds for offbeat's abstract classes, such as `Method`, and for a callable that returns an
+    `Optimizer`.
+    """
     if typing.get_origin(hint) is Callable:
         return Optimizer if typing.get_args(hint)[-1:] == (Optimizer,) else None
     is_own = isinstance(hint, type) and hint.__module__.startswith("offbeat.")
@@ -75,7 +83,9 @@ def find_class(name: str, base: type, setting: str) -> tuple[str, Any]:
         found = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError):
         raise SettingError(_unknown_class(name, base, setting)) from None
-    if inspect.isfunction(found) if base is Optimizer else isinstance(found, base):
+    # A function that creates an optimizer needs no return annotation.
+    is_accepted = inspect.isfunction(found) if base is Optimizer else isinstance(found, base)
+    if is_accepted:
         return name, found
     result = found if isinstance(found, type) else _type_hints(found).get("return", object)
     if isinstance(result, type) and result is not Any and not issubclass(result, base):
@@ -90,30 +100,35 @@ def find_class(name: str, base: type, setting: str) -> tuple[str, Any]:
 def parameters_of(factory: Any, skip: int = 0) -> dict[str, Parameter]:
     """Return the parameters of a class or function, after the first `skip`."""
     hints, declared = _type_hints(factory), inspect.signature(factory).parameters.values()
-    found = {
+    parameters = {
         p.name: Parameter(hints.get(p.name, Any), p.default)
         for p in list(declared)[skip:]
         if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) and not p.name.startswith("_")
     }
+    # A signature hides the value of a `default_factory`, so create it for fields that hold a class.
     for field in dataclasses.fields(factory) if dataclasses.is_dataclass(factory) else ():
-        selects = field.name in found and selectable_base(found[field.name].hint)
+        selects = field.name in parameters and selectable_base(parameters[field.name].hint)
         if selects and callable(field.default_factory):
-            found[field.name] = found[field.name]._replace(default=field.default_factory())
+            parameters[field.name] = parameters[field.name]._replace(
+                default=field.default_factory()
+            )
     if Any in hints.values() or any(p.kind is p.VAR_KEYWORD for p in declared):
-        # jsonargparse follows **kwargs and TYPE_CHECKING imports through the source.
+        # Ask jsonargparse for the rest, because it follows **kwargs and TYPE_CHECKING imports.
         parser = ArgumentParser()
         is_class = isinstance(factory, type)
         add: Any = parser.add_class_arguments if is_class else parser.add_function_arguments
         added = add(factory, fail_untyped=False, skip={skip} if skip else None)
         for action in actions_of(parser):
             name = action.dest.partition(".")[0]
-            if action.dest in added and (own := found.get(name, Parameter(Any, None))).hint is Any:
+            parameter = parameters.get(name, Parameter(Any, None))
+            if action.dest in added and parameter.hint is Any:
                 hint = type_hint(action, Any) if name == action.dest else Any
-                found[name] = own._replace(hint=hint)
-    return found
+                parameters[name] = parameter._replace(hint=hint)
+    return parameters
 
 
 def _type_hints(factory: Any) -> dict[str, Any]:
+    """Return the annotations of a function or constructor, or all `Any` if one is unresolved."""
     if isinstance(factory, functools.partial):
         return _type_hints(factory.func)
     if isinstance(factory, type):
@@ -140,22 +155,30 @@ def _subclasses(base: type) -> Iterator[type]:
 
 
 def optimizers_as_methods(given: Sequence[str]) -> str | None:
-    """Return the command that compares these optimizers, if some were given as methods."""
-    # Another library may spell one of our names differently, such as timm's `Lars`.
+    """If some method names are really optimizers, return an error with the command to use."""
+    # Sort ours last, so that our spelling wins over another library's, such as timm's `Lars`.
     kinds = sorted(_subclasses(Optimizer), key=lambda kind: kind.__module__.startswith("offbeat."))
-    known = {kind.__name__.lower(): kind.__name__ for kind in kinds}
+    optimizers = {kind.__name__.lower(): kind.__name__ for kind in kinds}
     methods = {kind.__name__.lower() for kind in _subclasses(Method)}
-    parts = [text.partition("(") for text in given]
-    found = {known[n.lower()] + b + rest: n.lower() for n, b, rest in parts if n.lower() in known}
-    if not (wrong := [text for text, name in found.items() if name not in methods]):
+    calls: dict[str, str] = {}  # For `lars(lr=1)`, this maps "LARS(lr=1)" to "lars".
+    others: list[str] = []
+    for text in given:
+        name, bracket, settings = text.partition("(")
+        if name.lower() in optimizers:
+            calls[optimizers[name.lower()] + bracket + settings] = name.lower()
+        else:
+            others.append(text)
+    wrong = [call for call, name in calls.items() if name not in methods]  # SGD is both.
+    if not wrong:
         return None
-    others = [text for text in given if text.partition("(")[0].lower() not in known]
-    option = ["--varying", f"optimizer={','.join(found)}"] if found.keys() - wrong[:1] else []
-    command = shlex.join([*(others or ["AllReduceSGD"]), *(option or ["--optimizer", wrong[0]])])
+    varying = ["--varying", f"optimizer={','.join(calls)}"]
+    option = varying if len(calls) > 1 else ["--optimizer", wrong[0]]
+    command = shlex.join([*(others or ["AllReduceSGD"]), *option])
     return f"{wrong[0]} is an optimizer, not a method; use `offbeat compare {command}`"
 
 
 def _unknown_class(name: str, base: type, setting: str) -> str:
+    """Return the error message for a name that is not a subclass of `base`, with a suggestion."""
     if name.endswith(".py"):
         return f"{setting}: specify a class or function in {name}, as in {name}:MyClass"
     if base is Problem and name.lower().endswith((".csv", ".tsv")):
@@ -165,7 +188,7 @@ def _unknown_class(name: str, base: type, setting: str) -> str:
     if base is Method and (hint := optimizers_as_methods([name])):
         optimizer = hint.partition(" ")[0]
         return f"{hint.partition(';')[0]}; use --method AllReduceSGD --optimizer {optimizer}"
-    # Other subclasses depend on which libraries happen to be imported.
+    # Suggest only built-in classes, because the others depend on which libraries are imported.
     built_in = (k for k in _subclasses(base) if k.__module__.startswith(("offbeat.", "torch.")))
     known = list(_REGISTRIES.get(base) or dict.fromkeys(k.__name__ for k in built_in))
     listed = _WHERE_LISTED.get(base, f"choose from {', '.join(known)}")
@@ -173,4 +196,5 @@ def _unknown_class(name: str, base: type, setting: str) -> str:
     if base is Topology and name.lower() in ("clique", "fullyconnected"):
         hint = "; did you mean Complete?"
     kind = re.sub("(?<=.)(?=[A-Z])", " ", base.__name__).lower()
-    return f"{setting}: " * ("." in setting) + f"unknown {kind} {name}{hint}"
+    prefix = f"{setting}: " if "." in setting else ""
+    return f"{prefix}unknown {kind} {name}{hint}"

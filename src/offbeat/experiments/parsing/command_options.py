@@ -1,4 +1,8 @@
-"""Read a command line and its config files into `Arguments`, which the command passes on."""
+"""Read a command line and its config files into `Arguments`, without validating the values.
+
+A command inspects the result, for example for `--resume`, and then passes it to `config.resolve`.
+*Settings* are fields of `Experiment`. A command's *own options*, such as `--out`, are all others.
+"""
 
 from __future__ import annotations
 
@@ -71,18 +75,22 @@ def read_arguments(
     Raises:
         ValueError: If a file cannot be read, or an option is unknown or lacks its value.
     """
-    typed = Arguments(options=read_options(parser, words))
-    files, paths, own = list[Config](), list[str | None](), dict[argparse.Action, Any]()
-    for text in (text for name, text in typed.options if name == "config"):
+    command_line = Arguments(options=read_options(parser, words))
+    files, paths, from_files = list[Config](), list[str | None](), dict[argparse.Action, Any]()
+    for text in (text for name, text in command_line.options if name == "config"):
         source, settings = read_config_option(text)
         taken = take_options(parser, settings, source, ignored)
-        own |= taken
+        from_files |= taken
         files.append(settings)
-        # A pipe can be read only once.
+        # Keep the path for `--nodes` to forward, but not that of a pipe, which can be read only
+        # once, or of a file that also sets the command's own options.
         paths.append(text if os.path.isfile(text) and not taken else None)
-    unset = (action for action in own if not typed.sets(action.dest))
-    options = [(action.dest, value) for action in unset for value in _values(action, own[action])]
-    return Arguments(files, [*options, *typed.options], paths).without("config")
+    # An option on the command line replaces that of a file, even if it is repeatable.
+    unset = (action for action in from_files if not command_line.sets(action.dest))
+    options = [
+        (action.dest, value) for action in unset for value in _values(action, from_files[action])
+    ]
+    return Arguments(files, [*options, *command_line.options], paths).without("config")
 
 
 def take_options(
@@ -114,12 +122,12 @@ def _values(action: argparse.Action, value: Any) -> list[Any]:
     """Return the values that `read_options` would give for an option that a file sets."""
     if value is None:
         return []
-    if action.nargs == 0:
+    if action.nargs == 0:  # The option is a flag.
         if not isinstance(value, bool):
             raise ValueError(f"{action.dest} must be true or false, not {value!r}")
         return [True] if value else []
     if isinstance(action.default, list):  # The option is repeatable.
-        if isinstance(value, dict):
+        if isinstance(value, dict):  # `over: {seed: [0, 1]}` means `--over seed=0,1`.
             return [f"{key}={option_text(item)}" for key, item in value.items()]
         return [option_text(item) for item in (value if isinstance(value, list) else [value])]
     if isinstance(value, bool | dict) and not isinstance(action.default, bool):
@@ -135,6 +143,6 @@ def option_text(value: Any) -> str:
         return ",".join(items)
     if isinstance(value, dict):
         return yaml12.dump(value, default_flow_style=True, width=math.inf).strip()
-    return (
-        "null" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
-    )
+    if value is None:
+        return "null"
+    return str(value).lower() if isinstance(value, bool) else str(value)

@@ -1,4 +1,8 @@
-"""Read and merge config files as plain data, without importing anything that they name."""
+"""Read and merge config files as plain data, without importing anything that they name.
+
+The result uses jsonargparse's format, in which a setting that selects a class looks like
+`{class_path: AsyncSGD, init_args: {servers: 2}}`.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,8 @@ def read_settings(path: Path) -> Config:
     Raises:
         ValueError: If the file cannot be read or parsed.
     """
-    if (own := path / "experiment.yaml").exists():
-        raise ValueError(f"config file {path} is a directory; did you mean {own}?")
+    if (run_config := path / "experiment.yaml").exists():
+        raise ValueError(f"config file {path} is a directory; did you mean {run_config}?")
     if (hint := examples_hint(path)) and not path.exists():
         raise ValueError(f"config file {path} does not exist{hint}")
     return _parse(read_text(path, "config file"), f"config file {path}")
@@ -42,7 +46,7 @@ def read_settings(path: Path) -> Config:
 def examples_hint(missing: Path) -> str:
     """Return the end of the error message for a missing file, if it is under `examples/`."""
     is_example = missing.parts[:1] == ("examples",)
-    return "; the examples are in offbeat's repository, not in the wheel" * is_example
+    return "; the examples are in offbeat's repository, not in the wheel" if is_example else ""
 
 
 def read_user_settings(path: Path) -> Config:
@@ -70,12 +74,12 @@ def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
         old = result.get(key)
         if isinstance(old, str) and isinstance(value, dict):
             old = {"preset" if key == "cluster" else "class_path": old}
-        named = key == "cluster" and isinstance(value, dict) and "preset" in value
-        if isinstance(old, dict) and isinstance(value, dict) and not named:
+        selects_preset = key == "cluster" and isinstance(value, dict) and "preset" in value
+        if isinstance(old, dict) and isinstance(value, dict) and not selects_preset:
             if class_name(old) is not None and class_name(value) is None:
                 value = _normalized({"class_path": old["class_path"], **value}, key)
-            same = class_name(old) == class_name(value)
-            result[key] = merged(old, value) if same else value
+            is_same_class = class_name(old) == class_name(value)
+            result[key] = merged(old, value) if is_same_class else value
         else:
             result[key] = value
     return result
@@ -88,12 +92,16 @@ def class_name(value: Any) -> str | None:
 
 
 def has_data_version_1(settings: Config) -> bool:
-    """Return whether settings were saved without `data_version`, rather than written by hand."""
+    """Return whether these are the settings of a saved run that has no `data_version`.
+
+    Such a run used version 1, whereas a handwritten file gets the latest. A saved file is
+    recognized by listing every default, including a rarely typed setting of CSV or ImageFolder.
+    """
     if "data_version" in settings or not settings.keys() >= _ALWAYS_SAVED:
         return False
     problem = settings["problem"]
-    saved = {"CSV": "delimiter", "ImageFolder": "evaluated"}.get(class_name(problem) or "")
-    return saved is None or (isinstance(problem, dict) and saved in problem.get("init_args", {}))
+    marker = {"CSV": "delimiter", "ImageFolder": "evaluated"}.get(class_name(problem) or "")
+    return marker is None or (isinstance(problem, dict) and marker in problem.get("init_args", {}))
 
 
 def _parse(text: str, name: str) -> Config:
@@ -120,12 +128,13 @@ def _nested(content: Config) -> Config:
     """Nest keys such as `budget.samples`, and reject two spellings of one setting."""
     result: Config = {}
     seen = set[str]()
+    # Merge the preset and the short keys first, because they would reset the more specific ones.
     for key in sorted(content, key=lambda key: (key != "cluster.preset", key.count("."))):
         head, *parts = setting_name(key).split(".", yaml12.MAX_DEPTH)
         value = content[key]
         if key == "workers" and value is None:
             continue
-        for part in reversed(parts):
+        for part in reversed(parts):  # `cluster.slow.3: 2` becomes `cluster: {slow: {3: 2}}`.
             value = {int(part) if part.isdecimal() else part: value}
         entry = {head: _normalized(value, head)}
         for name in [key] if parts else flattened(entry):

@@ -1,4 +1,8 @@
-"""Read a command line into names and values, and those into a parser's namespace."""
+"""Read a command line into names and values, and those into a parser's namespace.
+
+This replaces `parser.parse_args`, so that offbeat controls how settings merge and how errors read.
+The parser still defines the options, their types and their help.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +23,9 @@ from .classes import SettingError, parameters_of, selectable_base
 from .config_file import Config
 from .validation import validated
 
-_OPTION = re.compile(r"--?[^\W\d][^\s=]*(=|$)")
-_APPEND = type(argparse.ArgumentParser().add_argument("--any", action="append"))
+_OPTION_WORD = re.compile(r"--?[^\W\d][^\s=]*(=|$)")
+"""Matches `--name` and `--name=value`, but not a negative number."""
+_APPEND_ACTION = type(argparse.ArgumentParser().add_argument("--any", action="append"))
 
 
 def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignment]:
@@ -32,56 +37,56 @@ def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignmen
     end = words.index("--") if "--" in words else len(words)
     if not {"-h", "--help"}.isdisjoint(words[:end]):
         parser.parse_args(["--help"])
-    waiting = deque(words[:end])
-    found: list[Assignment] = []
+    remaining = deque(words[:end])
+    options: list[Assignment] = []
     positional: list[str] = []
-    while waiting:
-        if _OPTION.match(word := waiting.popleft()):
-            found.append(_read_option(parser, word, waiting))
+    while remaining:
+        if _OPTION_WORD.match(word := remaining.popleft()):
+            options.append(_read_option(parser, word, remaining))
         else:
             positional.append(word)
     positional += words[end + 1 :]
     for action in (each for each in actions_of(parser) if not each.option_strings):
         if action.nargs == "*":
-            found.append((action.dest, positional))
+            options.append((action.dest, positional))
             positional = []
         elif positional:
-            found.append((action.dest, positional.pop(0)))
+            options.append((action.dest, positional.pop(0)))
         elif action.nargs is None:
             raise SettingError(f"missing required argument: {action.dest}")
     if positional:
         raise SettingError(_unknown_option(parser, positional[0]))
-    for name, text in found:
+    for name, text in options:
         if name.endswith(".help"):
-            _print_class_help(parser, name, text, dict(found))
-    return found
+            _print_class_help(parser, name, text, dict(options))
+    return options
 
 
-def _read_option(parser: ArgumentParser, word: str, waiting: deque[str]) -> Assignment:
-    """Return the name and value of one option, taking its words from `waiting`."""
+def _read_option(parser: ArgumentParser, word: str, remaining: deque[str]) -> Assignment:
+    """Return the name and value of one option, taking its words from `remaining`."""
     option, equals, text = word.partition("=")
     action = options_of(parser).get(option)
     if action is None and not _has_parent(parser, option):
         raise SettingError(_unknown_option(parser, option))
     name = action.dest if action else option[2:]
     if name == "config":
-        path = text if equals or not waiting else waiting.popleft()
+        path = text if equals or not remaining else remaining.popleft()
         if not path or path.startswith("--"):
             raise SettingError("--config needs the path of a YAML file")
         return name, path
-    if action and action.nargs == "+":
+    if action and action.nargs == "+":  # Accept `--workers 4 16`, `4,16` and `[4,16]`.
         texts = [text] if equals else []
-        while not equals and waiting and not _OPTION.match(waiting[0]):
-            texts.append(waiting.popleft())
+        while not equals and remaining and not _OPTION_WORD.match(remaining[0]):
+            texts.append(remaining.popleft())
         if texts:
             return name, [item.strip("[] ") for text in texts for item in text.split(",")]
     if equals or option == "--print_config":
         return name, text
-    if action and action.default is False:
-        has_value = action.nargs != 0 and waiting and waiting[0].lower() in ("true", "false")
-        return name, waiting.popleft() if has_value else True
-    if waiting and not _OPTION.match(waiting[0]):
-        return name, waiting.popleft()
+    if action and action.default is False:  # Accept `--flag`, and `--flag true` for a bool.
+        has_value = action.nargs != 0 and remaining and remaining[0].lower() in ("true", "false")
+        return name, remaining.popleft() if has_value else True
+    if remaining and not _OPTION_WORD.match(remaining[0]):
+        return name, remaining.popleft()
     if name.endswith(".help"):
         return name, ""
     raise SettingError(f"{option}: expected one argument")
@@ -102,8 +107,9 @@ def _print_class_help(parser: ArgumentParser, name: str, text: str, given: Confi
     hint = _hint_of(options_of(parser).get(f"--{setting}"))
     if chosen and selectable_base(hint):
         chosen = validated(chosen, hint, setting)["class_path"]
+    # For `--method.inner.help`, jsonargparse also needs the value of `--method`.
     owners = [f"--{k}={expanded(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")]
-    parser.parse_args([*owners, f"--{name}" + f"={chosen}" * bool(chosen)])
+    parser.parse_args([*owners, f"--{name}={chosen}" if chosen else f"--{name}"])
 
 
 def parse_values(
@@ -120,7 +126,7 @@ def parse_values(
     actions = {action.dest: action for action in actions_of(parser)}
     values = dict(settings or {})
     # These are set afterwards, because jsonargparse would read their lists as one value.
-    repeatable = {k: a.default for k, a in actions.items() if isinstance(a, _APPEND)}
+    repeatable = {k: a.default for k, a in actions.items() if isinstance(a, _APPEND_ACTION)}
     for name, text in options:
         if name in repeatable:
             repeatable[name] = [*(repeatable[name] or ()), text]
@@ -133,7 +139,7 @@ def parse_values(
         parsed = parser.parse_object(values, defaults=complete)
         vars(parsed).update(repeatable)
         if (flags := dict(options).get("print_config")) is not None:
-            # Parsing again resets the positional arguments, unless they are repeated.
+            # Repeat the positional arguments, because parsing again would reset them.
             methods = parsed.get("methods", [])
             parser.parse_args([f"--print_config={flags}", *methods], namespace=parsed)
     except ArgumentError as error:
@@ -142,6 +148,7 @@ def parse_values(
 
 
 def _hint_of(action: argparse.Action | None) -> Any:
+    """Return the type to validate an option's value against."""
     if action is None:
         return Any
     hint: Any = type_hint(action, bool if action.nargs == 0 else Any)
@@ -154,12 +161,12 @@ def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> s
     """Suggest the options that the user may have meant, as the end of a sentence."""
     names = [text[2:] for text in options_of(parser) if not text.endswith("help")]
     if "optimizer" in names:
-        # The parser has no options for the settings of a class.
+        # Add common settings of classes, for which the parser has no options.
         names += [f"optimizer.{name}" for name in parameters_of(SGD, 1)]
         names.append("problem.batch_size")
     known = [prefix + name for name in names if name]
-    if within := [text for text in known if text.endswith(f".{given.lstrip('-')}")]:
-        return f"; did you mean {' or '.join(within)}?"
+    if nested := [text for text in known if text.endswith(f".{given.lstrip('-')}")]:
+        return f"; did you mean {' or '.join(nested)}?"
     return nearest(given, known, f"; `{parser.prog} --help` lists all options")
 
 

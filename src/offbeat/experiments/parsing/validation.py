@@ -29,7 +29,7 @@ _NULL = (None, "null", "Null", "NULL", "~")
 _SCALARS = {int: "an integer", float: "a number", bool: "true or false", str: "a string"}
 _LISTS = (list, tuple, set, frozenset, Sequence)
 _MAPPINGS = (dict, Mapping)
-_GROUPS = ("init_args", "dict_kwargs")
+_ARGUMENT_GROUPS = ("init_args", "dict_kwargs")
 
 
 class UnknownSettingError(SettingError):
@@ -39,7 +39,10 @@ class UnknownSettingError(SettingError):
 
 
 class _Dotted(dict[str, Any]):
-    """Part of a dotted name. `slow.3: 2` changes one entry, whereas `slow: {3: 2}` replaces all."""
+    """A mapping that was made from a dotted name, and so updates the earlier value.
+
+    `slow.3: 2` changes one entry, whereas `slow: {3: 2}` replaces all.
+    """
 
 
 @dataclasses.dataclass
@@ -75,12 +78,14 @@ def validated(value: Any, hint: Any, name: str, old: Any = None, default: Any = 
     if origin in _MAPPINGS:
         return _mapping(_load(value, name), hint, name, old or {})
     if base := selectable_base(hint):
-        return _selection(_load(value, name), base, name, old, default)
+        return _class_choice(_load(value, name), base, name, old, default)
     if dataclasses.is_dataclass(hint) and isinstance(value := _load(value, name), dict):
+        # Accept both `Fault(rank=1)` and `{rank: 1}`.
         if class_name(value) == getattr(hint, "__name__", ""):
             value = value.get("init_args", {})
         if "class_path" not in value and "class_path" not in (old or {}):
             return _arguments(value, hint, name, old or {}, default)
+    # Other types are left to jsonargparse. A dotted name still changes only its part of `old`.
     if isinstance(value, _Dotted):
         return merged({"": _load(old, name)}, {"": value})[""]
     return copy.deepcopy(value)
@@ -98,11 +103,12 @@ def require_complete(value: Any) -> None:
 
 
 def _scalar(value: Any, hint: Any, name: str) -> Any:
+    """Return the value, or its text parsed as YAML, if that has the type or is in the `Literal`."""
     if hint is str and type(value) in (int, float):
         return str(value)
-    for read in (value, _read_scalar(value)) if isinstance(value, str) else (value,):
-        if read in get_args(hint) or type(read) is hint or (hint is float and type(read) is int):
-            return read
+    for form in (value, _read_scalar(value)) if isinstance(value, str) else (value,):
+        if form in get_args(hint) or type(form) is hint or (hint is float and type(form) is int):
+            return form
     raise _mismatch(value, hint, name)
 
 
@@ -125,7 +131,7 @@ def _union(value: Any, hint: Any, name: str, old: Any) -> Any:
     members = [member for member in members if member is not NoneType]
     if len(members) == 1 and members[0] not in _SCALARS:
         return validated(value, members[0], name, old)
-    # Any number could also be read as a list of one item, or as a string.
+    # Try lists and strings last, because any number could also be read as either.
     for member in sorted(members, key=lambda m: (m is str, get_origin(m) in _LISTS)):
         with suppress(SettingError):
             return validated(value, member, name, old)
@@ -146,7 +152,7 @@ def _list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
         hints = hints[:1] * len(items)
     if len(items) != len(hints):
         raise SettingError(f"{name} must have {len(hints)} values, not {value!r}")
-    return [validated(item, own, name) for item, own in zip(items, hints, strict=True)]
+    return [validated(item, item_hint, name) for item, item_hint in zip(items, hints, strict=True)]
 
 
 def _mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
@@ -160,7 +166,7 @@ def _mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
     return result
 
 
-def _selection(value: Any, base: type, name: str, old: Any, default: Any) -> Any:
+def _class_choice(value: Any, base: type, name: str, old: Any, default: Any) -> Any:
     """Validate the name of a class, its settings, or both.
 
     A new class keeps those earlier settings that are valid for it.
@@ -185,19 +191,23 @@ def _selection(value: Any, base: type, name: str, old: Any, default: Any) -> Any
     if class_name(result) == class_name(old):
         result = old | result
     else:
+        # The class has changed. Carry over each setting that it accepts, unless it is a function
+        # that returns an optimizer.
         earlier, arguments = arguments, {}
         for key in () if skip and inspect.isfunction(factory) else parameters_of(factory, skip):
             if key in earlier and not isinstance(earlier[key], Missing):
                 with suppress(SettingError):
                     arguments = _arguments({key: earlier[key]}, factory, name, arguments, skip=skip)
     for key, item in _entries(given):
-        item = _load(item, name) if key in _GROUPS else type(value)({key: item})
+        # `lr: 1` means `init_args: {lr: 1}`. `type(value)` keeps a `_Dotted` mapping dotted.
+        item = _load(item, name) if key in _ARGUMENT_GROUPS else type(value)({key: item})
         if not isinstance(item, dict | None):
             raise _mismatch(item, dict, f"{name}.{key}")
         if key == "dict_kwargs":
             result[key] = result.get(key, {}) | (item or {})
         else:
             arguments = _arguments(item or {}, factory, name, arguments, default, skip)
+    # The last call only marks the required settings that are still missing.
     return result | {"init_args": _arguments({}, factory, name, arguments, default, skip)}
 
 
@@ -209,20 +219,20 @@ def _arguments(
     # The settings of an optimizer function bypass jsonargparse, and are parsed as plain YAML.
     is_untyped = skip and inspect.isfunction(factory)
     for key, value in _entries(given):
-        if key.endswith("+"):
+        if key.endswith("+"):  # `--name+=item` appends to a list.
             key, value = key[:-1], _load(value, name)
             earlier = result[key] if isinstance(result.get(key), list) else []
             value = [*earlier, *(value if isinstance(value, list) else [value])]
         path = f"{name}.{key}".lstrip(".")
         if key not in parameters and not (is_untyped and inspect.getfullargspec(factory).varkw):
             raise _unknown_setting(factory, list(parameters), path)
-        hint, own = parameters.get(key, Parameter(Any))
+        hint, parameter_default = parameters.get(key, Parameter(Any))
         if is_untyped:
             result[key] = _load(value, path, scalars=isinstance(given, _Dotted))
         elif value in _NULL and name not in ("", "cluster", "budget") and not selectable_base(hint):
             result[key] = None  # A class may accept it, whatever its annotations say.
         else:
-            result[key] = validated(value, hint, path, result.get(key), own)
+            result[key] = validated(value, hint, path, result.get(key), parameter_default)
     for key, parameter in parameters.items():
         if parameter.default is REQUIRED and not hasattr(default, key):
             result.setdefault(key, Missing(name, key))
@@ -230,6 +240,7 @@ def _arguments(
 
 
 def _entries(mapping: Config) -> Iterator[tuple[str, Any]]:
+    """Yield a mapping's items, with a key such as `a.b` split into `a` and a nested mapping."""
     for key, value in mapping.items():
         yield from nested(str(key), value).items()
 
@@ -253,6 +264,7 @@ def _members(hint: Any) -> list[Any]:
 
 
 def _mismatch(value: Any, hint: Any, name: str) -> SettingError:
+    """Return the error for a value of the wrong type, with the expected type in words."""
     words = _SCALARS | {NoneType: "null"} | dict.fromkeys(_MAPPINGS, "a mapping")
     words |= dict.fromkeys(_LISTS, "a list, such as a,b")
     expected = [
