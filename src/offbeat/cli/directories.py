@@ -13,27 +13,31 @@ from pathlib import Path
 from ..experiments import locks
 from .errors import UsageError, one_line, usage_errors
 
+# To "claim" a directory is to lock it. These raise UsageError if another run holds the lock.
 claimed = partial(locks.claimed, error=UsageError)
 require_unclaimed = partial(locks.require_unclaimed, error=UsageError)
 
 
 @contextmanager
 def output_directory(out: str | None, name: str) -> Generator[Path]:
-    """Create the output directory. On exit, remove any new folders that are still empty."""
+    """Create the directory `out`, or by default runs/<time>-<name>.
+
+    On exit, remove any new folders that are still empty. A ValueError becomes a UsageError.
+    """
     wanted = Path("runs") if out is None else Path(out)
-    made: list[Path] = []
+    new_folders: list[Path] = []
     try:  # An interrupt may arrive as soon as a directory exists, so clean up from here on.
         try:
             if out is not None and wanted.is_dir():
                 _require_empty(wanted)
                 require_unclaimed(wanted)
-            made += [folder for folder in (wanted, *wanted.parents) if not folder.exists()]
+            new_folders += [folder for folder in (wanted, *wanted.parents) if not folder.exists()]
             wanted.mkdir(parents=True, exist_ok=True)
             directory = wanted
             if out is None:
-                directory = _directory_of_its_own(wanted, name)
-                made.insert(0, directory)
-            with tempfile.TemporaryFile(dir=directory):
+                directory = _timestamped_directory(wanted, name)
+                new_folders.insert(0, directory)
+            with tempfile.TemporaryFile(dir=directory):  # Check that it is writable.
                 pass
         except OSError as error:
             reason = error.strerror or error
@@ -46,7 +50,7 @@ def output_directory(out: str | None, name: str) -> Generator[Path]:
     except ValueError as error:
         raise UsageError(one_line(error)) from error
     finally:
-        for folder in made:
+        for folder in new_folders:
             with suppress(OSError):  # It is not empty, or another run has already removed it.
                 folder.rmdir()
 
@@ -82,7 +86,7 @@ def existing_directory(directory: Path) -> Generator[Path]:
         yield directory
 
 
-def _directory_of_its_own(where: Path, name: str) -> Path:
+def _timestamped_directory(where: Path, name: str) -> Path:
     """Create a timestamped directory, numbered if another run started in the same second."""
     for k in itertools.count(1):
         counted = f"-{k}" if k > 1 else ""

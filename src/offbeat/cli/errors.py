@@ -9,7 +9,7 @@ from ..util.errors import place_of
 
 
 class UsageError(ValueError):
-    """Raised for invalid input. The message is one line for the user."""
+    """Raised for invalid input. `main` prints the message and exits with code 2."""
 
 
 def one_line(text: object) -> str:
@@ -27,7 +27,7 @@ def usage_errors(*also: type[Exception]) -> Generator[None]:
 
 def usage_error(error: Exception, *also: type[Exception]) -> UsageError:
     """Return the UsageError that `usage_errors` raises, or raise `error` if it is unexpected."""
-    if where := place_of(error):
+    if where := place_of(error):  # The user's own code raised it, so name the file and line.
         return UsageError(one_line(f"{type(error).__name__}: {error}{where}"))
     if isinstance(error, (ValueError, TypeError, *also)):
         return UsageError(one_line(error))

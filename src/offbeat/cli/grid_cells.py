@@ -1,4 +1,7 @@
-"""Build an experiment for each combination of the values that `sweep` or `compare` is given."""
+"""Build an experiment for each combination of the values that `sweep` or `compare` is given.
+
+Each combination is a *cell*: `--over seed=0,1 --over workers=2,4` has four.
+"""
 
 from __future__ import annotations
 
@@ -53,25 +56,31 @@ def cells_of(
     ignored: Sequence[str] = (),
     **given: Any,
 ) -> list[Cell]:
-    """Return a cell for each combination of the values in `over`, which override `arguments`."""
+    """Return a cell for each combination of the values in `over`, which override `arguments`.
+
+    `option` is named in errors, and `given` supplies the fields that the parser skips.
+    """
     cells: list[Cell] = []
-    # Parsing a cell is slower than simulating a replica. The optimizer and the seed do not depend
-    # on other settings, so each is parsed once. Replicas also need to share one problem object.
+    # The settings form three independent groups: the optimizer, the seed and all others. A cell is
+    # parsed only if it has new values in a group, and is otherwise assembled from earlier cells.
+    # Cells that are simulated together as replicas must share one problem object, and parsing
+    # each would take longer than simulating it.
     heads = [name.partition(".")[0] for name in over]
-    parts = [head if head in ("optimizer", SEED) else "other" for head in heads]
-    known: dict[tuple[str, ...], Experiment] = {}
+    groups = [head if head in ("optimizer", SEED) else "other" for head in heads]
+    built: dict[tuple[str, ...], Experiment] = {}
     for chosen in itertools.product(*over.values()):
         values = dict(zip(over, chosen, strict=True))
+        # One key per group, such as ("other", "4"), ("optimizer", "0.1") and ("seed", "0").
         keys = [
-            (wanted, *(v for v, part in zip(chosen, parts, strict=True) if part == wanted))
+            (wanted, *(v for v, group in zip(chosen, groups, strict=True) if group == wanted))
             for wanted in ("other", "optimizer", SEED)
         ]
-        if new := [key for key in keys if key not in known]:
+        if missing := [key for key in keys if key not in built]:
             options = with_overrides(arguments.options, values)
             parsed = resolve(parser, Arguments(arguments.files, options), ignored=ignored)
-            known |= dict.fromkeys(new, build(parser, parsed, **given))
+            built |= dict.fromkeys(missing, build(parser, parsed, **given))
             _require_no_conflict(values, dict(arguments.options), option)
-        base, tuned, seeded = (known[key] for key in keys)
+        base, tuned, seeded = (built[key] for key in keys)
         experiment = dataclasses.replace(base, optimizer=tuned.optimizer, seed=seeded.seed)
         cells.append(Cell(name=cell_name(values), values=values, experiment=experiment))
     return check_cells(cells)

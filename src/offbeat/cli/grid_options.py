@@ -1,4 +1,7 @@
-"""The execution options and output directory that `compare`, `sweep` and `study` share."""
+"""The execution options and output directory that `compare`, `sweep` and `study` share.
+
+Each of these runs a grid of simulations, called cells, in local processes or on a Ray cluster.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ _RAY_OPTIONS: dict[str, tuple[str, type, str]] = {
         "A directory to upload to the Ray nodes, in which they resolve relative data paths.",
     ),
 }
+"""The option, type and help for each argument of `Ray`."""
 
 
 def add_execution_options(parser: Any) -> None:
@@ -82,7 +86,7 @@ def execution_arguments(parsed: Any, device: str) -> dict[str, Any]:
 def check_experiment(experiment: Experiment, backend: str) -> None:
     """Raise UsageError if an experiment cannot be built. With Ray, only nodes need its device."""
     local = experiment if backend == "local" else dataclasses.replace(experiment, device="cpu")
-    for text in checked(local).notes:  # Tables do not show the notes of each run.
+    for text in checked(local).notes:  # Print them now, because the tables omit them.
         note(text, once=True)
 
 

@@ -25,15 +25,15 @@ from ..util.version import __version__
 from .help import COMMANDS, overview, short_help
 
 INTERRUPTED = 130
-_alone = False
-_LINE = "offbeat: interrupted"
+_began_with_one_thread = False
+_INTERRUPT_MESSAGE = "offbeat: interrupted"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code. `argv` defaults to `sys.argv[1:]`."""
-    global _alone
+    global _began_with_one_thread
     arguments = list(sys.argv[1:] if argv is None else argv)
-    _alone = count_threads() == 1
+    _began_with_one_thread = count_threads() == 1
     forget_edited()
     if argv is None and isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
         # A legacy code page, the default for redirected output on Windows, lacks some characters.
@@ -44,7 +44,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         if argv is None:
             _ignore_interrupts()
-        print(_LINE, file=sys.stderr, flush=True)
+        print(_INTERRUPT_MESSAGE, file=sys.stderr, flush=True)
         return INTERRUPTED
     except SystemExit as done:
         # The parser exits after --help and --print_config.
@@ -61,7 +61,7 @@ def _ignore_interrupts() -> None:
 
 def is_alone() -> bool:
     """Return whether this process had one thread when `main` began, and so is safe to fork."""
-    return _alone
+    return _began_with_one_thread
 
 
 @contextlib.contextmanager
@@ -69,7 +69,7 @@ def _importing() -> Generator[None]:
     """Pause garbage collection, which takes a tenth of the import time, then freeze the heap."""
     gc.disable()
     try:
-        with _ended_by_interrupts():
+        with _exit_on_interrupt():
             yield
     finally:
         gc.freeze()
@@ -77,7 +77,7 @@ def _importing() -> Generator[None]:
 
 
 @contextlib.contextmanager
-def _ended_by_interrupts() -> Generator[None]:
+def _exit_on_interrupt() -> Generator[None]:
     """Make Ctrl-C exit the process at once. This is for imports, before any work has begun.
 
     A KeyboardInterrupt could leave a third-party package half imported. The package might also
@@ -89,7 +89,7 @@ def _ended_by_interrupts() -> Generator[None]:
 
     def end(signum: int, frame: FrameType | None) -> None:
         # `print` is not reentrant, and the signal may have interrupted it.
-        os.write(2, f"{_LINE}\n".encode())
+        os.write(2, f"{_INTERRUPT_MESSAGE}\n".encode())
         os._exit(INTERRUPTED)
 
     signal.signal(signal.SIGINT, end)
@@ -100,8 +100,9 @@ def _ended_by_interrupts() -> Generator[None]:
 
 
 def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
+    """Run the command, and report an error of the operating system without a traceback."""
     try:
-        return _carried_out(arguments, is_command=is_command)
+        return _run_command(arguments, is_command=is_command)
     except OSError as error:
         # For example, a disk is full. A closed pipe, as after `| head`, needs no message.
         if not isinstance(error, BrokenPipeError):
@@ -110,7 +111,12 @@ def _dispatch(arguments: Sequence[str], *, is_command: bool) -> int:
         return 1
 
 
-def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
+def _run_command(arguments: Sequence[str], *, is_command: bool) -> int:
+    """Print the help, or import the command's module and call its function of the same name.
+
+    `is_command` is false if Python code called `main`. Signal handlers, the garbage collector and
+    the fork server are then left alone.
+    """
     if not arguments or arguments[0] in ("-h", "--help"):
         print(overview(), flush=True)
         return 0
@@ -137,17 +143,18 @@ def _carried_out(arguments: Sequence[str], *, is_command: bool) -> int:
             except RunError as error:
                 say(str(error))
                 return 2
-        home = (
+        module = (
             importlib.import_module(f".commands.{name}", __package__) if name in COMMANDS else None
         )
     try:
-        if home is None:
+        if module is None:
             listed = f"; choose from {', '.join(COMMANDS)}"
             raise UsageError(f"unknown command {name}{nearest(name, COMMANDS, listed)}")
-        # A launcher sends SIGTERM when another rank has failed, so a rank must then exit at once.
-        heeds = is_command and not (name in ("run", "calibrate") and home.is_launched_rank())
-        with interrupted_by_sigterm() if heeds else contextlib.nullcontext():
-            return getattr(home, name)(options)
+        # Treat SIGTERM like Ctrl-C, except in a launcher's rank. There it means that another rank
+        # has failed, so this one must exit at once.
+        is_rank = is_command and name in ("run", "calibrate") and module.is_launched_rank()
+        with interrupted_by_sigterm() if is_command and not is_rank else contextlib.nullcontext():
+            return getattr(module, name)(options)
     except UsageError as error:
         say(one_line(error))
         return 2

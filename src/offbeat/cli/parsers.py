@@ -40,23 +40,24 @@ class HelpFormatter(Formatter):
         text = default
         if action.default is None or action.default == []:
             text = text.replace(f", {DEFAULT}", "").replace(f" ({DEFAULT})", "")
-        begin, known, listed = text.rpartition(KNOWN)
-        if not known:
+        # jsonargparse ends the text with a list of subclasses. Keep only the usable ones.
+        description, separator, listed = text.rpartition(KNOWN)
+        if not separator:
             return text
         paths = listed.removesuffix(")").split(", ")
-        return f"{begin}{KNOWN}{', '.join(path for path in paths if can_be_chosen(path))})"
+        return f"{description}{KNOWN}{', '.join(path for path in paths if can_be_chosen(path))})"
 
 
 def can_be_chosen(path: str) -> bool:
     """Return whether the help should list a class: it is importable, usable and not a base."""
     module, _, name = path.rpartition(".")
     try:
-        made = getattr(importlib.import_module(module), name)
+        cls = getattr(importlib.import_module(module), name)
     except (ImportError, AttributeError):
         return False
-    if issubclass(made, Problem):
+    if issubclass(cls, Problem):
         return name in PROBLEMS or not module.startswith("offbeat.")
-    return made not in (torch.optim.Optimizer, Delayed) and name not in UNUSABLE
+    return cls not in (torch.optim.Optimizer, Delayed) and name not in UNUSABLE
 
 
 def command_parser(command: str) -> ArgumentParser:

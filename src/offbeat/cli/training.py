@@ -30,6 +30,7 @@ from .output import print_summary
 from .parsers import HelpFormatter
 
 Execute = Callable[[Experiment, Progress | None, Path | None], Run]
+"""A function that trains an experiment, given a callback for evaluations and a run directory."""
 
 
 def training_parser(command: str) -> ArgumentParser:
@@ -72,14 +73,14 @@ def checkpoint_interval(given: float | None, resumed: Checkpoint | None) -> floa
 
 def directory_to_resume(arguments: Arguments) -> Path | None:
     """Return the directory that `--resume` names, if any."""
-    named, out = arguments.value("resume"), arguments.value("out")
-    if named is None:
+    resume, out = arguments.value("resume"), arguments.value("out")
+    if resume is None:
         return None
     if out is not None:
-        raise UsageError(f"--resume {named} writes to that directory; remove --out {out}")
-    if not os.path.isdir(named):
-        raise UsageError(f"--resume {named}: no such directory")
-    return Path(named)
+        raise UsageError(f"--resume {resume} writes to that directory; remove --out {out}")
+    if not os.path.isdir(resume):
+        raise UsageError(f"--resume {resume}: no such directory")
+    return Path(resume)
 
 
 def with_saved_settings(checkpoint: Checkpoint | None, arguments: Arguments) -> Arguments:
@@ -161,11 +162,11 @@ def train_and_save(
             return execute(experiment, progress, directory)
 
     result = with_progress(train, experiment, progress=True, transient=True)
-    if not result.metrics:
+    if not result.metrics:  # Training never began, because of an error or else an interrupt.
         if result.error is None:
             raise KeyboardInterrupt
         return result
-    set_sigterm_callback(lambda: None)
+    set_sigterm_callback(lambda: None)  # Training is over, so SIGTERM has nothing to stop.
     result.notes += notes
     with uninterrupted():
         result.save(directory)
@@ -183,9 +184,9 @@ def summarize(command: str, result: Run, directory: Path, *, plots: bool) -> int
         from ..report.plots import plot_run
 
         plot_run(result, directory)
-    again = shlex.join(["offbeat", command, "--config", str(directory / "experiment.yaml")])
+    repeat = shlex.join(["offbeat", command, "--config", str(directory / "experiment.yaml")])
     with uninterrupted():  # The summary says where the run was saved.
-        print_summary(result, directory, again)
+        print_summary(result, directory, repeat)
     if result.error is not None:
         say(f"{one_line(result.error)}; partial results are in {directory}")
         return 1

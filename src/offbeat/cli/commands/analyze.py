@@ -1,4 +1,4 @@
-"""`offbeat analyze RUN...`"""
+"""`offbeat analyze RUN...`: measure the loss landscape around the final models of saved runs."""
 
 from __future__ import annotations
 
@@ -52,12 +52,14 @@ def analyze(options: Sequence[str]) -> int:
         for entry in entries:
             name = entry.name if counts[entry.name] == 1 else f"{entry.name} ({entry.directory})"
             runs[name], results.directories[name] = entry.run, str(entry.directory)
+            # Runs that differ only in the seed form a group, and share a column of the table.
             group = entry.group.name if counts[entry.name] == 1 else name
-            short = entry.run.shortfall.label if entry.run.shortfall else ""
-            results.members[name] = Member(group, dict(entry.group.values), short)
-        about = [(run.description, run.mode) for run in runs.values()]
+            # A shortfall says how a run fell short, for example by missing its target.
+            shortfall = entry.run.shortfall.label if entry.run.shortfall else ""
+            results.members[name] = Member(group, dict(entry.group.values), shortfall)
+        descriptions = [(run.description, run.mode) for run in runs.values()]
         results.setup = setup_text(
-            about, labels=[member.group for member in results.members.values()]
+            descriptions, labels=[member.group for member in results.members.values()]
         )
         _measure(runs, results)
         if not results.analyses:
@@ -75,7 +77,8 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
 
     These are the first run with the same problem, and the first with the same problem and seed.
     """
-    settings, origins, seeded = results.settings, dict[str, str](), dict[object, str]()
+    settings = results.settings
+    first_by_problem, first_by_seed = dict[str, str](), dict[object, str]()
     with progress_bar("analyze", transient=True) as bar:
 
         def show(measure: str) -> None:
@@ -86,8 +89,8 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
             try:
                 result = results.analyses[name] = analysis.analyze(run, settings, show)
                 key = problem_key(run)
-                first = origins.setdefault(key, name)
-                paired = seeded.setdefault((key, run.description.seed), name)
+                first = first_by_problem.setdefault(key, name)
+                paired = first_by_seed.setdefault((key, run.description.seed), name)
                 for origin in dict.fromkeys([first, paired]):
                     if origin != name and "path" in settings.measures:
                         with noting(results.notes):
@@ -100,7 +103,7 @@ def _measure(runs: dict[str, Run], results: Results) -> None:
             results.notes += [note for note in result.notes if note not in results.notes]
             if run.error:
                 results.notes.append(f"{name} ended with an error: {one_line(run.error)}")
-    if len(origins) > 1:
+    if len(first_by_problem) > 1:
         results.notes.append("the runs use different problems, so their losses are not comparable")
 
 

@@ -1,4 +1,4 @@
-"""`offbeat calibrate`: measure this job's machines, or a saved run, and write a cluster file."""
+"""`offbeat calibrate`: measure machines or a saved run, and write a file for `--cluster`."""
 
 from __future__ import annotations
 
@@ -35,6 +35,7 @@ from ..spec import spec_of
 from ..training import checked
 
 USED = ("problem", "optimizer", "seed", "threads", "device")
+"""The fields of an experiment that affect the measurements."""
 HIDDEN = ("cluster", "budget")
 """Options that the help omits. Calibration uses only the number of workers from them."""
 SKIPPED = [name for name in FIELDS if name not in (*USED, *HIDDEN)]
@@ -45,12 +46,13 @@ COSTS = {
     "compress": "per model",
     "decompress": "per model",
 }
+"""The measured times that the summary lists, each with the words that follow its value."""
 
 
 def calibrate(options: Sequence[str]) -> int:
     """Run `offbeat calibrate` and return its exit code."""
     parser = _parser()
-    # A training config is accepted as it is, but its `out` is the run's directory.
+    # Accept a training config as it is. Ignore its `out`, which names a run directory.
     ignored = [*SKIPPED, *COMMAND_DEFAULTS]
     with usage_errors():
         arguments = read_arguments(parser, options, ignored)
@@ -121,10 +123,13 @@ def _fit(parsed: Namespace) -> Calibration:
 
 
 def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) -> Calibration | None:
-    """Return the calibration, or None on ranks other than 0."""
+    """Measure with the launcher's ranks, or else with new local processes.
+
+    Return the calibration, or None on ranks other than 0. `given` names the options that were set.
+    """
     with usage_errors(RunError):
         require_linux("offbeat calibrate")
-    # Fitting a saved run works on platforms without the real runtime.
+    # Imported here, so that fitting a saved run also works on platforms other than Linux.
     from ...calibration.job import Options, calibrate_launched, calibrate_locally
     from ...experiments.processes.coordination.processes import require_fits_one_machine
     from ...experiments.processes.spawning.pickling import require_sendable
@@ -165,7 +170,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
         return result if rank.rank == 0 else None
     if is_alone():
         start_fork_server_early(experiment.device, experiment.problem.imports)
-    if experiment.device == "cpu":  # Otherwise this process would hold accelerator memory.
+    if experiment.device == "cpu":  # On an accelerator, the check would keep holding memory.
         checked(experiment)
     announce()
     return calibrate_locally(experiment, options)
@@ -179,31 +184,31 @@ def _summary(result: Calibration) -> list[tuple[str, str]]:
         ("source", result.source),
         ("model", f"{sum(map(math.prod, cluster.shapes)):,} parameters"),
         ("workers", str(cluster.workers)),
-        ("gradient", f"{_time(compute.seconds)}, sigma {compute.sigma:.2f}{backward}"),
+        ("gradient", f"{_time_text(compute.seconds)}, sigma {compute.sigma:.2f}{backward}"),
     ]
     for rank, factor in cluster.slow.items():
-        lines.append(("", f"{_time(factor * compute.seconds)} on worker {rank}"))
+        lines.append(("", f"{_time_text(factor * compute.seconds)} on worker {rank}"))
     for name, unit in COSTS.items():
         if (seconds := settings.get(f"{name}_seconds")) is not None:
-            lines.append((name, f"{_time(seconds)} {unit}"))
+            lines.append((name, f"{_time_text(seconds)} {unit}"))
     if "latency" in settings:
-        lines.append(("latency", _time(settings["latency"])))
+        lines.append(("latency", _time_text(settings["latency"])))
     if "bandwidth" in settings:
-        lines.append(("bandwidth", _rate(settings["bandwidth"])))
+        lines.append(("bandwidth", _speed_text(settings["bandwidth"])))
     for rank, link in cluster.access.items():
-        up, down = (_rate(rate or cluster.bandwidth) for rate in (link.up, link.down))
+        up, down = (_speed_text(rate or cluster.bandwidth) for rate in (link.up, link.down))
         lines.append(("", f"{up} up and {down} down on worker {rank}"))
     if backbone := cluster.backbone:
-        link = f"{_rate(backbone.bandwidth)} and {_time(backbone.latency)} more latency"
+        link = f"{_speed_text(backbone.bandwidth)} and {_time_text(backbone.latency)} more latency"
         lines.append(("backbone", f"{link} between {len(cluster.sites) + 1} sites"))
     return lines + [("note", note) for note in result.notes]
 
 
-def _time(seconds: float) -> str:
+def _time_text(seconds: float) -> str:
     return f"{seconds:.2f} s" if seconds > 0.999 else f"{1e3 * seconds:.3g} ms"
 
 
-def _rate(bandwidth: float) -> str:
+def _speed_text(bandwidth: float) -> str:
     mbit = 8e-6 * bandwidth
     return f"{mbit / 1e3:,.2f} Gbit/s" if mbit > 999 else f"{mbit:.3g} Mbit/s"
 

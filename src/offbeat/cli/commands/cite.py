@@ -1,4 +1,4 @@
-"""`offbeat cite NAME...`"""
+"""`offbeat cite NAME...`: print the papers that the docstrings of these classes refer to."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def cite(options: Sequence[str]) -> int:
     parser.add_argument("--bibtex", action="store_true", help="Print BibTeX entries.")
     parsed = parse_command(parser, options)
     names: list[str] = parsed.names or list(METHODS)
-    papers = {name: citations(_named(name)) for name in names}
+    papers = {name: citations(_class_named(name)) for name in names}
     if parsed.bibtex:
         entries = {c.key: c.bibtex() for found in papers.values() for c in found}
         print("\n\n".join(entries.values()))
@@ -50,12 +50,12 @@ def cite(options: Sequence[str]) -> int:
     return 0
 
 
-def _named(name: str) -> type:
+def _class_named(name: str) -> type:
     """Return the built-in class with this name, or the one that `my_file.py:Name` refers to."""
     if is_reference(name):
         with usage_errors():
-            module, _, own = import_path(name).rpartition(".")
-        return getattr(importlib.import_module(module), own)
+            module, _, attribute = import_path(name).rpartition(".")
+        return getattr(importlib.import_module(module), attribute)
     known: dict[str, type] = {**METHODS, **TOPOLOGIES, **PROBLEMS, **OTHERS}
     name = name if name in known else class_name_of(name)
     if name not in known:

@@ -1,4 +1,4 @@
-"""`offbeat clusters`"""
+"""`offbeat clusters`: list the presets that `--cluster` accepts."""
 
 from __future__ import annotations
 

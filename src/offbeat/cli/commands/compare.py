@@ -1,4 +1,9 @@
-"""`offbeat compare METHOD...` and `offbeat compare DIR...`"""
+"""`offbeat compare`: rank methods by their results and their time to a target.
+
+The arguments select one of three modes. Methods are tuned and simulated (`_compare_methods`), or
+with `--script` they train the user's script (`compare_script`). Directories hold saved runs, which
+are only read (`_compare_saved`).
+"""
 
 from __future__ import annotations
 
@@ -71,13 +76,13 @@ def compare(options: Sequence[str]) -> int:
         parsed = resolve(parser, arguments, ignored=_IGNORED)
     settings: Config = functools.reduce(merged, arguments.files, {})
     given = arguments.given - {"methods"}
-    listed = settings.pop("methods", None) or []
-    if listed and settings.get("method"):
+    in_file = settings.pop("methods", None) or []
+    if in_file and settings.get("method"):
         raise UsageError("the config file sets both method and methods; remove one of them")
-    listed = listed or settings.get("method") or []
-    chosen: list[Any] = parsed.methods or (listed if isinstance(listed, list) else [listed])
+    in_file = in_file or settings.get("method") or []
+    chosen: list[Any] = parsed.methods or (in_file if isinstance(in_file, list) else [in_file])
     directories = [text for text in chosen if isinstance(text, str) and names_directory(text)]
-    if not directories:
+    if not directories:  # The arguments are methods.
         if settings.get("evaluate_on", "test") != "test":
             raise UsageError(
                 "a comparison tunes on the validation set and reports on the test set; remove "
@@ -204,6 +209,7 @@ def names_directory(text: str) -> bool:
 def _compare_methods(
     parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object], arguments: Arguments
 ) -> int:
+    """Tune and simulate each method, for each combination of the `--varying` values."""
     if hint := optimizers_as_methods([text for text in chosen if isinstance(text, str)]):
         raise UsageError(hint)
     methods = dict(map(labeled_method, chosen or METHODS))
@@ -211,6 +217,7 @@ def _compare_methods(
     execution = execution_arguments(parsed, parsed.device)
     first = next(iter(methods.values()))
     with usage_errors():
+        # The first method is a placeholder. A resumed comparison keeps its data version.
         experiment = as_started(build(parser, parsed, method=first), parsed.out)
         cells: list[Cell] = []
         if parsed.varying:
@@ -250,10 +257,10 @@ def _compare_methods(
                     **execution,
                 )
         except BACKEND_ERRORS as error:
-            say(one_line(error) + f"; {resume}" * has_comparison(directory))
+            say(one_line(error) + (f"; {resume}" if has_comparison(directory) else ""))
             return 1
         if result.interrupted:
-            say("interrupted" + f": {resume}" * has_comparison(directory))
+            say(f"interrupted: {resume}" if has_comparison(directory) else "interrupted")
             if not result.runs:
                 return INTERRUPTED
         page = _write_report(result, directory)
@@ -270,8 +277,9 @@ def _tuned_setting(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]
     If the setting holds an object, such as a topology, the values name classes with the same base.
     """
     name, values = named_values("--over", text)
-    present = (current(method, name) for method in methods if name.startswith("method."))
-    if (example := next(filter(dataclasses.is_dataclass, present), None)) is None:
+    current_values = (current(method, name) for method in methods if name.startswith("method."))
+    example = next(filter(dataclasses.is_dataclass, current_values), None)
+    if example is None:
         return name, [yaml12.load(value) for value in values]
     base = [kind for kind in type(example).__mro__ if kind not in (ABC, object)][-1]
     return name, [spec_of(value, base) for value in values]
@@ -280,15 +288,17 @@ def _tuned_setting(text: str, methods: Iterable[Method]) -> tuple[str, list[Any]
 def _compare_script(
     parser: ArgumentParser, parsed: Namespace, chosen: Sequence[object], arguments: Arguments
 ) -> int:
+    """Build the cluster whose times are to be predicted, and call `compare_script`."""
     if not all(isinstance(each, str) for each in chosen):
         raise UsageError(
             "with --script, write each method as text, such as 'DiLoCo(local_steps=9)'"
         )
     with usage_errors():
+        # Without the parser's defaults, this has only the settings that the user gave.
         explicit = resolve(parser, arguments, ignored=_IGNORED, complete=False)
         if "cluster.workers" not in explicit:
             raise UsageError("--script needs the number of ranks to start; pass --workers")
-        cluster = build(parser, parsed, method=ADPSGD()).cluster
+        cluster = build(parser, parsed, method=ADPSGD()).cluster  # The method is a placeholder.
     if "cluster.compute" not in explicit:
         cluster = dataclasses.replace(cluster, compute=Cluster.compute)
     given = arguments.given - {"methods"}

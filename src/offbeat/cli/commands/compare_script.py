@@ -1,4 +1,8 @@
-"""`offbeat compare METHOD... --script COMMAND`"""
+"""`offbeat compare METHOD... --script COMMAND`: compare methods on the user's DDP script.
+
+The script really trains on this machine under each method, which gives the losses. If the options
+describe a cluster, the measured times are replaced by predicted ones where a method allows that.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +38,7 @@ from ..output import console
 from ..parsers import numbers
 
 OWN = ("script", "step_seconds", "metric", "share_batches", "balance_batches")
+"""The options of `offbeat compare` that apply only with `--script`."""
 MEASURED = "this-machine"
 """The folder for a report of measured times, written if only some methods have predicted times."""
 _CLUSTER = ("cluster", "step_seconds")
@@ -91,7 +96,7 @@ def compare_script(
     if parsed.share_batches and not sharing:
         raise UsageError("--share-batches needs an asynchronous method; add AsyncSGD or ADPSGD")
     if parsed.balance_batches:
-        if len(sharing) == len(methods):
+        if len(sharing) == len(methods):  # Every method is asynchronous.
             raise UsageError("--balance-batches needs a synchronous method; add AllReduceSGD")
         methods = comparison.with_balanced(methods)
     seeds, rates = numbers("--seeds", parsed.seeds, int), numbers("--rates", parsed.rates, float)
@@ -134,18 +139,21 @@ def compare_script(
         _write_summary(rows, goal, directory)
         _print(rows, _notes(results, parsed.script, goal))
         print(f"saved in {directory}")
+        # Delete the runs of an earlier report, which may be for another cluster.
         for earlier in (*run_directories(directory), directory / MEASURED):
-            shutil.rmtree(earlier, ignore_errors=True)  # It may be for another cluster.
+            shutil.rmtree(earlier, ignore_errors=True)
         # A report ranks by time, so it must not mix predicted times with this machine's.
         predicted = [result for result in results if result.is_predicted]
         _write_report(predicted or measured, seeds, goal, directory)
-        if 0 < len(predicted) < sum(bool(result.runs) for result in results):
+        methods_with_runs = sum(bool(result.runs) for result in results)
+        if predicted and len(predicted) < methods_with_runs:
             _write_report(measured, seeds, goal, directory / MEASURED)
             _write_summary(_rows(measured, goal, metrics), goal, directory / MEASURED)
     return int(any(result.error for result in results))
 
 
 def _check(methods: Mapping[str, Method], parsed: Namespace, given: set[str]) -> None:
+    """Reject options that do not fit `--script` or its `{lr}` and `{seed}` placeholders."""
     if not methods:
         raise UsageError("--script needs methods: offbeat compare AllReduceSGD DiLoCo --script ...")
     if others := sorted(given.difference(_ALLOWED)):
@@ -158,6 +166,8 @@ def _check(methods: Mapping[str, Method], parsed: Namespace, given: set[str]) ->
 
 
 def _rows(results: Sequence[Result], goal: Target, metrics: Sequence[str]) -> list[dict[str, Any]]:
+    """Return a row of the summary table for each method, averaged over its seeds."""
+
     def seconds_to_target(run: Run) -> float:
         return math.nan if (row := goal.first(run)) is None else row.seconds
 

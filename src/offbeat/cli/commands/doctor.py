@@ -1,4 +1,8 @@
-"""`offbeat doctor [--device cuda] [--ranks N]`"""
+"""`offbeat doctor`: check this installation, and print a summary to paste into a bug report.
+
+It checks that libraries still have the private names that offbeat uses, that every method gives the
+CPU's result on the device, and, with several ranks, that short training jobs finish.
+"""
 
 from __future__ import annotations
 
@@ -111,6 +115,7 @@ def _check_methods(device: str, report: Report) -> bool:
 
 
 def _failure(name: str, device: str) -> str | None:
+    """Check one method on the device. Return the error message, or None if it passes."""
     faulthandler.dump_traceback_later(LIMIT, exit=True, file=2)
     try:
         check_device(METHODS[name](), device)

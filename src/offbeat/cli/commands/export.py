@@ -1,4 +1,4 @@
-"""`offbeat export DIR --format perfetto|csv|pdf|svg|png|latex|document`"""
+"""`offbeat export DIR...`: write one run's trace, or the figures and tables of any results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ..errors import UsageError, one_line
 from ..output import console
 from ..parsers import add_names, command_parser, parse_command
 
-_RESULTS = "--format pdf, svg, png, latex or document"
+_OTHER_FORMATS = "--format pdf, svg, png, latex or document"
 _OPTIONS: dict[str, tuple[Any, str]] = {
     "metrics": (
         str,
@@ -35,6 +35,7 @@ _OPTIONS: dict[str, tuple[Any, str]] = {
     "target": (float | str, "Target to mark and to measure the time to, such as 0.9 or loss=0.3."),
     "baseline": (str, "Method that speedups refer to."),
 }
+"""The type and help of each option for figures and tables. None of them applies to a trace."""
 
 
 def export(options: Sequence[str]) -> int:
@@ -72,7 +73,7 @@ def export(options: Sequence[str]) -> int:
         return _export_results(parsed.directories, parsed.format, out, given)
     if given or len(parsed.directories) > 1:
         what = f"--{next(iter(given))}" if given else "a second directory"
-        raise UsageError(f"{what} does not apply to a trace; choose {_RESULTS}")
+        raise UsageError(f"{what} does not apply to a trace; choose {_OTHER_FORMATS}")
     csv = parsed.format == "csv"
     out = Path(parsed.out or directory / ("trace" if csv else "trace.json"))
     try:
@@ -80,7 +81,7 @@ def export(options: Sequence[str]) -> int:
     except ValueError as error:
         kinds = (".study", "comparison.csv", "sweep.yaml", "analysis.json")
         if any((directory / name).is_file() for name in kinds):
-            raise UsageError(f"{directory} is not a single run; choose {_RESULTS}") from error
+            raise UsageError(f"{directory} is not a single run; choose {_OTHER_FORMATS}") from error
         raise UsageError(one_line(error)) from error
     try:
         if csv:
@@ -95,6 +96,7 @@ def export(options: Sequence[str]) -> int:
 
 
 def _export_results(directories: list[str], kind: Any, out: Path, given: dict[str, Any]) -> int:
+    """Parse the text of the `given` options, and write figures or tables in the format `kind`."""
     # Imported here: traces do not need Matplotlib.
     from ...report.publication import export_results
 

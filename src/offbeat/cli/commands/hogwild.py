@@ -1,4 +1,8 @@
-"""`offbeat hogwild PROBLEM...`"""
+"""`offbeat hogwild PROBLEM...`: compare ways for threads to update one sparse model.
+
+It trains every combination of problem, update scheme, delay and number of workers. The workers are
+real threads with `--threads`, and simulated ones with `--workers`.
+"""
 
 from __future__ import annotations
 
@@ -50,15 +54,15 @@ class Asked:
 
 def hogwild(options: Sequence[str]) -> int:
     """Run `offbeat hogwild` and return its exit code."""
-    parsed = _parsed(options)
+    parsed = _parse_options(options)
     if not parsed.problems:
         raise UsageError(
             f"no problem was given; specify one of {', '.join(PROBLEMS)} before options that take "
             "several values, such as --scheme"
         )
     problems = [_problem(text) for text in parsed.problems]
-    asked = list(_runs(problems, parsed))
-    if not asked:
+    runs = list(_requested_runs(problems, parsed))
+    if not runs:  # `--watch` has excluded every scheme.
         raise UsageError(
             f"{' and '.join(UNWATCHED)} do not share one vector among all threads, so there are "
             "no collisions to watch; simulate hogwild++ with --workers to see collisions within "
@@ -68,7 +72,7 @@ def hogwild(options: Sequence[str]) -> int:
     from ...report.hogwild import print_outcomes, write_pages
 
     with claimed_output(parsed.out, "hogwild") as directory:
-        outcomes, failures = _carry_out(asked, parsed)
+        outcomes, failures = _train_all(runs, parsed)
         if not outcomes:
             raise UsageError(failures[0])
         save(outcomes, directory)
@@ -83,8 +87,8 @@ def hogwild(options: Sequence[str]) -> int:
     return 1 if failures else 0
 
 
-def _parsed(options: Sequence[str]) -> Any:
-    about = "; ".join(f"{name}: {text}" for name, text in ABOUT.items())
+def _parse_options(options: Sequence[str]) -> Any:
+    scheme_help = "; ".join(f"{name}: {text}" for name, text in ABOUT.items())
     parser = command_parser("hogwild")
     add = parser.add_argument
     add_names(
@@ -98,7 +102,7 @@ def _parsed(options: Sequence[str]) -> Any:
         type=str,
         nargs="+",
         default=["serial", "hogwild"],
-        help=f"One or more update schemes, or {ALL}. {about}",
+        help=f"One or more update schemes, or {ALL}. {scheme_help}",
     )
     add(
         "--threads",
@@ -179,7 +183,7 @@ def _problem(text: str) -> SparseProblem:
     return spec_of(text, SparseProblem)
 
 
-def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
+def _requested_runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
     """Yield a run for each combination of the options, skipping equivalent ones."""
     schemes = list(dict.fromkeys(parsed.scheme))
     if ALL in schemes:
@@ -192,8 +196,8 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
     counts = [(count, False) for count in dict.fromkeys(threads)]
     counts += [(count, True) for count in dict.fromkeys(parsed.workers)]
     seen = set[tuple[int, Any, bool]]()
-    every = itertools.product(enumerate(problems), dict.fromkeys(parsed.delay), counts, schemes)
-    for (k, problem), delay, (count, simulated), scheme in every:
+    grid = itertools.product(enumerate(problems), dict.fromkeys(parsed.delay), counts, schemes)
+    for (index, problem), delay, (count, simulated), scheme in grid:
         if parsed.watch and scheme in UNWATCHED and not simulated:
             continue
         with usage_errors():
@@ -201,6 +205,7 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
                 require_threads(count)
             settings = Settings(
                 scheme=scheme,
+                # An invalid count is kept, so that `Settings` rejects it.
                 workers=1 if scheme == "serial" and count > 0 else count,
                 epochs=parsed.epochs,
                 step=parsed.step,
@@ -214,38 +219,38 @@ def _runs(problems: Sequence[SparseProblem], parsed: Any) -> Iterator[Asked]:
                 seed=parsed.seed,
                 watch=parsed.watch and not simulated,
             )
-        if (k, settings, simulated) not in seen:
-            seen.add((k, settings, simulated))
+        if (index, settings, simulated) not in seen:
+            seen.add((index, settings, simulated))
             yield Asked(problem=problem, settings=settings, simulated=simulated)
 
 
-def _carry_out(asked: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[str]]:
+def _train_all(runs: Sequence[Asked], parsed: Any) -> tuple[list[Outcome], list[str]]:
     """Train each run. Return the outcomes, and an error message for each run that diverged."""
     outcomes, failures = list[Outcome](), list[str]()
-    for one in asked:
+    for run in runs:
         # Build every problem first, so that invalid settings are reported before training.
-        with _in_memory(one.problem):
-            instance_for(one.problem, one.settings)
-    total = sum(one.settings.epochs for one in asked)
+        with _memory_errors(run.problem):
+            instance_for(run.problem, run.settings)
+    total = sum(run.settings.epochs for run in runs)
     with counting("hogwild", total, "epoch") as advance:
-        for one in asked:
+        for run in runs:
 
-            def report(epoch: int, state: Any, settings: Settings = one.settings) -> None:
+            def report(epoch: int, state: Any, settings: Settings = run.settings) -> None:
                 advance(f"{settings.scheme}, objective {state.objective:.4g}")
 
             try:
-                with _in_memory(one.problem):
-                    if one.simulated:
-                        outcomes.append(simulate(one.problem, one.settings, parsed.times, report))
+                with _memory_errors(run.problem):
+                    if run.simulated:
+                        outcomes.append(simulate(run.problem, run.settings, parsed.times, report))
                     else:
-                        outcomes.append(train(one.problem, one.settings, report))
+                        outcomes.append(train(run.problem, run.settings, report))
             except Diverged as error:
-                failures.append(f"{label(one.problem)}: {one_line(error)}")
+                failures.append(f"{label(run.problem)}: {one_line(error)}")
     return outcomes, failures
 
 
 @contextmanager
-def _in_memory(problem: SparseProblem) -> Generator[None]:
+def _memory_errors(problem: SparseProblem) -> Generator[None]:
     """Turn a MemoryError into a UsageError that names the problem."""
     try:
         yield

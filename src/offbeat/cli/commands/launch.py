@@ -1,4 +1,9 @@
-"""`offbeat launch --method METHOD SCRIPT [ARGS]`"""
+"""`offbeat launch --method METHOD SCRIPT [ARGS]`: train an unchanged DDP script with a method.
+
+This command only validates the options and exports them to the environment. It then runs the script
+through `integrations.ddp`, which reads them and hooks into DDP. With options of torchrun, torchrun
+starts the ranks. Without any, the script replaces this process.
+"""
 
 from __future__ import annotations
 
@@ -113,6 +118,8 @@ _OPTIONS: dict[tuple[str, ...], dict[str, Any]] = {
 
 
 class _Parser(argparse.ArgumentParser):
+    """A parser that raises UsageError, and whose help omits the options of torchrun."""
+
     def error(self, message: str) -> NoReturn:
         raise UsageError(message.replace("training_script, training_script_args", "SCRIPT"))
 
@@ -154,20 +161,23 @@ def launch(options: Sequence[str]) -> int:
         raise UsageError(f"script {script} does not exist{examples_hint(Path(script))}")
     credentials.export(**{name: getattr(parsed, name) for name in credentials.HELP})
     settings = dataclasses.replace(settings, keeps_ddp=_keeps_ddp(settings))
+    # Importing a method from the user's file extends `sys.path`, and the ranks need those paths.
     settings.export([path for path in sys.path if path not in known_paths])
-    command = [*["-m"] * parsed.module, script, *arguments]
-    own = _with_own_options(_Parser(add_help=False, allow_abbrev=False))
-    _, others = own.parse_known_args(options[: len(options) - len(arguments) - 1])
+    command = ["-m", script, *arguments] if parsed.module else [script, *arguments]
+    # Parse the words before the script again without torchrun's options, to see if any were given.
+    offbeat_parser = _with_own_options(_Parser(add_help=False, allow_abbrev=False))
+    _, other_words = offbeat_parser.parse_known_args(options[: len(options) - len(arguments) - 1])
     is_rank = "LOCAL_RANK" in os.environ
     # torchrun also reads its options from PET_* variables, which its ranks inherit.
     is_configured = not is_rank and any(name.startswith("PET_") for name in os.environ)
-    if set(others) <= {"-m", "--module", "--", script} and not is_configured:
+    if set(other_words) <= {"-m", "--module", "--", script} and not is_configured:
         os.environ.update(torchrun_variables())
         os.execv(sys.executable, [sys.executable, "-m", ddp.__name__, *command])
     return _start_ranks(parsed, command)
 
 
 def _settings(parsed: argparse.Namespace) -> Settings:
+    """Validate offbeat's own options, and return the settings that the ranks inherit."""
     if parsed.method is None and not parsed.balance_batches:
         raise UsageError("--method is required before the script; see `offbeat methods`")
     method = spec_of(parsed.method or "AllReduceSGD", Method)
@@ -213,7 +223,8 @@ def _settings(parsed: argparse.Namespace) -> Settings:
 
 def _balance(parsed: argparse.Namespace, method: Method) -> Balance | None:
     names = ("speeds", "max_batch_size", "loss")
-    given = {n: value for n in names if (value := getattr(parsed, f"balance_{n}")) is not None}
+    values = {name: getattr(parsed, f"balance_{name}") for name in names}
+    given = {name: value for name, value in values.items() if value is not None}
     if not parsed.balance_batches:
         if given:
             raise UsageError(
@@ -235,7 +246,8 @@ def _output(parsed: argparse.Namespace) -> Output | None:
         return None
     folder = Path(parsed.out).expanduser().absolute()
     output = Output(folder=folder, log=parsed.log, metrics=parse_metrics(parsed.metric or []))
-    if str(parsed.nnodes) in ("1", "1:1"):  # Otherwise this may not be rank 0's machine.
+    # Only rank 0 writes there, so check early only if this is certain to be its machine.
+    if str(parsed.nnodes) in ("1", "1:1"):
         require_recordable(folder)
         require_unclaimed(folder)
         if parsed.log is not None:
@@ -244,7 +256,10 @@ def _output(parsed: argparse.Namespace) -> Output | None:
 
 
 def _keeps_ddp(settings: Settings) -> bool:
-    """Return whether DDP can run the job, given the exported credentials."""
+    """Return whether plain DDP can train: the method is AllReduceSGD, and no option needs more.
+
+    Call this after exporting the credentials, which it reads from the environment.
+    """
     access = Access.of()
     has_options = settings.options.keys() & {"all_reduce", "ranks_per_worker"}
     needs_runtime = has_options or access.needs_transport or access.secret is not None
@@ -266,13 +281,14 @@ def _writable(name: str) -> Path:
 
 
 def _describe_failure(error: ChildFailedError) -> str:
-    # Timestamps are whole seconds. Among equal ones, a killed rank made the others fail.
+    """Return a message about the rank that failed first."""
+    # Timestamps are whole seconds, so break a tie for a killed rank, which made the others fail.
     rank, failure = min(
         error.failures.items(), key=lambda f: (f[1].timestamp, f[1].exitcode != -signal.SIGKILL)
     )
     if failure.exitcode >= 0:
         return f"rank {rank} failed with exit code {failure.exitcode}; see the first error above"
-    hint = ", which often means that memory ran out" * (failure.exitcode == -signal.SIGKILL)
+    hint = ", which often means that memory ran out" if failure.exitcode == -signal.SIGKILL else ""
     return f"rank {rank} was killed by {failure.signal_name()}{hint}"
 
 
@@ -282,9 +298,11 @@ def _is_not_about_signal(record: logging.LogRecord) -> bool:
 
 
 def _start_ranks(parsed: argparse.Namespace, command: list[str]) -> int:
+    """Call torchrun in this process to run `command` on each rank, and return the exit code."""
     parsed.module, parsed.training_script, parsed.training_script_args = True, ddp.__name__, command
     os.environ[HAS_LAUNCHER] = "1"
-    if parsed.max_restarts or len(set(str(parsed.nnodes).split(":"))) > 1:
+    is_elastic = len(set(str(parsed.nnodes).split(":"))) > 1  # As in `--nnodes 1:4`.
+    if parsed.max_restarts or is_elastic:
         # Otherwise torchrun tells only the first attempt's machines where the store is.
         os.environ.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
     for name in ("agent.server.api", "multiprocessing.api"):

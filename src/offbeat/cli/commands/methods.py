@@ -1,4 +1,4 @@
-"""`offbeat methods`, and `offbeat methods NAME...`"""
+"""`offbeat methods`: list the methods in a table, or describe those that are named."""
 
 from __future__ import annotations
 
@@ -96,9 +96,10 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
             table.add_row()
             table.add_row(f"[italic]{family}[/italic]")
         papers = [f"{c.short}, {c.title}" if wide else c.short for c in citations(method)]
+        roles = _roles(method())
         table.add_row(
             method.__name__,
-            *[_roles(method())] * wide,
+            *[roles] if wide else [],
             "yes" if method.synchronous else "no",
             _staleness(method()),
             "yes" if method.survives_loss else "opt-in" if supports_min_workers(method()) else "no",
@@ -110,14 +111,14 @@ def methods_table(wide: bool, sent: Mapping[str, float] | None = None) -> Table:
 
 def explanation(method: Method) -> str:
     """Describe a method: its docstring, properties, settings and source file."""
-    made = type(method)
+    cls = type(method)
     try:
         sent = models_sent(method, WORKERS)
     except ValueError as error:
         raise UsageError(one_line(error)) from error
     bound = method.staleness_bound(WORKERS)
     settings = {f.name: label(getattr(method, f.name)) for f in dataclasses.fields(method)}
-    if getattr(method, "min_workers", 0) is None:
+    if getattr(method, "min_workers", 0) is None:  # Hide it unless it is set.
         settings.pop("min_workers", None)
     facts = {
         "roles": _roles(method),
@@ -126,13 +127,13 @@ def explanation(method: Method) -> str:
         "stale": "unbounded" if bound is None else f"at most {bound} steps",
         "failures": "tolerates worker failure" if method.survives_loss else "not fault tolerant",
         "settings": ", ".join(f"{name}={value}" for name, value in settings.items()) or "none",
-        "file": inspect.getfile(made).removeprefix(os.getcwd() + os.sep),
+        "file": inspect.getfile(cls).removeprefix(os.getcwd() + os.sep),
     }
     if supports_min_workers(method) and not method.survives_loss:
         facts["failures"] += " unless min_workers is set"
     lines = [f"{name:<12} {text}" for name, text in facts.items()]
-    said = f"{made.__name__}, {method.family}\n\n{inspect.getdoc(made) or ''}".strip()
-    return "\n".join([said, "", *lines])
+    heading = f"{cls.__name__}, {method.family}\n\n{inspect.getdoc(cls) or ''}".strip()
+    return "\n".join([heading, "", *lines])
 
 
 def _staleness(method: Method) -> str:
@@ -141,4 +142,6 @@ def _staleness(method: Method) -> str:
 
 
 def _roles(method: Method) -> str:
-    return ", ".join(["worker", *method.background, *["server"] * bool(method.server_count)])
+    """List the loops that a method runs: the worker's, its background methods and a server's."""
+    server = ["server"] if method.server_count else []
+    return ", ".join(["worker", *method.background, *server])

@@ -1,4 +1,8 @@
-"""`offbeat plan [METHOD...]`"""
+"""`offbeat plan [METHOD...]`: predict each method's speed on a cluster, and recommend one.
+
+This parses the options for `planning.plan` and prints its result. With `--problem`, the methods
+also train that small *proxy* problem, and are ranked by their time to a target on it.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ def plan(options: Sequence[str]) -> int:
         renamed = [("workers" if k == "machines" else k, value) for k, value in arguments.options]
         arguments = replace(arguments, options=renamed)
         parsed = resolve(parser, arguments, ignored=(*_METHODS, *unused))
+        # Without the parser's defaults, this has only the settings that the user gave.
         explicit = resolve(parser, arguments, ignored=(*_METHODS, *unused), complete=False)
     settings: Config = functools.reduce(merged, arguments.files, {})
     if ignored := [name for name in unused if name in settings and name not in _METHODS]:
@@ -60,7 +65,8 @@ def plan(options: Sequence[str]) -> int:
     methods = dict(map(labeled_method, listed if isinstance(listed, list) else [listed]))
 
     with usage_errors():
-        # The cluster may refer to servers or have faults, so it is validated per method instead.
+        # Build the cluster apart from the experiment, whose method and cluster are placeholders.
+        # It may refer to servers or have faults, so it is validated for each method later.
         parts = instantiate(parser, Namespace(cluster=parsed.cluster, budget=parsed.budget))
         cluster: Cluster = replace(parts.cluster, dtype=parsed.dtype or parts.cluster.dtype)
         experiment = build(parser, parsed, method=ADPSGD(), cluster=Cluster(workers=1))
@@ -69,7 +75,8 @@ def plan(options: Sequence[str]) -> int:
     prepare_jobs(parsed.jobs, experiment)
     proxy = _proxy_settings(parsed, experiment, given)
     total = len(methods or planning.default_methods())
-    total += not (methods or parsed.utilization is None)  # One more for the settings search.
+    if not methods and parsed.utilization is not None:
+        total += 1  # The progress bar also counts the search for settings.
     total *= 2 if proxy else 1
     try:
         with claimed_output(parsed.out, "plan") as directory:
@@ -186,6 +193,7 @@ def _parser() -> ArgumentParser:
 
 
 def _proxy_settings(parsed: Namespace, experiment: Experiment, given: set[str]) -> dict[str, Any]:
+    """Return the arguments of `planning.plan` for training `--problem`, if it is given."""
     if "problem" not in given:
         for name in _FOR_PROBLEM:
             if name in given:

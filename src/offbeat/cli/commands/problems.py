@@ -1,4 +1,4 @@
-"""`offbeat problems`"""
+"""`offbeat problems`: list the built-in data sets, with their networks and sizes."""
 
 from __future__ import annotations
 
@@ -31,31 +31,31 @@ def problems_tables(width: int) -> list[Table]:
     """List the built-in problems with their default settings, in tables that fit `width`."""
     titles = ("problem", "samples", "inputs", "classes", "local", "source")
     titles += ("network", "parameters")
-    lines: list[tuple[str, ...]] = []
-    for name, made in PROBLEMS.items():
-        about = made.summary
-        assert about is not None
-        if about.classes == VARIES:
-            local, rows = "-", [(network, "-") for network in network_names(made) or ["-"]]
+    table_rows: list[tuple[str, ...]] = []
+    for name, cls in PROBLEMS.items():
+        summary = cls.summary
+        assert summary is not None
+        if summary.classes == VARIES:  # It reads the user's files, so the sizes are unknown.
+            available, sizes = "-", [(network, "-") for network in network_names(cls) or ["-"]]
         else:
-            problem = made()
-            local = "yes" if problem.available() else "no"
-            rows = [(network, f"{size:,}") for network, size in networks(problem)]
-        lines.append(
+            problem = cls()
+            available = "yes" if problem.available() else "no"
+            sizes = [(network, f"{size:,}") for network, size in networks(problem)]
+        table_rows.append(
             (
                 name,
-                about.samples,
-                about.inputs,
-                about.classes,
-                local,
-                about.source,
-                "\n".join(network for network, _ in rows),
-                "\n".join(size for _, size in rows),
+                summary.samples,
+                summary.inputs,
+                summary.classes,
+                available,
+                summary.source,
+                "\n".join(network for network, _ in sizes),
+                "\n".join(size for _, size in sizes),
             )
         )
     head, *columns = (
         Column(title=title, cells=cells, justify="right" if title == "parameters" else "left")
-        for title, cells in zip(titles, zip(*lines, strict=True), strict=True)
+        for title, cells in zip(titles, zip(*table_rows, strict=True), strict=True)
     )
     return fitted([head], columns, width)
 
@@ -74,8 +74,8 @@ def network_names(problem: type) -> list[str]:
     """Return the choices for a problem's `network` field, starting with the default."""
     if (default := getattr(problem, "network", None)) is None:
         return []
-    named: tuple[str, ...] = get_args(get_type_hints(problem)["network"])
-    return [default, *(name for name in named if name != default)]
+    choices: tuple[str, ...] = get_args(get_type_hints(problem)["network"])
+    return [default, *(name for name in choices if name != default)]
 
 
 def parameters(problem: Problem) -> int:

@@ -1,4 +1,4 @@
-"""`offbeat replay DIR`"""
+"""`offbeat replay DIR`: simulate a real run's recorded events, and compare the parameters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`offbeat report DIR...`"""
+"""`offbeat report DIR...`: write one HTML page about saved runs."""
 
 from __future__ import annotations
 
@@ -56,20 +56,20 @@ def _write(
     directories: Sequence[Path], out: Path, target: float | str | None, baseline: str | None
 ) -> None:
     # Imported here: other commands need neither Plotly nor Jinja.
-    shared = [directory for directory in directories if (directory / "hogwild.json").is_file()]
-    if not shared:
+    hogwild = [directory for directory in directories if (directory / "hogwild.json").is_file()]
+    if not hogwild:
         from ...report.html import find_runs, write_report
 
         write_report(find_runs(directories), out, target=target, baseline=baseline)
         return
-    if len(shared) < len(directories):
+    if len(hogwild) < len(directories):
         raise UsageError(
-            f"{shared[0]} contains `offbeat hogwild` results, which cannot be combined with other "
-            "runs; create separate reports"
+            f"{hogwild[0]} contains `offbeat hogwild` results, which cannot be combined with "
+            "other runs; create separate reports"
         )
     if target is not None or baseline is not None:
         raise UsageError("--target and --baseline do not apply to `offbeat hogwild` results")
     from ...hogwild import load
     from ...report.hogwild import write_page
 
-    write_page([outcome for directory in shared for outcome in load(directory)], out)
+    write_page([outcome for directory in hogwild for outcome in load(directory)], out)

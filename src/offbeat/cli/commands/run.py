@@ -1,4 +1,9 @@
-"""`offbeat run`, the only command that imports the multi-process runtime."""
+"""`offbeat run`: train one experiment with real processes, on one machine or several.
+
+The process that *coordinates* the run owns its directory and saves the results. On other machines,
+this command is an *agent*, which only runs workers and servers and ends with `NotCoordinator`. No
+other command imports the multi-process runtime at startup.
+"""
 
 from __future__ import annotations
 
@@ -50,14 +55,15 @@ def run(options: Sequence[str]) -> int:
         require_device(own_device(experiment.device, local_rank()))
         if parsed.nodes is None and not machine_options.awaits_agents(parsed):
             require_fits_one_machine(experiment)
-    over = resumed.over(parsed.resume or parsed.out, experiment)
-    if over is not None and not machine_options.awaits_agents(parsed):
-        say(over.line)
-        return over.code
+    ended = resumed.over(parsed.resume or parsed.out, experiment)
+    # If the run has already ended, exit now, unless other machines are waiting to be told so.
+    if ended is not None and not machine_options.awaits_agents(parsed):
+        say(ended.line)
+        return ended.code
     checkpointing = resuming.CheckpointSettings(
         every=checkpoint_interval(parsed.checkpoint, resumed.checkpoint),
         resume=resumed.checkpoint,
-        over=over,
+        over=ended,
     )
     if is_alone() and parsed.nodes is None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
@@ -76,12 +82,13 @@ def is_launched_rank() -> bool:
 def _coordinate(
     parsed: Namespace, experiment: Experiment, execute: Execute, resumed: resuming.Resumption
 ) -> int:
+    """Lock the run directory, train, save and print the summary. Return the exit code."""
     checked(experiment)
     name = type(experiment.method).__name__
     with (
         _directory(parsed, name) as directory,
         claimed(directory),
-        resuming.marked(directory) as is_finished,
+        resuming.marked(directory) as mark_finished,
     ):
         resumed.require_newest(directory)
         if parsed.out is None and parsed.get("checkpoint") and not parsed.get("resume"):
@@ -93,7 +100,7 @@ def _coordinate(
                 directory,
                 parsed.log,
                 notes=resumed.notes,
-                on_success=is_finished,
+                on_success=mark_finished,
             )
         except NotResumed as error:
             say(f"{one_line(error)}; {directory} is unchanged")
@@ -104,7 +111,7 @@ def _coordinate(
 def _directory(parsed: Namespace, name: str) -> AbstractContextManager[Path]:
     """Open the directory of the resumed or restarted run, or else create a new one."""
     # An attempt that failed before training has removed its directory, so it is created again.
-    going_on = parsed.get("resume") or resuming.restart_directory(parsed.out)
-    if going_on is not None:
-        return existing_directory(Path(going_on))
+    existing = parsed.get("resume") or resuming.restart_directory(parsed.out)
+    if existing is not None:
+        return existing_directory(Path(existing))
     return output_directory(parsed.out, name)

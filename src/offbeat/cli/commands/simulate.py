@@ -1,4 +1,4 @@
-"""`offbeat simulate --method METHOD`"""
+"""`offbeat simulate`: train one experiment on a simulated cluster, or resume it, and save it."""
 
 from __future__ import annotations
 
@@ -52,31 +52,31 @@ def simulate(options: Sequence[str]) -> int:
 
 
 def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointing | None) -> int:
-    saved = None if resumed is None else resumed.resumed
-    parsed, experiment = parse_experiment(parser, with_saved_settings(saved, arguments))
-    every = checkpoint_interval(parsed.checkpoint, saved)
-    if saved is not None:
-        saved.require_same(experiment)
+    checkpoint = None if resumed is None else resumed.resumed
+    parsed, experiment = parse_experiment(parser, with_saved_settings(checkpoint, arguments))
+    interval = checkpoint_interval(parsed.checkpoint, checkpoint)
+    if checkpoint is not None:
+        checkpoint.require_same(experiment)
     checked(experiment)
-    if saved is None and not _sets_rate(arguments):
-        experiment = with_fitted_rate(experiment)
+    if checkpoint is None and not _sets_rate(arguments):
+        experiment = with_fitted_rate(experiment)  # Lower the default learning rate if it fails.
     with ExitStack() as stack:
         if resumed is not None:
             directory, checkpointing = resumed.directory, resumed
-            resumed.every = every or resumed.every
+            resumed.every = interval or resumed.every
         else:
             name = type(experiment.method).__name__
             directory = stack.enter_context(claimed_output(parsed.out, name))
-            checkpointing = None if every is None else Checkpointing(directory, every)
-        resume = shlex.join(["offbeat", "simulate", "--resume", str(directory)])
+            checkpointing = None if interval is None else Checkpointing(directory, interval)
+        resume_command = shlex.join(["offbeat", "simulate", "--resume", str(directory)])
         if checkpointing is not None and resumed is None and parsed.out is None:
-            say(f"if this run is killed, resume it with `{resume}`")
+            say(f"if this run is killed, resume it with `{resume_command}`")
         execute = partial(simulate_in, checkpointing=checkpointing)
         result = train_and_save(execute, experiment, directory, parsed.log)
         clean_up(result, checkpointing)
     code = summarize("simulate", result, directory, plots=parsed.plots)
     if result.stop == "interrupted" and checkpoints(directory):
-        say(f"resume this run with `{resume}`")
+        say(f"resume this run with `{resume_command}`")
     return code
 
 

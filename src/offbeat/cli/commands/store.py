@@ -1,4 +1,4 @@
-"""`offbeat store HOST:PORT`"""
+"""`offbeat store HOST:PORT`: serve the key-value store of a job in which any rank may fail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`offbeat study list | NAME | FILE`"""
+"""`offbeat study list | NAME | FILE`: run a study, and print its findings.
+
+A study is a YAML file with a research question, *parts* that each define a set of runs, and claims.
+Each claim gets a *verdict* from the results. With `--enter`, only the user's method, called the
+*entry*, is trained, and it is ranked among the study's saved results.
+"""
 
 from __future__ import annotations
 
@@ -49,42 +54,46 @@ def study(options: Sequence[str]) -> int:
     """Run `offbeat study` and return its exit code."""
     if "--help" in options or "-h" in options:
         _add_options(command_parser("study")).parse_args(["--help"])
-    own, rest = own_options(_add_options, options)
-    if not options or rest == ["list"]:
-        _list()
+    # The other words are the study's name, and then overrides such as `--problem Digits`.
+    parsed, other_words = own_options(_add_options, options)
+    if not options or other_words == ["list"]:
+        _print_studies()
         return 0
-    if not rest or rest[0].startswith("-"):
+    if not other_words or other_words[0].startswith("-"):
         raise UsageError("specify a study name or file first; see `offbeat study list`")
-    if own.seeds is not None and own.num_seeds is not None:
+    if parsed.seeds is not None and parsed.num_seeds is not None:
         raise UsageError("--seeds and --num_seeds are both given; remove one of them")
-    overrides = _overrides(rest[1:])
-    entry = _take_entry(own, overrides)
-    seeds = [] if own.seeds is None else numbers("--seeds", own.seeds, int)
+    overrides = _parse_overrides(other_words[1:])
+    entry = _take_entry(parsed, overrides)
+    seeds = [] if parsed.seeds is None else numbers("--seeds", parsed.seeds, int)
     try:
         chosen = load_study(
-            rest[0],
-            own.scale,
+            other_words[0],
+            parsed.scale,
             overrides=overrides,
-            seeds=seeds[0] if len(seeds) == 1 else len(seeds) or own.num_seeds,
-            variables=dict(map(_assignment, own.set)),
-            parts=[name for names in own.part for name in names.split(",")] or None,
+            # This is the number of seeds, which `--seeds 3` and `--seeds 0,1,2` both set to 3.
+            seeds=seeds[0] if len(seeds) == 1 else len(seeds) or parsed.num_seeds,
+            variables=dict(map(_parse_set, parsed.set)),
+            parts=[name for names in parsed.part for name in names.split(",")] or None,
         )
         if len(seeds) > 1 and sorted(seeds) != [chosen.first_seed + k for k in range(len(seeds))]:
             raise UsageError(
-                f"--seeds {own.seeds}: this study uses consecutive seeds from {chosen.first_seed}; "
-                f"use --num_seeds {len(seeds)}"
+                f"--seeds {parsed.seeds}: this study uses consecutive seeds from "
+                f"{chosen.first_seed}; use --num_seeds {len(seeds)}"
             )
         device = (chosen.settings | chosen.overrides).get("device", "cpu")
-        execution = execution_arguments(own, str(device))
-        if own.print:
+        execution = execution_arguments(parsed, str(device))
+        if parsed.print:
             sys.stdout.buffer.write(chosen.path.read_bytes())
             return 0
-        directory = Path(own.out or f"runs/{chosen.name}-{chosen.scale}" + "-entry" * bool(entry))
+        suffix = "-entry" if entry else ""
+        directory = Path(parsed.out or f"runs/{chosen.name}-{chosen.scale}{suffix}")
         if entry:
             check_enterable(chosen)
-            # The results that ship with offbeat never use a fallback problem.
-            chosen = with_fallback(chosen) if own.against else chosen
-            saved, tune = load_results(chosen, own.against), dict(map(_space, own.tune))
+            # A study falls back to another problem if a package is missing. Allow that only with
+            # --against, because the results that ship with offbeat never use the fallback.
+            chosen = with_fallback(chosen) if parsed.against else chosen
+            saved, tune = load_results(chosen, parsed.against), dict(map(_parse_tune, parsed.tune))
             chosen = with_entry(saved.study, entry, tune)
             train = partial(run_entry, saved, entry, directory, tune=tune, **execution)
         else:
@@ -92,10 +101,12 @@ def study(options: Sequence[str]) -> int:
             train = partial(run_study, chosen, directory, **execution)
         for change in chosen.changes:
             print(change)
+        # Count the tuning runs and the reported runs of each part that will run.
         counts = {k: v for k, v in check_study(chosen).items() if not entry or k in chosen.selected}
         for name, (tuning, reported) in counts.items():
-            print(f"{name}: {reported:,} runs" + f" after {tuning:,} tuning runs" * bool(tuning))
-        if own.check:
+            after_tuning = f" after {tuning:,} tuning runs" if tuning else ""
+            print(f"{name}: {reported:,} runs{after_tuning}")
+        if parsed.check:
             _print_cost(chosen, execution, counts)
             return 0
         if chosen.scale in ("laptop", "paper") and not entry:
@@ -158,24 +169,24 @@ def _add_options(parser: Any) -> Any:
     return parser
 
 
-def _take_entry(own: Any, overrides: dict[str, str]) -> dict[str, str]:
+def _take_entry(parsed: Any, overrides: dict[str, str]) -> dict[str, str]:
     """Remove the settings of the entry, if there is one, from the overrides and return them."""
-    if own.enter is None:
-        if own.tune or own.against:
+    if parsed.enter is None:
+        if parsed.tune or parsed.against:
             raise UsageError("--tune and --against apply to an entry; add --enter METHOD")
         return {}
     if "method" in overrides:
         raise UsageError("--enter and --method are both given; remove --method")
     names = [name for name in overrides if name.partition(".")[0] in OWN_SETTINGS]
-    return {"method": own.enter} | {name: overrides.pop(name) for name in names}
+    return {"method": parsed.enter} | {name: overrides.pop(name) for name in names}
 
 
-def _space(text: str) -> tuple[str, list[Any]]:
+def _parse_tune(text: str) -> tuple[str, list[Any]]:
     name, values = named_values("--tune", text)
     return name, list(map(unquoted, values))
 
 
-def _assignment(text: str) -> tuple[str, str]:
+def _parse_set(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals:
         raise UsageError(f"--set {text}: expected NAME=VALUE, such as epochs=10")
@@ -191,7 +202,7 @@ def _print_cost(chosen: Study, execution: dict[str, Any], names: Iterable[str]) 
     costs = {name: costs[name] for name in names}
     parts = ", ".join(f"{name} {_duration(cost.seconds)}" for name, cost in costs.items())
     total = _duration(sum(cost.seconds for cost in costs.values()))
-    print(f"time: about {total} in one job" + f" ({parts})" * (len(costs) > 1))
+    print(f"time: about {total} in one job" + (f" ({parts})" if len(costs) > 1 else ""))
     if not math.isnan(memory := max(cost.memory for cost in costs.values())):
         print(f"memory: about {memory / 1e9:.1f} GB per job")
     print(
@@ -202,6 +213,7 @@ def _print_cost(chosen: Study, execution: dict[str, Any], names: Iterable[str]) 
 
 
 def _warn_if_long(chosen: Study, execution: dict[str, Any]) -> None:
+    """Warn if the study needs over an hour, going by its included results or by an estimate."""
     seconds = 0.0
     try:
         seconds = load_results(chosen).cpu_seconds
@@ -212,21 +224,20 @@ def _warn_if_long(chosen: Study, execution: dict[str, Any]) -> None:
                 seconds = sum(cost.seconds for cost in costs.values())
     if seconds > 3600:
         advice = "; --scale quick keeps the controls and takes minutes"
-        say(
-            f"{chosen.name} needs about {_duration(seconds)} of CPU time in all"
-            + advice * (chosen.path.parent == CATALOG)
-        )
+        advice = advice if chosen.path.parent == CATALOG else ""  # It is for built-in studies.
+        say(f"{chosen.name} needs about {_duration(seconds)} of CPU time in all{advice}")
 
 
 def _duration(seconds: float) -> str:
+    """Format seconds with two significant digits, in the largest unit that fits at least twice."""
     units = (("days", 86400), ("h", 3600), ("min", 60))
     name, size = next((unit for unit in units if seconds >= 2 * unit[1]), ("s", 1))
     return f"{float(f'{seconds / size:.2g}'):,g} {name}"
 
 
-def _overrides(options: list[str]) -> dict[str, str]:
+def _parse_overrides(options: list[str]) -> dict[str, str]:
     """Parse `--name value`, `--name=value` and `--flag`."""
-    found: dict[str, str] = {}
+    overrides: dict[str, str] = {}
     while options:
         option = options.pop(0)
         if not option.startswith("--"):
@@ -234,11 +245,11 @@ def _overrides(options: list[str]) -> dict[str, str]:
         name, equals, value = option[2:].partition("=")
         if not equals:
             value = options.pop(0) if options and not options[0].startswith("--") else "true"
-        found[name] = value
-    return found
+        overrides[name] = value
+    return overrides
 
 
-def _list() -> None:
+def _print_studies() -> None:
     names = study_names()
     indent = max(map(len, names), default=0) + 2
     width = max(60, shutil.get_terminal_size().columns)

@@ -1,4 +1,4 @@
-"""`offbeat sweep --over FIELD=VALUE,VALUE`"""
+"""`offbeat sweep --over FIELD=VALUES`: simulate each combination (a *cell*), and print tables."""
 
 from __future__ import annotations
 
@@ -46,37 +46,40 @@ TUNED = ("method.", "optimizer", "schedule")
 def sweep(options: Sequence[str]) -> int:
     """Run `offbeat sweep` and return its exit code."""
     parser = experiment_parser("offbeat sweep", formatter_class=HelpFormatter)
-    _add_own(parser)
+    _add_sweep_options(parser)
     with usage_errors():
-        own, rest = _own(read_arguments(parser, options))
-        over, plain = listed_values("--over", own.over), experiment_parser("offbeat sweep")
-        cells = as_started(cells_of("--over", over, plain, rest), Path(own.out))
-    execution = execution_arguments(own, cells[0].experiment.device)
-    if own.backend == "local":
+        parsed, arguments = _split_arguments(read_arguments(parser, options))
+        over, cell_parser = listed_values("--over", parsed.over), experiment_parser("offbeat sweep")
+        # A resumed sweep keeps its data version.
+        cells = as_started(cells_of("--over", over, cell_parser, arguments), Path(parsed.out))
+    execution = execution_arguments(parsed, cells[0].experiment.device)
+    if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
-    _check_all(cells, own.backend)
+    _check_all(cells, parsed.backend)
     with usage_errors():  # Report invalid table options before anything runs.
-        _tables(cells, own, [Row(cell=cell.name, values=cell.values) for cell in cells])
+        _tables(cells, parsed, [Row(cell=cell.name, values=cell.values) for cell in cells])
     try:
         with (
-            grid_directory(own.out, "sweep", lambda path: (path / MANIFEST).is_file()) as directory,
+            grid_directory(
+                parsed.out, "sweep", lambda path: (path / MANIFEST).is_file()
+            ) as directory,
             counting("sweep", len(cells), "cell") as advance,
         ):
-            rows = run_cells(cells, directory, light=own.light, progress=advance, **execution)
+            rows = run_cells(cells, directory, light=parsed.light, progress=advance, **execution)
     except BACKEND_ERRORS as error:
         say(one_line(error))
         return 1
     except KeyboardInterrupt:
-        where = Path(own.out)
+        where = Path(parsed.out)
         done = sum(is_done(where, cell) for cell in cells)
         say(f"interrupted: {done} of {len(cells)} cells are done; rerun the command to resume")
         return INTERRUPTED
-    notes = [*_untuned(rows), *filter(None, [rows.shortfall]), *_tuned_on_test(cells)]
-    _print(_tables(cells, own, rows), notes, rows, directory)
+    notes = [*_untuned_rate_note(rows), *filter(None, [rows.shortfall]), *_test_data_warning(cells)]
+    _print(_tables(cells, parsed, rows), notes, rows, directory)
     return 0
 
 
-def _add_own(parser: ArgumentParser) -> None:
+def _add_sweep_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--over",
         type=str,
@@ -103,83 +106,90 @@ def _add_own(parser: ArgumentParser) -> None:
     )
 
 
-def _own(arguments: Arguments) -> tuple[Namespace, Arguments]:
+def _split_arguments(arguments: Arguments) -> tuple[Namespace, Arguments]:
     """Return the sweep's own options, and the arguments of its experiments."""
-    _add_own(parser := command_parser("sweep"))
+    _add_sweep_options(parser := command_parser("sweep"))
     rest = arguments.without(*(action.dest for action in actions_of(parser)))
-    own = parse_values(parser, [each for each in arguments.options if each not in rest.options])
+    parsed = parse_values(parser, [each for each in arguments.options if each not in rest.options])
     for name in ("rows", "columns", "stable"):
-        own[name] = own[name] and field_name(own[name])
-    if own.out is None and not own.over:
+        parsed[name] = parsed[name] and field_name(parsed[name])
+    if parsed.out is None and not parsed.over:
         raise UsageError(
             "a sweep requires settings to vary and an output directory: add --over FIELD=VALUES "
             "and --out DIR"
         )
-    if own.out is None:
+    if parsed.out is None:
         raise UsageError("a sweep requires an output directory: add --out DIR")
-    if own.stable is not None and own.early_stopping:
+    if parsed.stable is not None and parsed.early_stopping:
         raise UsageError("--stable needs complete runs; remove --early-stopping")
-    if not 0 <= own.margin < 1:
-        raise UsageError(f"--margin is {own.margin:g}; it must be at least 0 and below 1")
-    return own, rest
+    if not 0 <= parsed.margin < 1:
+        raise UsageError(f"--margin is {parsed.margin:g}; it must be at least 0 and below 1")
+    return parsed, rest
 
 
 def _check_all(cells: Sequence[Cell], backend: str) -> None:
     """Check that every cell can be built. Cells that differ only in the seed are checked once."""
-    unlike = {repr(dataclasses.replace(c.experiment, seed=0)): c for c in cells}
-    for cell in unlike.values():
+    distinct = {repr(dataclasses.replace(c.experiment, seed=0)): c for c in cells}
+    for cell in distinct.values():
         check_experiment(cell.experiment, backend)
 
 
-def _tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> list[Table]:
+def _tables(cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]) -> list[Table]:
+    """Arrange the results in tables over two swept settings, followed by those of `--stable`."""
     experiment, measure = cells[0].experiment, measure_of(rows)
     seeds = len(dict.fromkeys(cell.values.get(SEED) for cell in cells))
     title = f"{experiment.evaluate_on} {measure}{', %' if measure == 'accuracy' else ''}"
-    if seeds > 1 and SEED not in (own.rows, own.columns):
+    if seeds > 1 and SEED not in (parsed.rows, parsed.columns):
         title += f": mean ± sample standard deviation over {seeds} seeds"
     tables: list[Table] = []
-    for found in pivot(rows, own.rows, own.columns):
-        fixed = ", ".join(f"{name}={value}" for name, value in found.fixed.items())
-        head = [Column(title=found.rows, cells=found.row_values)]
+    for table in pivot(rows, parsed.rows, parsed.columns):
+        fixed = ", ".join(f"{name}={value}" for name, value in table.fixed.items())
+        head = [Column(title=table.rows, cells=table.row_values)]
+        # The first column's title has the name of the setting above its value.
         columns = [
             Column(
-                title=f"{found.columns}\n{value}" if found.columns and k == 0 else value or measure,
+                title=f"{table.columns}\n{value}" if table.columns and k == 0 else value or measure,
                 cells=[
-                    text_of(found.groups.get((row, value)), measure) for row in found.row_values
+                    text_of(table.groups.get((row, value)), measure) for row in table.row_values
                 ],
             )
-            for k, value in enumerate(found.column_values)
+            for k, value in enumerate(table.column_values)
         ]
         tables.append((f"{title}; {fixed}" if fixed else title, head, columns))
-    if own.stable is not None:
-        tables += _stable_tables(cells, own, rows)
+    if parsed.stable is not None:
+        tables += _stable_tables(cells, parsed, rows)
     return tables
 
 
-def _stable_tables(cells: Sequence[Cell], own: Namespace, rows: Sequence[Row]) -> Generator[Table]:
+def _stable_tables(
+    cells: Sequence[Cell], parsed: Namespace, rows: Sequence[Row]
+) -> Generator[Table]:
     """Yield the tables of `--stable`, one for each chance accuracy among the cells' problems."""
     chances = {cell.name: chance_of(cell.experiment) for cell in cells}
     for chance in dict.fromkeys(chances.values()):
-        alike = [row for row in rows if chances[row.cell] == chance]
-        stable = stable_rates(alike, own.stable, chance, own.margin)
-        greatest = max(columns_of(alike)[own.stable], key=float)
+        same_chance = [row for row in rows if chances[row.cell] == chance]
+        stable = stable_rates(same_chance, parsed.stable, chance, parsed.margin)
+        greatest = max(columns_of(same_chance)[parsed.stable], key=float)
         # If the largest value that was tried is stable, larger ones may be too.
-        found = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
+        limits = [f">= {rate}" if rate == greatest else rate or "none" for _, rate in stable]
         yield (
-            f"largest stable {own.stable}: no run failed, and every accuracy is more than "
-            f"{own.margin:.1%} above chance ({chance:.1%})",
-            [Column(title=name, cells=[at[name] for at, _ in stable]) for name in stable[0][0]],
-            [Column(title=own.stable, cells=found)],
+            f"largest stable {parsed.stable}: no run failed, and every accuracy is more than "
+            f"{parsed.margin:.1%} above chance ({chance:.1%})",
+            [
+                Column(title=name, cells=[settings[name] for settings, _ in stable])
+                for name in stable[0][0]
+            ],
+            [Column(title=parsed.stable, cells=limits)],
         )
 
 
-def _untuned(rows: Rows) -> list[str]:
+def _untuned_rate_note(rows: Rows) -> list[str]:
     """Return a note on the learning rates and how to tune them, if any of them is a default."""
     advice = "Add --over optimizer.lr=VALUES, or use `offbeat compare --varying` to tune each cell."
-    return [f"{rows.rates} {advice}"] * ("untuned" in rows.rates)
+    return [f"{rows.rates} {advice}"] if "untuned" in rows.rates else []
 
 
-def _tuned_on_test(cells: Sequence[Cell]) -> list[str]:
+def _test_data_warning(cells: Sequence[Cell]) -> list[str]:
     """Return a warning if selecting the best cell would tune hyperparameters on test data."""
     experiment = cells[0].experiment
     tuned = [name for name in cells[0].values if name.startswith(TUNED)]
@@ -197,8 +207,9 @@ def _tuned_on_test(cells: Sequence[Cell]) -> list[str]:
 def _print(
     tables: Sequence[Table], notes: Sequence[str], rows: Sequence[Row], directory: Path
 ) -> None:
+    """Print the tables and notes, and also write them to sweep.md."""
     out = console()
-    parts: list[str] = []
+    markdown_parts: list[str] = []
     for title, head, columns in tables:
         out.print(title, markup=False, highlight=False, soft_wrap=True)
         for table in fitted(head, columns, out.width):
@@ -206,10 +217,13 @@ def _print(
         out.print()
         titles = [column.title.rpartition("\n") for column in (*head, *columns)]
         # In Markdown, the first header names the settings of both the rows and the columns.
-        over = titles[len(head)][0]
-        heads = [titles[0][2] + (f" \\ {over}" if over else ""), *(t[2] for t in titles[1:])]
+        across = titles[len(head)][0]
+        heads = [
+            titles[0][2] + (f" \\ {across}" if across else ""),
+            *(t[2] for t in titles[1:]),
+        ]
         cells = list(zip(*(column.cells for column in (*head, *columns)), strict=True))
-        parts.append(f"{title}\n\n{markdown(heads, cells)}")
+        markdown_parts.append(f"{title}\n\n{markdown(heads, cells)}")
     if stopped := sum(is_stopped(row.error) for row in rows):
         advice = "rerun without --early-stopping to complete them"
         notes = [*notes, f"{stopped} of {len(rows)} cells were stopped early; {advice}"]
@@ -220,7 +234,7 @@ def _print(
         notes = [*notes, line]
     for note in notes:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
-        parts.append(f"{note}\n")
+        markdown_parts.append(f"{note}\n")
     with whole(directory / "sweep.md") as part:
-        part.write_text("\n".join(parts), encoding="utf-8")
+        part.write_text("\n".join(markdown_parts), encoding="utf-8")
     print(f"saved in {directory}")

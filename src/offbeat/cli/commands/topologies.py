@@ -1,4 +1,4 @@
-"""`offbeat topologies NAME...`"""
+"""`offbeat topologies NAME...`: tabulate the traffic and mixing rate of graphs, or draw them."""
 
 from __future__ import annotations
 
@@ -57,11 +57,11 @@ def topologies(options: Sequence[str]) -> int:
         raise UsageError(f"--draw {path}: the path must end in {' or '.join(SUFFIXES)}")
     if parsed.round is not None and path is None:
         raise UsageError("--round requires --draw PATH")
-    chosen = {text: spec_of(text, Topology) for text in parsed.names or _without_settings()}
-    known, reasons = _looked_at(chosen, size)
+    chosen = {text: spec_of(text, Topology) for text in parsed.names or _default_names()}
+    by_label, reasons = _properties_of(chosen, size)
     out = console(least=118)
-    message: int = 4 * parsed.parameters if parsed.bytes is None else parsed.bytes
-    drawable = {label: chosen[label] for label, found in known.items() if found is not None}
+    message_bytes: int = 4 * parsed.parameters if parsed.bytes is None else parsed.bytes
+    drawable = {label: chosen[label] for label, found in by_label.items() if found is not None}
     if path is not None:
         from ...report.graphs import draw_topologies
 
@@ -69,15 +69,15 @@ def topologies(options: Sequence[str]) -> int:
             draw_topologies(drawable, size, path, round=parsed.round)
         except OSError as error:
             raise UsageError(f"cannot write to --draw {path}: {error.strerror or error}") from error
-    out.print(topologies_table(known, size, message))
-    for note in [*notes(known.values()), *reasons]:
+    out.print(topologies_table(by_label, size, message_bytes))
+    for note in [*notes(by_label.values()), *reasons]:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
     if path is not None:
         out.print(f"wrote {path}", markup=False, highlight=False, soft_wrap=True)
     return 0
 
 
-def _looked_at(
+def _properties_of(
     chosen: dict[str, Topology], size: int
 ) -> tuple[dict[str, Properties | None], list[str]]:
     """Return each topology's properties, or None if it is invalid, and the reasons for those.
@@ -85,18 +85,18 @@ def _looked_at(
     Raises:
         UsageError: If no topology is valid for this number of workers.
     """
-    known: dict[str, Properties | None] = {}
+    by_label: dict[str, Properties | None] = {}
     reasons: list[str] = []
     for label, topology in chosen.items():
         try:
             _require_few_edges(topology, size)
-            known[label] = properties(topology, size)
+            by_label[label] = properties(topology, size)
         except ValueError as error:
-            known[label] = None
+            by_label[label] = None
             reasons.append(f"{label}: {one_line(error)}")
-    if not any(known.values()):
+    if not any(by_label.values()):
         raise UsageError("; ".join(reasons).removeprefix(f"{next(iter(chosen))}: "))
-    return known, reasons
+    return by_label, reasons
 
 
 def _require_few_edges(topology: Topology, size: int) -> None:
@@ -108,7 +108,7 @@ def _require_few_edges(topology: Topology, size: int) -> None:
             raise ValueError(f"{edges:,} edges exceed the limit of {MAX_EDGES:,}; lower --workers")
 
 
-def _without_settings() -> list[str]:
+def _default_names() -> list[str]:
     """Return the names of the topologies whose settings all have defaults."""
     return [
         name

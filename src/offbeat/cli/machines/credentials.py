@@ -1,4 +1,4 @@
-"""The command line's options for the shared secret and TLS certificates."""
+"""The options with which the machines of `run`, `launch` and `store` reach and trust each other."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ HELP = {
     "advertise": "HOST or HOST:PORT at which other machines reach this one, such as its public "
     "address behind NAT. Defaults to OFFBEAT_ADVERTISE.",
 }
+"""The help of each option, in the order of the parameters of `Access.of`."""
 
 
 def shared_secret(file: str | None) -> bytes:

@@ -1,4 +1,9 @@
-"""`--join`: run the same command on each machine and rendezvous at one address."""
+"""`--join`: run the same command on each machine and rendezvous at one address.
+
+The command that can listen at that address coordinates the run. Each other one becomes an *agent*:
+it offers its `--slots`, runs the processes that it is assigned, and then raises `NotCoordinator`,
+which `offbeat run` turns into the exit code.
+"""
 
 from __future__ import annotations
 
@@ -85,8 +90,8 @@ def join(
 
     with socket.socket(socket.AF_UNIX) as claim:
         if parsed.take_part or not _is_free(address) or not _is_first(claim, address):
-            run_agent(experiment, settings)
-        if checkpointing.over is not None:
+            run_agent(experiment, settings)  # This never returns.
+        if checkpointing.over is not None:  # The run to resume has already ended.
             notify_ended(checkpointing.over, rendezvous, needed)
         yield execute
 
@@ -95,7 +100,7 @@ def _is_first(claim: socket.socket, address: str) -> bool:
     """Try to claim the coordinator role for `address` among the processes on this machine.
 
     The coordinator listens only after its setup, so the port itself cannot serve as the lock. The
-    claim lasts until this process exits or closes the socket.
+    lock is an abstract socket name, held until this process exits or closes the socket.
     """
     try:
         claim.bind(f"\0offbeat coordinates {address}")
@@ -123,17 +128,17 @@ def run_agent(experiment: Experiment, settings: AgentSettings) -> NoReturn:
     agent = Agent(experiment, settings)
     try:
         with exit_on_sigterm():  # torchrun stops the remaining ranks with SIGTERM.
-            over = agent.run()
+            outcome = agent.run()
     except RunError as error:
         say(one_line(error))
         raise NotCoordinator(1) from None
     ran = ", ".join(map(str, agent.hosts)) or "none"
     say(f"ran process {ran} of the run at {settings.coordinator}")
-    for line in [*over.notes, *([over.error] if over.error else [])]:
+    for line in [*outcome.notes, *([outcome.error] if outcome.error else [])]:
         say(one_line(line))
-    if over.error:
+    if outcome.error:
         raise NotCoordinator(1)
-    raise NotCoordinator(INTERRUPTED if over.stop == "interrupted" else 0)
+    raise NotCoordinator(INTERRUPTED if outcome.stop == "interrupted" else 0)
 
 
 def notify_ended(over: Ended, rendezvous: RendezvousSettings, needed: int) -> NoReturn:
@@ -146,7 +151,7 @@ def notify_ended(over: Ended, rendezvous: RendezvousSettings, needed: int) -> No
         final_message = RunEnded(stop="error", error=over.line, notes=[])
     else:
         final_message = RunEnded(stop="finished", notes=[over.line])
-    awaited, present = needed - rendezvous.slots, set[int]()
+    slots_to_notify, connected = needed - rendezvous.slots, set[int]()
     deadline = time.monotonic() + rendezvous.timeout
     with (
         ControlChannel(
@@ -155,14 +160,14 @@ def notify_ended(over: Ended, rendezvous: RendezvousSettings, needed: int) -> No
         noticed("waiting to notify the other machines; press Ctrl-C to stop"),
     ):
         rendezvous.on_listening(channel.addresses[-1])
-        while (awaited > 0 or present) and time.monotonic() < deadline:
+        while (slots_to_notify > 0 or connected) and time.monotonic() < deadline:
             for agent, message in channel.receive(0.1):
                 if isinstance(message, Offer):
-                    awaited -= message.slots
-                    present.add(agent)
+                    slots_to_notify -= message.slots
+                    connected.add(agent)
                     channel.send(agent, final_message)
-                elif message is None:
-                    present.discard(agent)
+                elif message is None:  # The agent has disconnected.
+                    connected.discard(agent)
     raise NotCoordinator(over.code)
 
 
@@ -181,9 +186,8 @@ def endpoint(text: str) -> str:
         reason = error.strerror if isinstance(error, OSError) else "invalid host name"
         raise UsageError(f"--join {text}: cannot resolve host {host}: {reason}") from error
     name = host.strip("[]")
-    if ipaddress.ip_address(ip.partition("%")[0]).is_loopback and not name.startswith(
-        ("127.", "::1", "localhost")
-    ):
+    is_loopback = ipaddress.ip_address(ip.partition("%")[0]).is_loopback
+    if is_loopback and not name.startswith(("127.", "::1", "localhost")):
         say(
             f"{host} resolves to the loopback address {ip}, which other machines cannot reach; "
             "pass its network address to --join"

@@ -1,4 +1,9 @@
-"""`--nodes`: read a host file and start the run on each machine through a remote shell."""
+"""`--nodes`: read a host file and start the run on each machine through a remote shell.
+
+Once this process listens as the coordinator, each shell runs `offbeat run --join ADDRESS` with the
+same experiment. Its stdin carries the secret and then stays open as a lifeline: when it closes, the
+remote command exits. A machine's *slots* are the number of processes that it can run.
+"""
 
 from __future__ import annotations
 
@@ -65,13 +70,13 @@ def launch_hosts(
         if parsed.join is None
         else endpoint(parsed.join)
     )
-    same = _remote_options(arguments)
+    forwarded = _remote_options(arguments)
     shells: list[tuple[Machine, subprocess.Popen[bytes]]] = []
 
     def start(address: str) -> None:
         join = address.removeprefix("tcp:")
         for machine in hosts:
-            command = [sys.executable, "-m", "offbeat", "run", *same]
+            command = [sys.executable, "-m", "offbeat", "run", *forwarded]
             command += ["--join", join, "--take-part", "--slots", str(machine.slots)]
             command += ["--secret", "-"]
             shells.append(
@@ -159,7 +164,7 @@ def read_machines(path: Path) -> list[Machine]:
         lines = read_lines(path, "--nodes")
     except DataError as error:
         raise UsageError(str(error)) from error
-    found: list[Machine] = []
+    machines: list[Machine] = []
     for number, line in enumerate(lines, start=1):
         words = line.partition("#")[0].split()
         if not words:
@@ -175,10 +180,10 @@ def read_machines(path: Path) -> list[Machine]:
                     "slots=4`"
                 )
             machine = replace(machine, slots=int(slots[1]))
-        found.append(machine)
-    if not found:
+        machines.append(machine)
+    if not machines:
         raise UsageError(f"--nodes {path} lists no machines")
-    return found
+    return machines
 
 
 def _address_for(names: Sequence[str]) -> str:

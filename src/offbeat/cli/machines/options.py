@@ -1,4 +1,9 @@
-"""Multi-machine options of `offbeat run`, and the choice of launcher."""
+"""Multi-machine options of `offbeat run`, and the choice of launcher.
+
+One process coordinates a run and saves it. On every other machine, an *agent* starts the workers
+and servers that the coordinator assigns. `--nodes` starts the agents over SSH, with `--join` the
+user starts them, and under torchrun each rank other than 0 is one.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +103,7 @@ def machines(
         raise UsageError("--take-part requires --join HOST:PORT, the coordinator's address")
     if parsed.tls is None and (folder := os.environ.get("OFFBEAT_TLS")):
         parsed.tls = folder
+        # Make it an option, so that --nodes forwards it to the other machines.
         arguments = replace(arguments, options=[*arguments.options, ("tls", folder)])
     if parsed.nodes is not None:
         with launch_hosts(parsed, experiment, arguments) as rendezvous:

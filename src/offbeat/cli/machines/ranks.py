@@ -1,4 +1,8 @@
-"""Runs whose ranks are started by torchrun or a cluster's launcher."""
+"""`offbeat run` under torchrun or a cluster's launcher, which starts it once per rank.
+
+Rank 0 coordinates the run, and shares a secret and its address through the launcher's store. Every
+other rank becomes an agent, which runs one worker or server for that coordinator.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,10 @@ from .resuming import CheckpointSettings
 def launch_rank(
     timeout: float, experiment: Experiment, checkpointing: CheckpointSettings, tls: str | None
 ) -> Execute:
-    """Start this rank's process. Rank 0 also coordinates the run."""
+    """Return the function that coordinates the run on rank 0.
+
+    On other ranks, take part until the run ends and then raise NotCoordinator.
+    """
     late = [r for r in range(experiment.cluster.workers) if experiment.cluster.begins_absent(r)]
     if late:
         raise UsageError(
@@ -51,7 +58,7 @@ def launch_rank(
                 timeout=timeout,
                 tls=access.tls,
             )
-            run_agent(experiment, settings)
+            run_agent(experiment, settings)  # This never returns.
         rendezvous = RendezvousSettings(
             listen=f"tcp:{interface}:0",
             slots=1,
@@ -59,10 +66,11 @@ def launch_rank(
             timeout=timeout,
             tls=access.tls,
             on_listening=rank.publish,
-            # The launcher starts all ranks, and treats a rejected one as a failure.
+            # Admit ranks that had departed before the checkpoint too, because the launcher starts
+            # all ranks and treats a rejected one as a failure.
             complete=True,
         )
-        if checkpointing.over is not None:
+        if checkpointing.over is not None:  # The run to resume has already ended.
             notify_ended(checkpointing.over, rendezvous, needed)
         return checkpointing.executor(rendezvous)
     except RunError as error:

@@ -1,4 +1,9 @@
-"""`--checkpoint` and `--resume` of `offbeat run`."""
+"""`--checkpoint` and `--resume` of `offbeat run`.
+
+`resumption` selects the checkpoint, either for `--resume` or because torchrun restarted the job
+with the same `--out`. `Resumption.over` then checks whether any training is left, and
+`CheckpointSettings` passes the checkpoint and the interval on to the coordinator.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,7 @@ from ..directories import is_empty
 from ..errors import UsageError, one_line
 from ..training import Execute, directory_to_resume, with_saved_settings
 
-_MARK = "torchrun-job"
+_MARKER_FILE = "torchrun-job"
 """A marker file that stays in the run directory while a job is running and after it fails."""
 
 
@@ -44,7 +49,7 @@ def restart_directory(out: str | None) -> str | None:
 
 def _is_marked(directory: Path) -> bool:
     with suppress(OSError):
-        return torchrun.is_of_this_job((directory / _MARK).read_text(encoding="utf-8"))
+        return torchrun.is_of_this_job((directory / _MARKER_FILE).read_text(encoding="utf-8"))
     return False
 
 
@@ -55,7 +60,7 @@ def marked(directory: Path) -> Generator[Callable[[], None]]:
     Call the yielded function on success. The marker is removed on exit if it was called, or if the
     directory is otherwise empty. A remaining marker allows the same job to restart there.
     """
-    mark, finished = directory / _MARK, list[bool]()
+    mark, finished = directory / _MARKER_FILE, list[bool]()
     if torchrun.leads() and (job := torchrun.job()) is not None:
         mark.write_text(job, encoding="utf-8")
     try:
@@ -134,7 +139,7 @@ class Resumption:
         except ValueError as error:
             raise UsageError(one_line(error)) from error
         reached = is_over(self.checkpoint, experiment)
-        results = _results(Path(directory), self.checkpoint)
+        results = _saved_results(Path(directory), self.checkpoint)
         if reached is None or results is None:
             return None
         diverged = divergence(results.metrics)
@@ -155,15 +160,15 @@ def is_over(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
         return f"{checkpoint.samples:,} samples"
     if budget.seconds is not None and checkpoint.seconds >= budget.seconds:
         return f"{checkpoint.seconds:.3g} seconds"
-    best = checkpoint.metrics[-1].accuracy if checkpoint.metrics else float("nan")
-    if budget.accuracy is not None and best >= budget.accuracy:
-        return f"reaching an accuracy of {best:.2%}"
+    accuracy = checkpoint.metrics[-1].accuracy if checkpoint.metrics else float("nan")
+    if budget.accuracy is not None and accuracy >= budget.accuracy:
+        return f"reaching an accuracy of {accuracy:.2%}"
     if checkpoint.metrics and budget.target_reached(checkpoint.metrics[-1]):
         return f"reaching a training loss of {checkpoint.metrics[-1].train_loss:.3g}"
     return None
 
 
-def _results(directory: Path, checkpoint: Checkpoint) -> Run | None:
+def _saved_results(directory: Path, checkpoint: Checkpoint) -> Run | None:
     """Load the saved results if they cover at least as many samples as the checkpoint.
 
     If the launcher was killed just before the end, the results are missing or date from before the
@@ -184,9 +189,10 @@ def _samples_exhausted(checkpoint: Checkpoint, experiment: Experiment) -> bool:
     """
     if experiment.quota is None:
         return checkpoint.samples >= experiment.gradients * experiment.batch_size
-    left = [rank for rank in checkpoint.nodes if rank < experiment.cluster.workers]
+    surviving_workers = [rank for rank in checkpoint.nodes if rank < experiment.cluster.workers]
     try:
-        states = (read_state(checkpoint.node(rank)) for rank in left)
+        states = (read_state(checkpoint.node(rank)) for rank in surviving_workers)
+        # `requests` counts the gradients that a worker has asked for.
         return all(state.requests >= experiment.quota for state in states)
     except (CheckpointError, CaptureError, EncodingError):
         return False  # The error is reported when the checkpoint is resumed.
@@ -202,17 +208,17 @@ def resumption(arguments: Arguments) -> tuple[Resumption, Arguments]:
     """
     directory = directory_to_resume(arguments)
     if directory is None:
-        begun = restart_directory(arguments.value("out"))
-        if begun is None or not checkpoints(Path(begun)):
+        restarted = restart_directory(arguments.value("out"))
+        if restarted is None or not checkpoints(Path(restarted)):
             return Resumption(), arguments
-        return _latest(Path(begun)), arguments
-    found = _latest(directory)
-    # Samples and epochs measure the same limit, so either replaces the saved one.
+        return _latest(Path(restarted)), arguments
+    resumed = _latest(directory)
+    # Samples and epochs measure the same limit, so if only one is given, clear the other one.
     limits = ("budget.samples", "budget.epochs")
     omitted = [name for name in limits if arguments.value(name) in (None, "null")]
     if len(omitted) == 1:
         arguments = replace(arguments, options=[(omitted[0], "null"), *arguments.options])
-    return found, with_saved_settings(found.checkpoint, arguments)
+    return resumed, with_saved_settings(resumed.checkpoint, arguments)
 
 
 def _latest(directory: Path) -> Resumption:
