@@ -154,7 +154,9 @@ def test_invalid_options_are_rejected_before_measuring(
     assert text in capsys.readouterr().err
 
 
-def test_figures_are_medians_and_ratios_have_verdicts(capsys: pytest.CaptureFixture[str]):
+def test_benchmark_output_has_medians_and_says_whether_each_ratio_met_its_target(
+    capsys: pytest.CaptureFixture[str],
+):
     figures = load("common.figures")
     part = figures.Part(name="one", title="One thing, ms")
     for value in (3.0, 100.0, 1.0):
@@ -174,7 +176,7 @@ def test_figures_are_medians_and_ratios_have_verdicts(capsys: pytest.CaptureFixt
     assert re.search(r"often: 0\.5 \[0\.04\d* to 0\.95\d*\]\n", printed)
 
 
-def test_times_are_read_from_a_trace():
+def test_gaps_between_gradients_and_message_times_are_computed_from_a_trace():
     ours = load("common.ours")
     run = simulated(small_experiment(SGD(), workers=2, steps=15))
     run.trace = Trace()
@@ -210,7 +212,7 @@ def fails(place):
     yield lambda: None
 
 
-def test_group_times_bursts_and_cleans_up():
+def test_process_group_times_steps_on_each_rank_and_leaves_no_process_or_file():
     groups = load("common.groups")
     with groups.Group(process_number, "here", beside=works_alone) as group:
         times = group.burst(4, warm=1)
@@ -251,7 +253,7 @@ def test_stopped_processes_do_not_outlive_a_benchmark_that_is_killed():
     shutil.rmtree(folder)  # A killed benchmark leaves its directory behind.
 
 
-def test_error_names_the_failed_contestant():
+def test_process_group_error_names_the_function_that_failed_to_start():
     groups = load("common.groups")
     before = multiprocessing.active_children()
     with pytest.raises(RuntimeError, match=r"test_benchmarks\.fails: ValueError: no such baseline"):
@@ -259,7 +261,7 @@ def test_error_names_the_failed_contestant():
     assert multiprocessing.active_children() == before
 
 
-def test_decent_dp_takes_steps():
+def test_decent_dp_baseline_takes_steps():
     pytest.importorskip("decent_dp", reason="decent-dp is not installed")
     groups = load("common.groups")
     decent = load("baselines.decent")
@@ -356,7 +358,7 @@ def test_measurements_at_high_core_latency_are_excluded(
     assert trials.aside == 1
 
 
-def test_disturbed_blocks_are_excluded():
+def test_timing_blocks_with_slow_local_steps_or_high_core_latency_are_excluded():
     blocks = load("common.blocks")
 
     def block(added: float, *each: float, way: float = 50.0) -> Any:
@@ -406,7 +408,7 @@ def test_hogwild_processes_quick_mode_reports_each_variant(
     assert sum(rate for rates in figures.values() for rate in rates) > 0
 
 
-def test_simulated_runs_quick_mode_reports_both_times(
+def test_simulated_runs_quick_mode_reports_simulated_and_measured_times(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ):
     figures = figures_of("accuracy.simulated_runs", ["--quick"], tmp_path)

@@ -8,7 +8,7 @@ from tests.support.commands import Command
 from tests.support.namespaces import skip_reason
 
 
-def test_quick_run_reports_phases_that_add_up():
+def test_overlap_benchmark_phase_times_add_up_to_the_step_time():
     if (reason := skip_reason()) is not None:
         pytest.skip(reason)
     script = Path(__file__).parents[2] / "benchmarks/speed/overlap.py"

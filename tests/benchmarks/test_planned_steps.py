@@ -29,7 +29,7 @@ def test_predictions_precede_measurements_and_only_missing_cells_resume(tmp_path
         planned_steps.check("cnn", 1000, tmp_path / "round-1", quick=True)
 
 
-def test_report_counts_errors_and_winners():
+def test_report_gives_prediction_errors_and_how_often_the_faster_method_was_predicted():
     times = {"a": (1.3, 1.0), "b": (1.2, 1.2), "c": (1.9, 2.0)}
     cells = [planned_steps.Cell("cnn", 250, name, *pair) for name, pair in times.items()]
     disturbed = [cell._replace(measured=2 * cell.predicted) for cell in cells]

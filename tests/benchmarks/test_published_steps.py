@@ -5,7 +5,7 @@ import pytest
 from benchmarks.accuracy import published_steps
 
 
-def test_communication_bound_cells_are_predicted():
+def test_plan_predicts_published_communication_bound_step_times_within_15_percent():
     cells = [
         c for c in published_steps.CELLS if c.name in ("VGG-16", "1024 MiB") and c.machines == 4
     ]

@@ -3,7 +3,7 @@
 from benchmarks.reproductions import relaysum, tables
 
 
-def test_relaysum_takes_the_published_number_of_steps(tmp_path):
+def test_relaysum_reproduction_fills_only_empty_rows_with_the_published_step_counts(tmp_path):
     table = tmp_path / "table.csv"
     table.write_text(
         "topology,workers,lr,ours,cpu_seconds\n"

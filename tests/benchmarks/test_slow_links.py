@@ -45,7 +45,7 @@ def run_of(seconds: list[float]) -> Run:
     return run
 
 
-def test_accuracies_are_timed_by_the_measured_gradients():
+def test_simulated_evaluations_get_the_times_of_the_measured_gradients():
     simulation, measured = run_of([1, 1, 2, 2]), run_of([7, 3, 5, 4])
     assert [row.seconds for row in slow_links.clocked(simulation, measured).metrics] == [0, 4, 7]
     measured.vector = measured.vector + torch.eye(1, measured.vector.numel()).view(-1)

@@ -44,7 +44,7 @@ def test_citations_are_formatted_as_bibtex():
 
 
 @pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
-def test_every_method_names_its_paper(method):
+def test_every_method_docstring_cites_a_paper(method):
     found = citations(method)
     assert found, f'{method.__name__} needs `Reference: authors, "title", year` in its docstring'
     assert all(1900 < citation.year < 2100 for citation in found)

@@ -160,7 +160,7 @@ def test_offbeat_optimizers_can_be_selected_by_name_or_path(name: str):
     assert experiment.schedule == Polynomial(total=1000, warmup=100)
 
 
-def test_selecting_another_class_discards_its_config_file_settings(here):
+def test_selecting_another_optimizer_discards_the_config_file_optimizer_settings(here):
     Path("sgd.yaml").write_text(
         "optimizer: {class_path: torch.optim.SGD, init_args: {lr: 0.3, momentum: 0.9}}"
     )
@@ -173,7 +173,7 @@ def test_selecting_another_class_discards_its_config_file_settings(here):
     assert sgd.optimizer.keywords == {"lr": 0.1}
 
 
-def test_a_class_may_be_named_after_its_settings():
+def test_a_class_option_may_follow_the_options_for_its_settings():
     typed = ["--method.inner.local_steps=2", "--method.inner", "LocalSGD", "--method=SlowMo"]
     assert experiment_of(*typed).method.inner == offbeat.methods.LocalSGD(local_steps=2)
     # A class that is named later keeps the settings that it also has.
@@ -223,7 +223,7 @@ def test_a_budget_of_seconds_replaces_the_default_budget_of_samples():
     assert (budget.samples, budget.seconds) == (None, 2.0)
 
 
-def test_merging_drops_the_settings_of_another_class():
+def test_merging_configs_keeps_settings_only_if_the_class_is_the_same():
     below = {"optimizer": {"class_path": "a.SGD", "init_args": {"lr": 1, "momentum": 2}}}
     same = merged(below, {"optimizer": {"class_path": "b.SGD", "init_args": {"lr": 3}}})
     assert same["optimizer"]["init_args"] == {"lr": 3, "momentum": 2}
@@ -240,7 +240,7 @@ def test_settings_without_a_class_apply_to_the_default_class(text: str, here: Pa
     assert experiment.optimizer.keywords["lr"] == 0.3
 
 
-def test_ctrl_c_during_the_save_loses_nothing(here: Path, monkeypatch, capsys):
+def test_simulate_ignores_ctrl_c_while_it_saves_the_run(here: Path, monkeypatch, capsys):
     save = Run.save
 
     def interrupted(run: Run, directory: Path) -> None:
@@ -357,7 +357,7 @@ def test_a_diverged_run_names_the_worker_and_keeps_partial_results(here, capsys)
     assert Path("lost/metrics.csv").read_text().count("\n") >= 2
 
 
-def test_a_deadlock_prints_a_single_error(mine, capsys):
+def test_a_deadlocked_simulation_exits_with_one_error_that_names_the_node(mine, capsys):
     assert main(["simulate", "--method", "my_file.py:Deadlocked", *SMALL]) == 1
     error = capsys.readouterr().err
     assert "deadlock" in error
@@ -365,7 +365,7 @@ def test_a_deadlock_prints_a_single_error(mine, capsys):
     assert len(error.splitlines()) == 1
 
 
-def test_ctrl_c_saves_partial_results(mine, capsys):
+def test_ctrl_c_during_a_simulation_saves_partial_results(mine, capsys):
     options = ["--method", "my_file.py:Interrupted", *SMALL, "--out", "part"]
     assert main(["simulate", *options]) == 128 + signal.SIGINT
     assert "stopped    interrupted" in capsys.readouterr().out
@@ -389,12 +389,12 @@ def test_replay_verifies_a_real_run_bitwise(here, capsys):
     assert "1 of 20 parameters differ" in capsys.readouterr().err
 
 
-def test_plots_are_saved_on_request(here):
+def test_plots_option_saves_loss_and_timeline_images(here):
     assert main(["simulate", "--method", "SGD", *SMALL, "--out", "plotted", "--plots"]) == 0
     assert {p.name for p in Path("plotted").glob("*.png")} == {"loss.png", "timeline.png"}
 
 
-def test_methods_are_listed_by_family(capsys):
+def test_methods_command_lists_every_method_with_its_properties(capsys):
     assert main(["methods"]) == 0
     out = capsys.readouterr().out
     assert all(name in out for name in METHODS)
@@ -430,7 +430,7 @@ def test_methods_table_matches_the_declared_properties():
     assert {n: rows[n][3] for n in METHODS if rows[n][3] not in ("0", "any")} == bounds
 
 
-def test_a_method_is_explained_with_its_settings(capsys):
+def test_methods_command_prints_the_docstring_and_settings_of_a_named_method(capsys):
     assert main(["methods", "SlowMo(period=4, inner=DPSGD)", "LocalSGD"]) == 0
     out = capsys.readouterr().out
     assert out.startswith("SlowMo, local updates\n\nSlowMo: tau steps of an inner method")
@@ -441,7 +441,7 @@ def test_a_method_is_explained_with_its_settings(capsys):
 
 
 @pytest.mark.parametrize(("wide", "columns"), [(False, 6), (True, 7)])
-def test_methods_fit_the_terminal(wide, columns):
+def test_methods_table_fits_narrow_and_wide_terminals(wide, columns):
     table = methods_table(wide, dict.fromkeys(METHODS, 0.25))
     assert len(table.columns) == columns
     console = Console(width=WIDE if wide else 80, file=io.StringIO(), record=True)
@@ -469,7 +469,7 @@ def test_help_marks_required_options_and_lists_only_usable_classes(name, capsys)
     assert "SparseAdam" not in out
 
 
-def test_help_and_version(capsys):
+def test_overview_command_help_and_version_are_printed(capsys):
     assert main([]) == 0
     assert "simulate" in capsys.readouterr().out
     assert main(["simulate", "--help"]) == 0
@@ -723,7 +723,7 @@ def test_invalid_input_prints_a_single_error_and_creates_no_files(argv, told, mi
     assert told in refusal(capsys, *argv)
 
 
-def test_a_simulated_run_is_not_replayed(here, capsys):
+def test_replay_rejects_a_simulated_run(here, capsys):
     main(["simulate", "--method", "SGD", *SMALL, "--out", "simulated"])
     assert main(["replay", "simulated"]) == 2
     assert "only real runs can be replayed" in capsys.readouterr().err
@@ -747,7 +747,7 @@ def test_python_and_the_command_line_give_identical_results(here):
     assert Path("python/experiment.yaml").read_text() == Path("cli/experiment.yaml").read_text()
 
 
-def test_exported_names_resolve_and_unknown_names_raise():
+def test_package_exports_resolve_and_unknown_names_raise_attribute_error():
     for name in offbeat.__all__:
         assert getattr(offbeat, name) is not None
         assert name in dir(offbeat)

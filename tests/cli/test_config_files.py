@@ -69,7 +69,7 @@ def call(tmp_path, monkeypatch, capsys):
         ("simulate --method SGD --budget c.yaml", "samples: 1e3", {"budget.samples": 1000}),
     ],
 )
-def test_config_keys_take_effect(call, line, text, expected):
+def test_config_file_keys_appear_in_the_printed_config(call, line, text, expected):
     printed = settings(yaml.safe_load(call(f"{line} --print_config", text)))
     assert {key: printed[key] for key in expected} == expected
 
@@ -116,7 +116,7 @@ def test_invalid_configs_print_a_single_error(call, line, text, message):
     assert os.listdir() == ["c.yaml"]
 
 
-def test_printed_configs_are_accepted(call):
+def test_print_config_output_is_accepted_as_a_config_file(call):
     call(f"{SIMULATE} --print_config", call(f"{RUN} --print_config"))
     printed = call("compare SGD --seeds 1,2 --print_config")
     assert "methods:\n- SGD\n" in printed
@@ -139,7 +139,7 @@ def test_a_sweep_from_a_config_file_escapes_formulas_in_its_csv(call):
     assert [(row["cluster"], row["seed"]) for row in rows] == [("'=1+1.yaml", s) for s in "12"]
 
 
-def test_a_comparison_uses_the_method_and_seed_of_a_file(call):
+def test_compare_takes_its_method_and_seed_from_a_config_file(call):
     call(
         "compare --config c.yaml",
         SMALL + "method: LocalSGD\nmethod.local_steps: 2\nseed: 5\ntune: none",

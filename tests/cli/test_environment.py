@@ -111,7 +111,7 @@ def test_a_run_locks_its_directory_until_it_ends(monkeypatch):
         pass
 
 
-def test_the_directory_lock_works_on_nfs(monkeypatch):
+def test_directory_lock_uses_a_private_writable_file_as_nfs_requires(monkeypatch):
     flock = fcntl.flock
 
     def over_nfs(file: int, operation: int) -> None:
@@ -132,7 +132,7 @@ def test_the_directory_lock_works_on_nfs(monkeypatch):
     assert not list(Path("run").iterdir())
 
 
-def test_locking_fails_if_the_lock_file_was_removed_after_opening(monkeypatch):
+def test_directory_lock_fails_if_its_file_was_removed_after_opening(monkeypatch):
     def removed_meanwhile(file: int) -> bool:
         Path("run/.lock").unlink()
         return True

@@ -86,7 +86,7 @@ def test_short_help_ignores_the_arguments_of_a_script():
 
 
 @pytest.mark.parametrize("line", [line for name in COMMANDS for line in example_lines(name)])
-def test_examples_are_valid(line, without_training):
+def test_every_help_example_passes_validation(line, without_training):
     arguments = shlex.split(line)[1:]
     if arguments[0] in (*REQUIRED, "replay", "store", "launch", "doctor", "study") and {
         "--method.help",
@@ -99,7 +99,7 @@ def test_examples_are_valid(line, without_training):
 
 
 @pytest.mark.parametrize("name", REQUIRED)
-def test_common_options_are_valid(name, without_training):
+def test_common_options_in_the_help_pass_validation_together(name, without_training):
     Path("FILE").write_text("seed: 2\n")
     # These two select other ways to start a run.
     options = [

@@ -23,7 +23,7 @@ def unrendered(monkeypatch):
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", lambda _, path, **__: path.touch())
 
 
-def test_schemes_are_compared_with_serial(tmp_path, capsys):
+def test_scheme_all_trains_and_reports_every_update_scheme(tmp_path, capsys):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--scheme", "all", "--epochs", 2, "--out", out) == 0
     said = capsys.readouterr().out
@@ -92,7 +92,7 @@ def test_each_chart_series_has_runs_of_one_mode_and_delay(unrendered, tmp_path):
     assert "hogwild, 2 workers, threads" in names
 
 
-def test_saved_results_load_unchanged(unrendered, tmp_path):
+def test_saved_results_load_unchanged_and_export_with_older_column_names(unrendered, tmp_path):
     out = tmp_path / "out"
     assert hogwild(SMALL, "--workers", 4, "--epochs", 1, "--out", out, "--times.load", 5e-9) == 0
     written = json.loads((out / "hogwild.json").read_text())

@@ -23,7 +23,9 @@ EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "my_problem.py"
     [["simulate", "--cluster.workers", "2"], ["run", "--workers", "2"]],
     ids=["simulate", "run"],
 )
-def test_a_problem_from_a_user_file_trains_and_repeats(tmp_path, capsys, command):
+def test_a_problem_from_a_user_file_trains_and_repeats_from_its_saved_config(
+    tmp_path, capsys, command
+):
     common = ["--method", "AllReduceSGD", "--optimizer.lr", "0.3", "--budget.samples", "12000"]
     own = ["--problem", f"{EXAMPLE}:spirals", "--problem.noise", "0.01"]
     first, again = tmp_path / "first", tmp_path / "again"
@@ -86,7 +88,7 @@ def test_target_classes_beyond_the_model_outputs_are_rejected(problem):
         ExperimentSetup(small_experiment(SGD(), problem=problem))
 
 
-def test_the_error_states_the_valid_range_of_classes():
+def test_out_of_range_target_error_states_the_valid_classes():
     with pytest.raises(ValueError, match=r"has 10 outputs, for classes 0 to 9$"):
         ExperimentSetup(small_experiment(SGD(), problem=linear(torch.arange(40) % 11)))
 

@@ -68,12 +68,14 @@ def test_options_accept_hyphens_and_comma_separated_lists():
     assert parse_command(parser, ["--workers=4", "A(b=1,c=2)"]).problems == ["A(b=1,c=2)"]
 
 
-def test_an_overriding_class_precedes_its_settings():
+def test_with_overrides_moves_earlier_settings_behind_the_overriding_class():
     options = with_overrides([("method.x", "1"), ("method", "A")], {"method.y": [2], "method": "B"})
     assert options == [("method", "A"), ("method", "B"), ("method.x", "1"), ("method.y", [2])]
 
 
-def test_seeds_are_a_list_or_a_number(capsys, monkeypatch):
+def test_study_accepts_a_seed_count_or_consecutive_seeds_and_compare_rejects_both_options(
+    capsys, monkeypatch
+):
     loaded = []
     monkeypatch.setattr(study, "_run", lambda chosen, *_: loaded.append(chosen.seeds) or 0)
     monkeypatch.setattr(study, "check_study", lambda _: {})
@@ -87,7 +89,7 @@ def test_seeds_are_a_list_or_a_number(capsys, monkeypatch):
     assert "both given" in capsys.readouterr().err
 
 
-def test_python_takes_presets_and_files_and_returns_tables(tmp_path):
+def test_python_api_accepts_cluster_presets_and_files_and_a_sweep_becomes_a_dataframe(tmp_path):
     small = {"problem": LeastSquares(), "budget": offbeat.Budget(samples=1024)}
     run = offbeat.simulate(ADPSGD(), cluster="one-straggler", **small)
     assert isinstance(run, offbeat.Run)

@@ -35,7 +35,7 @@ def test_topologies_without_required_settings_are_listed_by_default(capsys):
     )
 
 
-def test_ring_row_has_the_expected_values(capsys):
+def test_ring_row_shows_its_degree_diameter_mixing_rate_and_traffic(capsys):
     assert main(["topologies", "Ring", "--workers", "12", "--bytes", "500"]) == 0
     assert rows(capsys.readouterr().out)["Ring"] == [
         *("2", "6", "1", "0.911", "0.089", "24.6", "yes"),
@@ -78,7 +78,7 @@ def test_drawings_are_byte_for_byte_reproducible(size, suffix, names, tmp_path, 
         assert "RandomMatching" in paths[0].read_text()
 
 
-def test_properties_match_known_values():
+def test_properties_of_one_peer_exponential_star_and_random_matching_match_known_values():
     one_peer = properties(OnePeerExponential(), 16)
     assert (one_peer.contraction, one_peer.rounds_to_tenth, one_peer.period) == (0, 4, 4)
     assert one_peer.sends == (1, 16)

@@ -23,7 +23,7 @@ def scratch_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_sweep_resumes_after_an_upgrade(monkeypatch, capsys):
+def test_sweep_started_by_an_older_version_resumes_only_its_missing_cells(monkeypatch, capsys):
     arguments = small_experiment(AsyncSGD(), steps=1), {"seed": [0, 1]}, "out"
     with monkeypatch.context() as patch:
         patch.setattr("offbeat.experiments.runs.__version__", "0.1.0")
@@ -36,7 +36,7 @@ def test_sweep_resumes_after_an_upgrade(monkeypatch, capsys):
     assert capsys.readouterr().err.count("started with offbeat 0.1.0") == 1
 
 
-def test_epochs_and_samples_replace_each_other_on_resume(capsys):
+def test_epoch_and_sample_budgets_replace_each_other_on_resume(capsys):
     assert main(f"run {SMALL} --budget.samples 64 --checkpoint 60 --out out".split()) == 0
     assert main(["run", "--resume", "out", "--budget.epochs", "1"]) == 0
     assert "epoch budget reached" in capsys.readouterr().out
@@ -82,7 +82,7 @@ def test_a_small_dataset_is_analyzed_in_one_batch_if_its_loss_is_a_mean(reductio
     assert max(sizes) == largest
 
 
-def test_only_class_paths_are_shortened():
+def test_config_diff_shortens_class_paths_but_not_other_dotted_values():
     for value in ("houses.csv", "data/a9a.t", "0.1.0", "Qwen/Qwen2.5-0.5B", "my.py:Method"):
         assert shown({"setting": value}, "setting") == value
     assert shown({"optimizer": "torch.optim.SGD"}, "optimizer") == "SGD"
@@ -96,7 +96,7 @@ def test_only_class_paths_are_shortened():
         ("analyze run --measures trace,bal", "must be one of"),
     ],
 )
-def test_errors_show_the_right_syntax(command, advice, capsys):
+def test_a_csv_path_as_the_problem_or_an_unknown_measure_gets_advice(command, advice, capsys):
     assert main(command.split()) == 2
     assert advice in capsys.readouterr().err
 

@@ -31,7 +31,7 @@ def test_an_export_without_a_page_fails_the_build(monkeypatch):
         api.add_api(handwritten())
 
 
-def test_defaults_with_units_equal_those_of_cluster():
+def test_documented_cluster_defaults_with_units_equal_the_real_defaults():
     assert offbeat.Cluster(**defaults.WITH_UNITS) == offbeat.Cluster()
 
 

@@ -33,14 +33,14 @@ def test_a_formula_becomes_latex(formula: str, expected: str):
     assert latex(formula).replace(" ", "") == expected
 
 
-def test_prose_keeps_words_names_and_code():
+def test_typesetting_symbols_in_prose_leaves_words_names_and_code_unchanged():
     text = with_symbols("A step of D-PSGD, e.g. a `tau` one, is x_i - tau for top-k.")
     assert re.sub("<span>.*?</span>", "#", text) == (
         "A step of D-PSGD, e.g. a `tau` one, is # \N{MINUS SIGN} # for top-k."
     )
 
 
-def test_every_rule_has_labels_and_statements():
+def test_every_update_rule_parses_into_labeled_statements_that_convert_to_latex():
     for method in METHODS.values():
         for when, statements in docstrings.rule(method):
             assert when[0].isupper() or when.startswith("tau "), method
@@ -59,14 +59,14 @@ def test_timeline_shows_waits_and_messages():
     assert shapes(Hogwild()) & kinds == set()
 
 
-def test_a_page_offers_launch_only_if_it_works():
+def test_a_method_page_mentions_launch_and_studies_only_where_they_apply():
     assert "offbeat launch" in page.method_page("DiLoCo")
     assert "offbeat launch" not in page.method_page("Hogwild")
     assert "local" in results.studies_of("DiLoCo")
     assert "local" not in results.studies_of("AsyncSGD")
 
 
-def test_the_examples_repeat_the_measured_run():
+def test_command_and_python_examples_of_a_method_page_describe_the_same_experiment():
     command, program = page.examples("DiLoCo")
     parser = experiment_parser("offbeat")
     experiment = build(parser, parse(parser, shlex.split(command.replace("\\\n", ""))[2:]))

@@ -31,7 +31,7 @@ def test_the_notebooks_run_and_draw_their_figures(tmp_path: Path, monkeypatch):
     assert (tmp_path / "loss.pdf").read_bytes().startswith(b"%PDF")
 
 
-def test_the_tutorial_shows_the_complete_example_method():
+def test_method_tutorial_contains_the_whole_gosgd_example_of_at_most_40_lines():
     example = (ROOT / "examples/gosgd.py").read_text().rstrip()
     assert example in [cell.source for cell in NOTEBOOKS["writing-a-method"].cells]
     assert len(example.splitlines()) <= 40

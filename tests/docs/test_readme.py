@@ -27,21 +27,21 @@ def test_the_method_count_matches_the_registry():
     assert f"[{len(METHODS)} methods]" in README
 
 
-def test_the_method_excerpt_matches_the_source():
+def test_readme_async_sgd_excerpt_matches_the_source():
     shown = next(block for block in PYTHON if "class AsyncSGD" in block)
     source = (ROOT / "src/offbeat/methods/async_sgd.py").read_text()
     for part in shown.split("\n", 1):
         assert part in source
 
 
-def test_the_loop_matches_the_example():
+def test_readme_training_loop_matches_the_train_example():
     loop = next(block for block in PYTHON if block.startswith("with offbeat.distribute"))
     flat = re.sub(r"\s+", " ", (ROOT / "examples/train.py").read_text())
     for line in loop.splitlines():
         assert line.strip() in flat
 
 
-def test_the_citation_names_this_version():
+def test_citation_file_has_the_current_version():
     assert f"\nversion: {offbeat.__version__}\n" in (ROOT / "CITATION.cff").read_text()
 
 

@@ -25,7 +25,7 @@ def test_a_file_with_settings_gets_no_warning(tmp_path, capsys):
     assert not capsys.readouterr().err
 
 
-def test_command_options_of_files_become_options_unless_overridden():
+def test_config_files_set_command_options_unless_a_later_file_or_option_does():
     parser = experiment_parser("offbeat")
     for name in ("out", "seeds", "log"):
         parser.add_argument(f"--{name}", type=str | None)

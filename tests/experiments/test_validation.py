@@ -61,14 +61,14 @@ def test_a_dotted_name_changes_one_entry_and_a_mapping_replaces_all():
     assert experiment(preset + ' --cluster.slow {"3":2}').cluster.slow == {3: 2}
 
 
-def test_a_plus_appends_to_a_list():
+def test_an_option_name_ending_in_plus_appends_to_a_list_setting():
     name = "--method.topology.topologies"
     line = f"--method DPSGD --method.topology TimeVarying {name}+=Ring {name}+=Torus {name}.rows=2"
     ring, torus = experiment(line).method.topology.topologies
     assert (type(ring).__name__, torus.rows) == ("Ring", 2)
 
 
-def test_values_and_their_text_give_the_same_experiment():
+def test_python_values_and_command_line_text_give_the_same_experiment():
     values = {"method": "SGD", "optimizer": "Adam", "optimizer.betas": [0.5, 0.6], "workers": 2}
     built = build(PARSER, resolve(PARSER, Arguments(options=list(values.items()))))
     typed = experiment("--optimizer Adam --optimizer.betas 0.5,0.6 --workers 2")
@@ -96,12 +96,12 @@ def test_settings_follow_the_signatures_of_user_functions():
         ("--schedule Nope", "unknown schedule Nope; choose from Constant, Cosine"),
     ],
 )
-def test_errors_name_the_setting(line, message):
+def test_invalid_value_errors_name_the_setting(line, message):
     with pytest.raises(SettingError, match=f"^{message}"):
         experiment(line)
 
 
-def test_errors_suggest_only_built_in_classes(monkeypatch):
+def test_unknown_class_error_suggests_only_built_in_classes(monkeypatch):
     imported = type("Nopes", (Constant,), {"__module__": __name__})
     monkeypatch.setitem(globals(), "Nopes", imported)
     with pytest.raises(SettingError, match="choose from Constant, Cosine") as raised:
