@@ -1,4 +1,9 @@
-"""The messages that ranks post to the store, and the batch sizes that they derive from them."""
+"""The messages that ranks post to the store, and the batch sizes that they derive from them.
+
+Once per *block* of steps, each rank's `Epoch` posts its step times and collects the posts of all
+ranks. Every rank computes the next `Plan` from the same posts, so they agree without a coordinator.
+If one rank cannot balance, its post gives the reason, and all return to equal batches.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +68,9 @@ class Agreement:
         self.stale_keys: list[str] = []
         """This rank's keys in the store, for epochs that it has left."""
         self._epochs, self._exchanges = itertools.count(), list[Exchange]()
-        self._was_complete, self._said = True, set[str]()
+        self._had_all_posts, self._printed = True, set[str]()
         self.has_divided = False
+        """Whether any batch has been divided unequally so far."""
         self._process: int | None = os.getpid()
 
     @property
@@ -73,8 +79,8 @@ class Agreement:
         return self._process == os.getpid()
 
     def say_once(self, text: str) -> None:
-        if self.job.rank == 0 and text not in self._said:
-            self._said.add(text)
+        if self.job.rank == 0 and text not in self._printed:
+            self._printed.add(text)
             say(text)
 
     def decline(self, problem: str) -> None:
@@ -96,16 +102,16 @@ class Agreement:
 
     def collect(self, exchange: Exchange) -> list[Post]:
         """Return the posts that have arrived in time, after revising the plan with them."""
-        with waiting():  # A rank that has missed one exchange is not waited for again.
-            values = exchange.result(TIMEOUT if self._was_complete else 0)
+        with waiting():  # After a rank has missed an exchange, do not wait until it is back.
+            values = exchange.result(TIMEOUT if self._had_all_posts else 0)
         posts: list[Post] = [decode(v, (Post, Plan, Timing)) for v in values if v != ABSENT]
         absent = [rank for rank, value in enumerate(values) if value == ABSENT]
-        if absent and self._was_complete:
+        if absent and self._had_all_posts:
             self.say_once(
                 f"{self.settings.name()} leaves some batches equal, because "
                 f"{named('rank', absent)} fell more than {TIMEOUT:g} s behind"
             )
-        self._was_complete = not absent
+        self._had_all_posts = not absent
         try:
             if problem := next((post.leaves for post in posts if post.leaves), None):
                 raise CannotBalance(problem)
@@ -129,6 +135,7 @@ class Agreement:
             raise CannotBalance(f"the ranks' loaders have the batch sizes {sorted(sizes)} already")
         if not are_alike([post.dataset for post in posts if post.dataset is not None]):
             raise CannotBalance("the ranks have different datasets, and cannot load each other's")
+        # Use only the times that were measured with this plan's batch sizes.
         timings = [p.timing for p in posts if p.timing is not None and p.plan.speeds == plan.speeds]
         reads_ahead = all(post.plan.reads_ahead for post in posts)
         if (speeds := self.settings.speeds) is not None:
@@ -139,6 +146,7 @@ class Agreement:
         return replace(plan, reads_ahead=reads_ahead, exchanges=plan.exchanges + 1)
 
     def _adopt(self, plan: Plan, batch_size: int) -> None:
+        """Switch to a plan, and discard this rank's step times if its speeds have changed."""
         has_changed = plan.speeds != self.plan.speeds
         self.plan = replace(plan, reads_ahead=plan.reads_ahead and self.plan.reads_ahead)
         if self.problem is None:

@@ -1,4 +1,11 @@
-"""Find the loader that feeds each backward pass, weight the gradient and measure the step."""
+"""The entry point of balanced batches, which give faster ranks more of each step's samples.
+
+`optimizer.balance()` and `offbeat launch --balance-batches` create a `Balancer`. The script *draws*
+a batch by calling `next` on its loader. In each backward pass, the balancer finds the loader and
+the batch that *feed* it, weights the gradient so that the mean over ranks is unchanged, and times
+the step. If the script does something that unequal batches would break, balancing is turned off
+with a notice.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +57,8 @@ class Balancer:
         settings.require_ranks(job.size)
         self.settings, self.agreement = settings, Agreement(job, settings, least=1)
         size = job.size if averages_every_gradient(method) else worker_size
-        self._averaged = slice(first := job.rank // size * size, first + size)
+        first = job.rank // size * size
+        self._averaged_ranks = slice(first, first + size)
         """The ranks whose gradients are averaged with this one's in every step."""
         self.loaders = None if settings.is_launched else weakref.WeakSet[DataLoader[Any]]()
         """The loaders to balance, or None for all that feed a DDP wrapper."""
@@ -58,14 +66,15 @@ class Balancer:
         """`share` is the latest batch's size relative to the mean of all ranks."""
         self.collectives = CollectiveWatch(self.agreement)
         self._iterated = weakref.WeakSet[DataLoader[Any]]()
-        self._current: Epoch | None = None
+        self._training_epoch: Epoch | None = None
         self._drawn_from: dict[Epoch, None] = {}
         """The epochs that have yielded a batch since the last backward pass, in order of use."""
         self._has_forward = False
-        self._unfed = self._double_fed = 0
-        self._changed, self._recent = Split(0), 0
+        self._unfed_passes = self._double_fed_passes = 0
+        """The numbers of consecutive backward passes that no loader, or several loaders, fed."""
+        self._last_change, self._recent_draws = Split(0), 0
         """The first split with the current sizes, and for how many more draws they are new."""
-        self._timed: Split | None = None
+        self._last_timed: Split | None = None
         self._clock: BusyClock[Split | None] | None = None
         self.cleanup = cleanup = contextlib.ExitStack()
         cleanup.enter_context(observe_collectives(self._on_collective))
@@ -91,29 +100,32 @@ class Balancer:
             self.loaders.add(getattr(loader, "base_dataloader", loader))  # Accelerate wraps it.
 
     def iterate(self, original: Any, loader: DataLoader[Any], /) -> Any:
+        """Stand in for `DataLoader.__iter__`, and route the loader's indices through an `Epoch`."""
         if self.loaders is not None and loader not in self.loaders:
             return original(loader)
         if loaders.has_indices(loader):
-            sampler = loaders.EpochSampler(loader.batch_sampler, self._begin)
+            sampler = loaders.EpochSampler(loader.batch_sampler, self._begin_epoch)
             iterator = loaders.iterate(original, loader, sampler, loader not in self._iterated)
             self._iterated.add(loader)
         else:
             iterator = original(loader)
-            self._begin(iter(()))
-        epoch = self._newest
+            self._begin_epoch(iter(()))  # If this loader trains, its epoch reports the problem.
+        epoch = self._newest_epoch
         on_draw, on_drop = (functools.partial(f, epoch) for f in (self._on_draw, self._on_drop))
         epoch.loader = loader
         return loaders.WatchedIterator(iterator, on_draw, on_drop)
 
-    def _begin(self, batches: Iterator[Any]) -> Epoch:
-        self._newest = Epoch(batches, self.agreement)
-        return self._newest
+    def _begin_epoch(self, batches: Iterator[Any]) -> Epoch:
+        self._newest_epoch = Epoch(batches, self.agreement)
+        return self._newest_epoch
 
     def _on_draw(self, epoch: Epoch, has_ended: bool) -> None:
+        """Record that the script has drawn a batch, or has found the epoch at its end."""
         epoch.cursor.on_draw(has_ended=has_ended)
-        split, self._recent = epoch.splits.get(epoch.cursor.latest), self._recent - 1
-        if split is not None and split.speeds not in (None, self._changed.speeds):
-            self._changed, self._recent = split, RECENT_STEPS + epoch.cursor.first_draws
+        split = epoch.splits.get(epoch.cursor.latest)
+        self._recent_draws -= 1
+        if split is not None and split.speeds not in (None, self._last_change.speeds):
+            self._last_change, self._recent_draws = split, RECENT_STEPS + epoch.cursor.first_draws
         self._drawn_from.pop(epoch, None)
         if not has_ended and (epoch.has_joined or torch.is_grad_enabled()):
             self._drawn_from[epoch] = None
@@ -124,11 +136,12 @@ class Balancer:
             self.collectives.phase = Phase.DRAWN if self.loaders is None else Phase.FORWARD
 
     def _on_drop(self, epoch: Epoch) -> None:
+        """Leave an epoch whose iterator the script has released."""
         self._drawn_from.pop(epoch, None)
         epoch.leave()
-        del epoch.loader  # Its persistent workers would keep both alive.
-        if epoch is self._current and not epoch.cursor.has_ended:
-            self._current = None
+        del epoch.loader  # Break the cycle through the loader's persistent workers.
+        if epoch is self._training_epoch and not epoch.cursor.has_ended:
+            self._training_epoch = None
             self.collectives.phase, self.collectives.batch_size = Phase.OTHER, None
 
     # Steps
@@ -138,29 +151,34 @@ class Balancer:
         self._has_forward, self.collectives.phase = True, Phase.FORWARD
         self.collectives.restart_count()
 
-    def _feeding(self) -> Epoch | None:
+    def _feeding_epoch(self) -> Epoch | None:
         """Return the epoch whose batch this backward pass is for."""
-        if self._current is not None and self._current.cursor.has_unused_batches:
-            return self._current
+        if self._training_epoch is not None and self._training_epoch.cursor.has_unused_batches:
+            return self._training_epoch
         drawn, self._drawn_from = list(self._drawn_from), {}
         if drawn:
-            self._double_fed = self._double_fed + 1 if len(drawn) > 1 else 0
-            self._current = next((epoch for epoch in drawn if epoch.has_joined), drawn[-1])
-        if self._double_fed == STREAK:
+            self._double_fed_passes = self._double_fed_passes + 1 if len(drawn) > 1 else 0
+            self._training_epoch = next((epoch for epoch in drawn if epoch.has_joined), drawn[-1])
+        if self._double_fed_passes == STREAK:
             self.agreement.decline("two loaders feed one step")
-        return self._current
+        return self._training_epoch
 
     def _next_split(self) -> Split | None:
+        """Return how the batch of this backward pass was divided, or None if it is unknown.
+
+        The first training pass that an epoch feeds also starts that epoch's exchanges with the
+        other ranks.
+        """
         is_training, self._has_forward = self._has_forward or self.loaders is not None, False
-        number = None if (epoch := self._feeding()) is None else epoch.cursor.on_backward()
+        number = None if (epoch := self._feeding_epoch()) is None else epoch.cursor.on_backward()
         if epoch is None or number is None:
-            self._current, self._unfed = None, self._unfed + is_training
-            if self._unfed == UNFED_STEPS:
+            self._training_epoch, self._unfed_passes = None, self._unfed_passes + is_training
+            if self._unfed_passes == UNFED_STEPS:
                 stored = "; stored batches, as in itertools.cycle, keep their sizes without weights"
                 problem = "no DataLoader feeds the steps"
-                self.agreement.decline(problem + stored * self.agreement.has_divided)
+                self.agreement.decline(problem + stored if self.agreement.has_divided else problem)
             return None
-        self._unfed = 0
+        self._unfed_passes = 0
         if is_training and not (epoch.has_joined or epoch.cursor.has_ended):
             epoch.join()
             self._announce()
@@ -182,6 +200,7 @@ class Balancer:
     def _backward(
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
     ) -> None:
+        """Stand in for `torch.autograd.backward`: weight the loss's gradient and time the step."""
         if current_autograd_node() is not None:  # Reentrant checkpointing nests backward passes.
             original(tensors, grad_tensors, *args, **kwargs)
             return
@@ -206,11 +225,14 @@ class Balancer:
         if split is None or split.sizes is None:
             self.share = 1.0
             return 1.0
-        averaged, usual = split.sizes[self._averaged], sum(split.sizes) / len(split.sizes)
-        self.share = split.own / usual
-        return (usual if self.is_summed else split.own) * len(averaged) / sum(averaged)
+        averaged_sizes = split.sizes[self._averaged_ranks]
+        equal_size = sum(split.sizes) / len(split.sizes)
+        self.share = split.own / equal_size
+        size = equal_size if self.is_summed else split.own
+        return size * len(averaged_sizes) / sum(averaged_sizes)
 
     def _measure(self, split: Split | None) -> None:
+        """End this step's lap, and record the completed laps that had the planned batch size."""
         if self._clock is None:
             return
         agreement = self.agreement
@@ -218,15 +240,16 @@ class Balancer:
         self._clock.lap(split)
         for timed, seconds in self._clock.finished():
             is_planned = bool(sizes) and timed and timed.own == sizes[agreement.job.rank]
-            if is_planned and timed is self._timed and agreement.seconds:
+            if is_planned and timed is self._last_timed and agreement.seconds:
                 agreement.seconds[-1] += seconds  # Another backward pass for the same batch.
             elif is_planned:
                 agreement.seconds.append(seconds)
-            self._timed = timed
+            self._last_timed = timed
 
     # Problems
 
     def _on_collective(self, call: CollectiveCall) -> None:
+        """Stop balancing if a collective needs equal batches, or raise if they differ already."""
         if (problem := self.collectives.problem(call, is_summed=self.is_summed)) is None:
             return
         if self.agreement.has_divided:
@@ -238,18 +261,18 @@ class Balancer:
 
     def leave(self) -> None:
         """Leave the current epoch, if any. Call this before waiting for ranks that still train."""
-        if self._current is not None:
-            self._current.leave()
+        if self._training_epoch is not None:
+            self._training_epoch.leave()
 
     def close(self, *, succeeded: bool) -> None:
-        if not succeeded and self._recent > 0:
+        if not succeeded and self._recent_draws > 0:
             say(
                 f"{self.settings.name()} has just changed rank {self.agreement.job.rank}'s batch "
-                f"size to {self._changed.own}; remove it if the script needs a fixed size, or "
+                f"size to {self._last_change.own}; remove it if the script needs a fixed size, or "
                 f"limit the memory with {self.settings.name('max_batch_size')}"
             )
         self.leave()
         self.agreement.close()
         self.cleanup.close()
-        self._current, self._drawn_from = None, {}
+        self._training_epoch, self._drawn_from = None, {}
         BALANCED.sizes = None

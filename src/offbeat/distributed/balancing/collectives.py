@@ -1,4 +1,10 @@
-"""Recognize the script's collectives whose size or meaning may depend on the batch size."""
+"""Recognize the script's collectives whose size or meaning may depend on the batch size.
+
+A gather of embeddings, for example, would crash or go wrong once ranks have different batch sizes.
+`Balancer` passes each of the script's collectives to `CollectiveWatch.problem`, and stops balancing
+if it returns a reason. The rules are heuristics on the tensor's shape and on the call's place in
+the step.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +27,8 @@ STREAK = 3
 
 
 class Phase(enum.Enum):
+    """The script's place in a step. `DRAWN` lasts from drawing a batch until its forward pass."""
+
     DRAWN = enum.auto()
     FORWARD = enum.auto()
     BACKWARD = enum.auto()
@@ -34,26 +42,30 @@ class CollectiveWatch:
         self._agreement, self.phase = agreement, Phase.OTHER
         self.batch_size: int | None = None
         """The batch size of the latest training step, or None outside a training epoch."""
-        self._checked = set[tuple[str, torch.Size]]()
-        self._counted = self._streak = 0
+        self._compared_shapes = set[tuple[str, torch.Size]]()
+        self._expected_count = self._streak = 0
+        """The expected `world_collectives()`, and how many steps in a row have exceeded it."""
 
     def problem(self, call: CollectiveCall, *, is_summed: bool) -> str | None:
         """Return why this call prevents unequal batches, or None if it is harmless."""
-        self._counted += call.group is dist.group.WORLD
+        self._expected_count += call.group is dist.group.WORLD
         if self.phase is Phase.BACKWARD:  # These are DDP's, or mirror those of the forward pass.
             return None
         if not call.tensors or call.group.size() == 1:
             return None
-        own = min(call.tensors, key=torch.numel)  # A gather's output holds all ranks' inputs.
-        is_object = own.dtype is torch.uint8 and own.dim() == 1  # Pickled, and padded as needed.
+        tensor = min(call.tensors, key=torch.numel)  # A gather's output holds all ranks' inputs.
+        # Python objects are sent as pickled bytes, which torch pads to equal lengths.
+        is_object = tensor.dtype is torch.uint8 and tensor.dim() == 1
         if is_object or is_called_from(_ALLOW_ANY_SIZE, through="torch.distributed."):
             return None
         problem = f"{call.operation} at {call.location} may depend on the batch size"
-        if own.numel() > 1 and self.phase is Phase.FORWARD:
+        if tensor.numel() > 1 and self.phase is Phase.FORWARD:
             return problem
-        if "gather" in call.method and own.dim():
-            return problem if self._follows_batch(call, own.shape) else None
-        is_count = call.method == "allreduce" and own.numel() == 1 and not own.is_floating_point()
+        if "gather" in call.method and tensor.dim():
+            return problem if self._follows_batch(call, tensor.shape) else None
+        is_count = (
+            call.method == "allreduce" and tensor.numel() == 1 and not tensor.is_floating_point()
+        )
         # A loss that is divided by an all-reduced count is a sum. Such a script reduces the count
         # from its first step, so this check ends once batches are divided.
         agreement = self._agreement
@@ -68,15 +80,15 @@ class CollectiveWatch:
         """
         if not (self._agreement.has_divided and call.group.size() == self._agreement.job.size):
             return bool(self.batch_size and shape.numel() > 1 and shape[0] % self.batch_size == 0)
-        if (call.location, shape) in self._checked:
+        if (call.location, shape) in self._compared_shapes:
             return False
-        self._checked.add((call.location, shape))
-        return self._agreement.differs(f"shape/{len(self._checked)}", str(shape))
+        self._compared_shapes.add((call.location, shape))
+        return self._agreement.differs(f"shape/{len(self._compared_shapes)}", str(shape))
 
     def restart_count(self) -> None:
-        self._counted = world_collectives()
+        self._expected_count = world_collectives()
 
     def has_hidden_collectives(self) -> bool:
         """Return whether recent steps had collectives that bypass Python. Call it once per step."""
-        self._streak = self._streak + 1 if world_collectives() > self._counted else 0
+        self._streak = self._streak + 1 if world_collectives() > self._expected_count else 0
         return self._streak >= STREAK

@@ -1,4 +1,13 @@
-"""Tell which batch a backward pass belongs to, although the script may have drawn later ones."""
+"""Tell which batch a backward pass belongs to, although the script may have drawn later ones.
+
+`Balancer` weights each gradient by the size of its batch, but sees only two kinds of events: draws
+(calls of `next`) and backward passes. Batches are numbered from zero. For example, with D a draw
+and B a backward pass:
+
+- A plain loop is D B D B, for batches 0 and 1.
+- Accelerate's loader is D D B D B, also for batches 0 and 1. Its lag is one.
+- A loop that fetches two micro-batches at once is D D B B D D B B, for batches 0 to 3.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +27,15 @@ class Cursor:
         self.first_draws = 0
         """The number of draws before the first backward pass."""
         self.has_ended = self._is_threaded = False
-        self._draws = self._seen_draws = self._passes = self._most_passes = 0
+        self._draws = self._draws_at_last_pass = 0
+        self._group_passes = self._max_group_passes = 0
         self._position, self._lag = -1, None
+        """The batch of the latest backward pass, and the lag once the second group has shown it."""
 
     def on_draw(self, *, has_ended: bool) -> None:
         """Count a call of `next`, including the one that raises `StopIteration`."""
-        self._draws += not self.has_ended
+        if not self.has_ended:
+            self._draws += 1
         self.has_ended |= has_ended
         self._is_threaded |= threading.current_thread() is not threading.main_thread()
 
@@ -35,23 +47,29 @@ class Cursor:
     @property
     def has_unused_batches(self) -> bool:
         """Whether the epoch has ended, but backward passes for its last batches are to come."""
+        # The final draw returned no batch, so the last batch has the number `_draws - 2`.
         return self.has_ended and self._position < self._draws - 2
 
     def on_backward(self) -> int | None:
         """Count a backward pass. Return the number of its batch, or None if all are used up."""
-        position, drawn = self._position + 1, self._draws - self._seen_draws
-        if drawn and not self._seen_draws:
-            self.first_draws = 0 if self._is_threaded else drawn
-        elif drawn and not self._is_threaded:
-            if self._lag is None:
-                used = self._passes if self.has_ended else min(self._passes, drawn)
-                self._lag = max(0, self._seen_draws - used)
-            position = self._seen_draws - self._lag
+        position, new_draws = self._position + 1, self._draws - self._draws_at_last_pass
+        if new_draws and not self._draws_at_last_pass:  # The first group begins.
+            self.first_draws = 0 if self._is_threaded else new_draws
+        elif new_draws and not self._is_threaded:  # A later group begins.
+            if self._lag is None:  # The lag is the number of batches that the first group left.
+                used = self._group_passes if self.has_ended else min(self._group_passes, new_draws)
+                self._lag = max(0, self._draws_at_last_pass - used)
+            position = self._draws_at_last_pass - self._lag
             if self.has_ended and position == self._draws - 1:
                 return None
-            self._most_passes, self._passes = max(self._most_passes, self._passes), 0
-        self._seen_draws, self._passes, lag = self._draws, self._passes + 1, self._lag or 0
-        last = self._draws - 2 if self.has_ended else self._draws - 1 - lag
-        self._position = min(position, last)
-        is_replayed = self._passes > self._most_passes * (lag + 1) and position > last
+            self._max_group_passes = max(self._max_group_passes, self._group_passes)
+            self._group_passes = 0
+        self._draws_at_last_pass, lag = self._draws, self._lag or 0
+        self._group_passes += 1
+        last_available = self._draws - 2 if self.has_ended else self._draws - 1 - lag
+        self._position = min(position, last_available)
+        # After the end, more passes than any group has had must be for batches from elsewhere.
+        is_replayed = (
+            self._group_passes > self._max_group_passes * (lag + 1) and position > last_available
+        )
         return None if self.has_ended and is_replayed else self._position

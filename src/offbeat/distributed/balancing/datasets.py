@@ -1,4 +1,9 @@
-"""Check that all ranks have the same dataset, by comparing a few of its samples."""
+"""Check that all ranks have the same dataset, by comparing a few of its samples.
+
+A fast rank loads samples by the indices that a slow rank gives away, which is wrong if an index
+means another sample there. So each rank posts a `fingerprint`, and `Agreement` stops balancing
+unless they `are_alike`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from ...util.random_state import keeping_random_state, seed_generators
 Fingerprint = list[list[float]]
 """The dataset's length, and a number for each part of a few samples. Random parts are NaN."""
 SAMPLES = 4
-_KNOWN = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
+_FINGERPRINTS = WeakKeyDictionary[DataLoader[Any], Fingerprint]()
 
 
 def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
@@ -26,7 +31,7 @@ def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
 
     Samples are loaded in a worker process if the loader has any, since some datasets need that.
     """
-    if loader not in _KNOWN:
+    if loader not in _FINGERPRINTS:
         workers = min(loader.num_workers, 1)
         probe = DataLoader(
             _Probe(loader.dataset),
@@ -38,10 +43,10 @@ def fingerprint(loader: DataLoader[Any]) -> Fingerprint:
             generator=torch.Generator(),  # Otherwise it would draw from the global one.
         )
         try:
-            (_KNOWN[loader],) = probe
+            (_FINGERPRINTS[loader],) = probe
         except Exception:  # The script's `worker_init_fn` may reject another dataset.
-            _KNOWN[loader] = [_length(loader.dataset)]
-    return _KNOWN[loader]
+            _FINGERPRINTS[loader] = [_length(loader.dataset)]
+    return _FINGERPRINTS[loader]
 
 
 def are_alike(fingerprints: Sequence[Fingerprint]) -> bool:
@@ -66,11 +71,12 @@ class _Probe(Dataset[Fingerprint]):
 
     def __getitem__(self, _: int) -> Fingerprint:
         length = len(self._dataset) if hasattr(self._dataset, "__len__") else 0
-        found: Fingerprint = [_length(self._dataset)]
+        rows: Fingerprint = [_length(self._dataset)]
         for index in np.linspace(0, length - 1, min(SAMPLES, length), dtype=int).tolist():
+            # Load the sample twice. Parts that differ are random, and must not be compared.
             pairs = zip(self._load(index), self._load(index), strict=False)
-            found.append([a if a == b else math.nan for a, b in pairs])
-        return found
+            rows.append([a if a == b else math.nan for a, b in pairs])
+        return rows
 
     def _load(self, index: int) -> list[float]:
         """Summarize one sample. Random augmentations get the same seed on all ranks."""

@@ -1,4 +1,11 @@
-"""One pass over a batch sampler, in which ranks take samples from each other's batches."""
+"""One pass over a batch sampler, in which ranks take samples from each other's batches.
+
+The ranks work in *blocks* of consecutive batches. Usually one block ahead, each rank reads its
+sampler and posts its *surplus*: the indices beyond its planned size. When that block is due, faster
+ranks append the surplus to their own batches. With a batch size of 8 and planned sizes of 6 and 10,
+rank 1 takes the last two indices of rank 0. Each step thus uses the same samples as without
+balancing.
+"""
 
 from __future__ import annotations
 
@@ -54,24 +61,31 @@ class Epoch(Iterator[list[Any]]):
         self._batches, self._agreement = batches, agreement
         self.cursor, self.splits = Cursor(), dict[int, Split]()
         self.has_joined = self._has_read_all = False
-        self._drawn = self._depth = self._boundary = self._posts = 0
-        self._ahead = deque[list[Any]]()
+        self._drawn = self._next_exchange_at = self._post_count = 0
+        self._extra_lead = 0
+        """How many batches further than this rank's loader the most eager loader has drawn."""
+        self._read_ahead = deque[list[Any]]()
         """The batches that were read from the sampler, but not yet drawn."""
         self._divided: dict[int, tuple[list[Any], Split]] = {}
+        """The new indices and the split of each upcoming batch that is divided, by its number."""
         self._pending: Exchange | None = None
-        self._name: str | None = None
+        self._key_prefix: str | None = None
         """The prefix of the keys, while this rank takes part in exchanges."""
-        self._keys: list[str] = []
+        self._stale_keys: list[str] = []
         self._lock = threading.RLock()  # A prefetching thread may draw the batches.
 
     def __next__(self) -> list[Any]:
         with self._lock:
-            if self._name is not None and self._drawn == self._boundary and self._agreement.is_open:
+            if (
+                self._key_prefix is not None
+                and self._drawn == self._next_exchange_at
+                and self._agreement.is_open
+            ):
                 self._exchange()
             if self._read(self._drawn) is None:
                 self.leave()
                 raise StopIteration
-            own = self._ahead.popleft()
+            own = self._read_ahead.popleft()
             indices, split = self._divided.pop(self._drawn, None) or (own, Split(len(own)))
             self.splits[self._drawn] = split
             self.splits.pop(self._drawn - _KEPT_SPLITS, None)
@@ -80,23 +94,23 @@ class Epoch(Iterator[list[Any]]):
 
     def _read(self, number: int) -> list[Any] | None:
         """Return the sampler's batch of this number, or None if the epoch is shorter."""
-        while self._drawn + len(self._ahead) <= number:
-            before = global_random_state() if self._name is not None else None
+        while self._drawn + len(self._read_ahead) <= number:
+            before = global_random_state() if self._key_prefix is not None else None
             batch = next(self._batches, None)
             if before is not None and before != global_random_state():
-                # Reading ahead would reorder the script's random draws.
+                # Stop reading ahead, which would reorder the script's random draws.
                 self._agreement.plan = replace(self._agreement.plan, reads_ahead=False)
             if batch is None:
                 self._has_read_all = True
                 return None
-            self._ahead.append(batch)
-        return self._ahead[number - self._drawn]
+            self._read_ahead.append(batch)
+        return self._read_ahead[number - self._drawn]
 
     def join(self) -> None:
         """Start exchanging. Call this in the first backward pass, which all ranks take together."""
         with self._lock:
             agreement, self.has_joined = self._agreement, True
-            self._name = str(agreement.next_epoch())
+            self._key_prefix = str(agreement.next_epoch())
             if problem := problem_of(self.loader, agreement.least, agreement.settings):
                 agreement.decline(problem)
             elif self._has_read_all and self._drawn > self.cursor.first_draws:
@@ -106,23 +120,23 @@ class Epoch(Iterator[list[Any]]):
                 )
             if has_state(self.loader):
                 agreement.plan = replace(agreement.plan, reads_ahead=False)
-            self._keys, agreement.stale_keys = agreement.stale_keys, []
-            self._boundary = self._drawn
-            self._post(self._drawn, self._block() if agreement.plan.reads_ahead else 0)
+            self._stale_keys, agreement.stale_keys = agreement.stale_keys, []
+            self._next_exchange_at = self._drawn
+            self._post(self._drawn, self._block_length() if agreement.plan.reads_ahead else 0)
 
     def leave(self) -> None:
         """Tell the other ranks to expect no further post."""
         with self._lock:
-            if self._name is not None and self._agreement.is_open:
+            if self._key_prefix is not None and self._agreement.is_open:
                 post = Post(leaves=self._agreement.problem or "")
-                last = self._agreement.post(f"{self._name}/{self._posts}", post)
+                last = self._agreement.post(f"{self._key_prefix}/{self._post_count}", post)
                 last.cancel()
                 if self._pending is not None:
                     self._pending.cancel()
-                self._name = None
-                self._agreement.stale_keys += [*self._keys, last.key]
+                self._key_prefix = None
+                self._agreement.stale_keys += [*self._stale_keys, last.key]
 
-    def _block(self) -> int:
+    def _block_length(self) -> int:
         """Return the next block's length. It covers all batches that the loop draws at once."""
         is_early = self._agreement.plan.exchanges < FIRST_BLOCKS
         return max(FIRST_BLOCK if is_early else BLOCK, self.cursor.first_draws)
@@ -148,31 +162,33 @@ class Epoch(Iterator[list[Any]]):
             batches=batches,
         )
         try:
-            self._pending = agreement.post(f"{self._name}/{self._posts}", post, self._keys)
+            self._pending = agreement.post(
+                f"{self._key_prefix}/{self._post_count}", post, self._stale_keys
+            )
         except TypeError as error:
             agreement.decline(f"the sampler's indices cannot be sent: {error}")
             self.leave()
             return
-        self._keys, self._posts = [self._pending.key], self._posts + 1
+        self._stale_keys, self._post_count = [self._pending.key], self._post_count + 1
 
     def _exchange(self) -> None:
         """At the end of a block, collect the pending posts and post for the next block."""
         agreement = self._agreement
-        if self._pending is None:  # The sampler cannot be read ahead.
+        if self._pending is None:  # The sampler cannot be read ahead, so post this batch only now.
             self._post(self._drawn, 1)
-        if self._pending is None:
+        if self._pending is None:  # Posting has found a problem, and left the epoch.
             return
         posts, self._pending = agreement.collect(self._pending), None
         if not posts or any(post.leaves is not None for post in posts):
             self.leave()
             return
-        if self._posts == 1:  # Loaders with more worker processes request batches earlier.
-            self._depth = max(post.drawn for post in posts) - self._drawn
+        if self._post_count == 1:  # Loaders with more worker processes request batches earlier.
+            self._extra_lead = max(post.drawn for post in posts) - self._drawn
         if len(posts) == agreement.job.size and len({post.plan.speeds for post in posts}) == 1:
             self._divide(posts)
-        self._boundary += posts[0].block
+        self._next_exchange_at += posts[0].block
         if agreement.plan.speeds is None or all(post.plan.reads_ahead for post in posts):
-            self._post(self._boundary + self._depth, self._block())
+            self._post(self._next_exchange_at + self._extra_lead, self._block_length())
 
     def _divide(self, posts: Sequence[Post]) -> None:
         """Pool each batch's surplus indices, and hand them to the faster ranks in rank order."""
@@ -183,9 +199,10 @@ class Epoch(Iterator[list[Any]]):
                 continue
             sizes = self._agreement.divide(length, speeds)
             surplus = itertools.chain.from_iterable(indices for _, indices in entries)
+            # Skip the indices that the lower ranks take, then take what this rank lacks.
             start = sum(max(size - length, 0) for size in sizes[:rank])
             taken = itertools.islice(surplus, start, start + max(sizes[rank] - length, 0))
-            indices = [*self._ahead[number - self._drawn][: sizes[rank]], *taken]
+            indices = [*self._read_ahead[number - self._drawn][: sizes[rank]], *taken]
             if len(set(sizes)) > 1:
                 self._agreement.has_divided = True
                 self._divided[number] = indices, Split(sizes[rank], sizes, speeds)

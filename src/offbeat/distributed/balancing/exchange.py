@@ -30,6 +30,7 @@ class Exchange:
         self.key = self._keys[job.rank]
         self._values = [ABSENT] * job.size
         self._is_due, self._is_collected = threading.Event(), threading.Event()
+        """`_is_due` tells the thread to stop waiting for the missing values."""
         self._is_cancelled = False
         self.thread = threading.Thread(
             target=self._run, args=(value, stale), name="offbeat-balance", daemon=True
@@ -59,7 +60,7 @@ class Exchange:
             self._is_collected.set()
 
     def _collect(self) -> None:
-        # A blocking wait would hold the connection that the script's own calls need.
+        # Poll, because a blocking wait would hold the connection that the script's own calls need.
         pause = 0.001
         while not (self._is_cancelled or self._store.check(self._keys)):
             if self._is_due.wait(pause) and not self._is_cancelled:

@@ -21,6 +21,7 @@ def _batch_sampler(loader: DataLoader[Any]) -> Any:
 
 
 def batch_size_of(loader: DataLoader[Any]) -> int:
+    """Return the batch size of one rank, which Accelerate's `split_batches` reduces."""
     size: int = _batch_sampler(loader).batch_size
     outer: Any = loader.batch_sampler
     while hasattr(outer, "batch_sampler"):
@@ -81,6 +82,7 @@ def iterate(
     own = copy.copy(loader)
     vars(own).update({"batch_sampler": sampler} | ({KEPT_ITERATOR.name: None} if is_new else {}))
     iterator = original(own)
+    # Store the iterator on the original too, so that persistent workers are reused.
     setattr(loader, KEPT_ITERATOR.name, KEPT_ITERATOR.of(own))
     return iterator
 

@@ -1,4 +1,9 @@
-"""Decide on batch sizes. These are pure functions, so all ranks reach the same decision."""
+"""Decide on batch sizes. These are pure functions, so all ranks reach the same decision.
+
+`Agreement` calls `revised` with all ranks' step times to get new relative speeds, and `divide`
+turns those into batch sizes. `least` and `most` are the smallest and the largest batch that a rank
+may get.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +82,7 @@ def revised(
     """
     sizes = divide(batch_size, plan.speeds or (1.0,) * len(timings), least, most)
     slowest = max(range(len(timings)), key=lambda rank: timings[rank].median)
+    # After the first change, check that a smaller batch has made the slowest rank faster.
     if plan.equal_seconds is not None:
         low, high = (s / plan.equal_seconds for s in (timings[slowest].low, timings[slowest].high))
         if low > 1 / SAME and high < SAME and sizes[slowest] <= 0.75 * batch_size:
@@ -86,18 +92,30 @@ def revised(
             )
         if high <= 1 / SAME or low >= SAME:
             plan = replace(plan, equal_seconds=None)
-    measured = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
-    usual = statistics.median_high(measured)  # Small differences from it are noise.
-    speeds = tuple(usual if 1 / SAME < speed / usual < SAME else speed for speed in measured)
-    wanted = divide(batch_size, speeds, least, most)
-    now = max(timing.low for timing in timings)
-    then = max(t.high * new / old for t, new, old in zip(timings, wanted, sizes, strict=True))
+    measured_speeds = [size / timing.median for size, timing in zip(sizes, timings, strict=True)]
+    typical_speed = statistics.median_high(measured_speeds)
+    # Treat speeds close to the typical one as equal, because such differences are noise.
+    speeds = tuple(
+        typical_speed if 1 / SAME < speed / typical_speed < SAME else speed
+        for speed in measured_speeds
+    )
+    new_sizes = divide(batch_size, speeds, least, most)
+    # Compare the best case of the current sizes with the worst case of the new ones.
+    current_seconds = max(timing.low for timing in timings)
+    predicted_seconds = max(
+        t.high * new / old for t, new, old in zip(timings, new_sizes, sizes, strict=True)
+    )
     # Each new size may cause a compilation, so a small gain needs many steps as evidence.
     steps = min(timing.steps for timing in timings)
-    gain = 0.2 if steps < MAX_STEPS // 2 else 0.04 if plan.speeds and steps == MAX_STEPS else 0.1
-    if now - then < max(gain * now, MIN_SECONDS):
+    if steps < MAX_STEPS // 2:
+        min_gain = 0.2
+    elif plan.speeds and steps == MAX_STEPS:
+        min_gain = 0.04
+    else:
+        min_gain = 0.1
+    if current_seconds - predicted_seconds < max(min_gain * current_seconds, MIN_SECONDS):
         return plan
-    if len(set(wanted)) == 1:
+    if len(set(new_sizes)) == 1:
         return replace(plan, speeds=None, equal_seconds=None)
-    before = timings[slowest].median if plan.speeds is None else plan.equal_seconds
-    return replace(plan, speeds=speeds, equal_seconds=before)
+    equal_seconds = timings[slowest].median if plan.speeds is None else plan.equal_seconds
+    return replace(plan, speeds=speeds, equal_seconds=equal_seconds)

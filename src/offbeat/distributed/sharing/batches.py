@@ -1,4 +1,10 @@
-"""A shared pass over the batches of a data loader."""
+"""A shared pass over the batches of a data loader.
+
+Each worker has a *shard*: the batches that its `DistributedSampler` gives it. A worker that
+finishes its shard early continues with batches from the end of slower workers' shards, so that all
+finish at about the same time. `claims` decides which worker gets a batch, and `schedule` which
+learning rate its step uses.
+"""
 
 from __future__ import annotations
 
@@ -47,16 +53,18 @@ class BatchLoop(SharedLoop[Any]):
         super().__init__(balancing)
         self._shards, self._prefetcher = shards, prefetcher
         self._batches = shards.batches(shards.index)
-        self._drawn = self._claimed = self._failed = 0
+        self._drawn = self._claimed = self._failed_loads = 0
         self._undrawn = 0
         """After this rank's own batches, the number that it has claimed but not yet drawn."""
         self._tail = len(self._batches)
+        """The index at which this rank's tail begins, or the shard's length if it has none."""
         self._is_surplus = self._is_in_tail = self._has_finished_own = False
-        self._steps: dict[Optimizer, list[int]] = {}
+        self._drawn_at_step: dict[Optimizer, list[int]] = {}
         """The number of batches that had been drawn at each step."""
         self._schedules: dict[Optimizer, LoopSchedule] = {}
         self._scheduler_steps = Counter[LRScheduler]()
         self._scheduler_lines: list[str] = []
+        """The script's line that steps each scheduler, for error messages."""
         self._window = 1
         self.position = 0
         """The step of DDP's pass to which this rank's latest step corresponds."""
@@ -67,6 +75,7 @@ class BatchLoop(SharedLoop[Any]):
     # Joining
 
     def join(self, job: SharingJob) -> None:
+        """Start sharing at the first optimizer step, and claim the batches drawn so far."""
         shards = self._shards
         if shards.count % job.workers or shards.index * job.workers // shards.count != job.worker:
             raise ValueError(
@@ -78,14 +87,14 @@ class BatchLoop(SharedLoop[Any]):
         if self.is_declined:
             return
         super().join(job)
-        self._start, job.batches = job.batches, job.batches + len(self)
+        self._earlier_batches, job.batches = job.batches, job.batches + len(self)
         job.advice = (  # `_finish` clears it if the loop runs to its end.
             f"sharing may have saved no time, because rank 0 left the loop of {self.location} "
             f"early; {_FINISH_LOOP}{self.alternative}"
         )
         self.store.submit(self._require_same_partition)
-        self._own = Shard(self.store, self.number, job.worker, self._batches)
-        self._reserve = Reserve(self.store, lambda count: [*self._own.claim_front(count)])
+        self._own_shard = Shard(self.store, self.number, job.worker, self._batches)
+        self._reserve = Reserve(self.store, lambda count: [*self._own_shard.claim_front(count)])
         self._claimed = len(self._reserve.take(self._drawn))
         self._is_surplus = self._claimed == 0
         if self._is_surplus:
@@ -94,6 +103,7 @@ class BatchLoop(SharedLoop[Any]):
             say(f"worker {job.worker} skipped its first step, so some batches are used twice")
 
     def _is_shareable(self, job: SharingJob) -> bool:
+        """Return whether ranks can compute each other's shards. Test each sampler subclass once."""
         if (kind := self._shards.subclass) is not None and kind not in job.samplers:
             assert job.ranks is not None
             reason = self._shards.obstacle(self._batches, job.ranks, f"sampler {len(job.samplers)}")
@@ -106,6 +116,7 @@ class BatchLoop(SharedLoop[Any]):
         return kind is None or job.samplers[kind]
 
     def _require_same_partition(self) -> None:
+        """Raise CannotShare if this rank's sampler settings differ from the first published."""
         own = f"{len(self)} batches{self._shards.partition}"
         if (first := self.store.compare_set(f"{self.number}/partition", "", own)) != own:
             self.was_refused = True
@@ -138,6 +149,7 @@ class BatchLoop(SharedLoop[Any]):
             del self._prefetcher  # The garbage collector would take seconds to stop its workers.
 
     def _note_early_exit(self) -> None:
+        """Tell the other workers and the user that the script has broken out of the loop."""
         if not self._is_in_tail:
             self.store.note(self.number, f"broke {self.job.worker}")
         if self._undrawn:
@@ -147,14 +159,15 @@ class BatchLoop(SharedLoop[Any]):
                 f"{self.alternative}"
             )
         elif self._drawn > len(self) and multiprocessing.parent_process() is not None:
-            # Such a process prints its errors without `sys.excepthook`.
-            say(f"if an index is out of range, that may be because {self._overrun()}")
+            # Explain now, since a child process prints its errors without `sys.excepthook`.
+            say(f"if an index is out of range, that may be because {self._overrun_advice()}")
 
     def _draw(self, count: int) -> Iterator[Any]:
+        """Yield the next `count` batches that were requested from the prefetcher."""
         for _ in range(count):
             self._drawn, self._undrawn = self._drawn + 1, max(0, self._undrawn - 1)
             if self._drawn == len(self) + 1 and self.job.overrun is None:
-                hook = functools.partial(_explain_index, self._overrun())
+                hook = functools.partial(_explain_index, self._overrun_advice())
                 reason = "Explain an `IndexError` after more than `len(loader)` batches"
                 self.job.overrun = wrap(sys, "excepthook", hook, reason)
             yield self._load()
@@ -163,10 +176,10 @@ class BatchLoop(SharedLoop[Any]):
         try:
             return self._prefetcher.take()
         except Exception as error:
-            self._failed += 1
+            self._failed_loads += 1
             return Failure(error)
 
-    def _overrun(self) -> str:
+    def _overrun_advice(self) -> str:
         return (
             f"worker {self.job.worker} got more than len(loader) = {len(self)} batches in the "
             f"shared loop of {self.location}; do not look up values by the number of the batch"
@@ -174,52 +187,55 @@ class BatchLoop(SharedLoop[Any]):
         )
 
     def _has_own_batch(self) -> bool:
+        """Return whether an own batch remains before the tail, claiming a window if necessary."""
         if not self.has_joined:
             return self._drawn < len(self)
         if self._claimed <= self._drawn < len(self) and not self._is_surplus:
             self._claimed += len(self._reserve.take(self._window))
             if self._claimed == len(self) and len(self) - self._drawn < self._window:
-                self._tail = self._drawn
+                self._tail = self._drawn  # Only an incomplete window is left.
                 return False
         return self._drawn < self._claimed
 
     def _finish(self) -> Iterator[Any]:
         """Yield batches taken over from other workers, then this rank's tail."""
         store, key, self._has_finished_own = self.store, f"{self.number}/end", True
-        self._tail = min(self._tail, self._own.unclaimed.tail)
+        self._tail = min(self._tail, self._own_shard.unclaimed.tail)
         self._undrawn = len(self) - self._tail
         self._prefetcher.cancel()
-        steps = min(self._steps.values(), key=len)
+        steps = min(self._drawn_at_step.values(), key=len)
         # If another worker took some of this rank's batches, "end" is already set: a worker
         # publishes or reads it before it takes over any.
         if self._drawn >= self._tail:
-            end = self._end(len(steps))
-            store.submit(functools.partial(store.compare_set, key, "", end))
+            end_state = self._end_state(len(steps))
+            store.submit(functools.partial(store.compare_set, key, "", end_state))
         else:
-            end = store.get(key)
+            end_state = store.get(key)
         self.job.could_share |= len(steps) > 1 or self._drawn < self._tail
         if len(steps) > 1:
             yield from self._take_over(range(steps[0], self._tail))
-        if broke := [event for event in store.events(self.number) if event.startswith("broke")]:
+        if breaks := [event for event in store.events(self.number) if event.startswith("broke")]:
             raise self.refusal(
-                f"worker {broke[0].split()[1]} left the shared loop of {self.location} through a "
+                f"worker {breaks[0].split()[1]} left the shared loop of {self.location} through a "
                 f"break or an error, but worker {self.job.worker} did not; {_FINISH_LOOP}"
             )
         for schedule in self._schedules.values():
             store.submit(schedule.exchange)
-        self._catch_up(end)
-        missed = (self._tail - self._drawn) // json.loads(end)["window"]
+        self._catch_up(end_state)
+        missed_steps = (self._tail - self._drawn) // json.loads(end_state)["window"]
         self._is_in_tail, self._is_surplus, self.job.advice = True, False, None
         self._prefetcher.request(self._batches[self._tail :])
         yield from self._draw(len(self) - self._tail)
         if not self._scheduler_steps.total():
-            self._catch_up(end)  # Correct a schedule computed from a wrong batch index.
-        self.count_steps(len(steps), len(steps) + missed, has_ended=True)
+            self._catch_up(end_state)  # Correct a schedule computed from a wrong batch index.
+        self.count_steps(len(steps), len(steps) + missed_steps, has_ended=True)
         self.job.end_overrun()
+        # The script may take one more step after the loop, for an incomplete window.
         for optimizer, job in self.optimizers.items():
             job.schedule = functools.partial(self.job_schedule(optimizer).after, self.job.loops)
 
     def _take_over(self, shareable: range) -> Iterator[Any]:
+        """Claim and yield other workers' batches at the indices `shareable`, until none is left."""
         search = Search(self.store, self.number, self._shards, self._window, shareable)
 
         def load(batches: list[Any]) -> None:
@@ -246,34 +262,37 @@ class BatchLoop(SharedLoop[Any]):
     # Hyperparameters
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[bool | None]:
+        """Return a context that applies DDP's hyperparameters for the job's current progress."""
         self._count_step(optimizer)
         overall, loops = self.job_schedule(optimizer), self.job.loops
-        own = current_settings(optimizer)
+        script_settings = current_settings(optimizer)
         if self._is_surplus:
             return nullcontext(True)
         if self._is_in_tail:
-            return applying(optimizer, overall.after(loops), own)
+            return applying(optimizer, overall.after(loops), script_settings)
         if optimizer not in self._schedules:
             index = len(self._schedules)
             self._schedules[optimizer] = LoopSchedule(self.store, overall, self.number, index)
         schedule, is_own = self._schedules[optimizer], self._drawn <= self._tail
         if is_own:
-            schedule.add(own, is_checked=not self._failed)
+            schedule.add(script_settings, is_checked=not self._failed_loads)
         try:
-            overall.check_change(own, self._start + self._drawn, self._window, is_own=is_own)
+            overall.check_change(
+                script_settings, self._earlier_batches + self._drawn, self._window, is_own=is_own
+            )
             self.position = schedule.next_position()
         except CannotShare:
             self.was_refused = True
             raise
-        self.count_steps(len(self._steps[optimizer]), self.position + 1)
+        self.count_steps(len(self._drawn_at_step[optimizer]), self.position + 1)
         due = overall.overriding(self.number, self.position, loops) or schedule.at(self.position)
-        return applying(optimizer, due, own)
+        return applying(optimizer, due, script_settings)
 
     def _count_step(self, optimizer: Optimizer) -> None:
         """Record a step, and infer the window from the optimizer that steps least often."""
-        steps = self._steps.setdefault(optimizer, [])
+        steps = self._drawn_at_step.setdefault(optimizer, [])
         is_short = bool(steps) and 0 < self._drawn - steps[-1] < self._window
-        is_rarest = len(steps) == min(map(len, self._steps.values()))
+        is_rarest = len(steps) == min(map(len, self._drawn_at_step.values()))
         if is_short and is_rarest and self._drawn == len(self) and not self._is_in_tail:
             raise self.refusal(
                 f"{user_line()} steps after batch {len(self)}, in the middle of a window of "
@@ -281,47 +300,49 @@ class BatchLoop(SharedLoop[Any]):
                 "batch, so take the step for an incomplete window after the loop"
             )
         steps.append(self._drawn)
-        rarest = min(self._steps.values(), key=len)
+        rarest = min(self._drawn_at_step.values(), key=len)
         if self._drawn <= self._tail and len(rarest) <= OBSERVED_STEPS:
             gaps = [b - a for a, b in pairwise(rarest) if b > a]
-            # A batch that has failed to load lengthens a gap.
+            # Take the most common gap, because a batch that has failed to load lengthens one.
             self._window = min(statistics.multimode(gaps), default=1)
 
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
+        """Let schedulers advance on this rank's own batches, but not on those taken over."""
         is_allowed = self._is_in_tail or self._drawn <= self._tail
         if scheduler not in self._scheduler_steps:
             self._scheduler_lines.append(user_line())
             if not is_allowed:
-                raise self._rare_scheduler(user_line())
+                raise self._irregular_scheduler_error(user_line())
         self._scheduler_steps[scheduler] += is_allowed and not has_arguments
         return is_allowed
 
-    def _rare_scheduler(self, line: str) -> CannotShare:
+    def _irregular_scheduler_error(self, line: str) -> CannotShare:
         return self.refusal(
             f"{line} steps a scheduler at a batch that not every rank reaches; step it after the "
             "loop, or after every optimizer step"
         )
 
-    def _end(self, steps: int) -> str:
+    def _end_state(self, steps: int) -> str:
         """Return the schedulers' step counts and the hyperparameters at the tail, as JSON."""
-        lost = self._tail // self._window - steps if self._failed else 0
+        lost_steps = self._tail // self._window - steps if self._failed_loads else 0
         # Make up for batches that failed to load, so that all ranks' schedulers end alike. A count
         # that is not a multiple of `steps` belongs to a scheduler that steps after every batch.
         counts = [
-            count + (self._failed if count % steps else count // steps * max(0, lost))
+            count + (self._failed_loads if count % steps else count // steps * max(0, lost_steps))
             for count in self._scheduler_steps.values()
         ]
-        self._step_schedulers(counts if self._failed else [])
+        self._step_schedulers(counts if self._failed_loads else [])
         return json.dumps(
             {
                 "counts": [*self._scheduler_steps.values()],
                 "lines": self._scheduler_lines,
-                "settings": [*map(current_settings, self._steps)],
+                "settings": [*map(current_settings, self._drawn_at_step)],
                 "window": self._window,
             }
         )
 
     def _step_schedulers(self, counts: list[int]) -> None:
+        """Step each scheduler until it has been stepped its number of times in `counts`."""
         with self.stepping_schedulers():
             for scheduler, count in zip([*self._scheduler_steps], counts, strict=False):
                 while self._scheduler_steps[scheduler] < count:
@@ -332,13 +353,14 @@ class BatchLoop(SharedLoop[Any]):
         """Advance schedulers and hyperparameters to where DDP has them before the tail."""
         end = json.loads(text)
         if missed := end["lines"][len(self._scheduler_steps) :]:
-            raise self._rare_scheduler(missed[0])
+            raise self._irregular_scheduler_error(missed[0])
         self._step_schedulers(end["counts"])
-        for optimizer, values in zip(self._steps, end["settings"], strict=False):
+        for optimizer, values in zip(self._drawn_at_step, end["settings"], strict=False):
             assign(optimizer, values)
 
 
 def _explain_index(cause: str, original: Any, kind: type, error: BaseException, trace: Any) -> None:
+    """Stand in for `sys.excepthook`, and blame an `IndexError` on the extra batches."""
     if isinstance(error, IndexError):
         say(f"error: {error}{place_of(error)}, after {cause}")
     else:

@@ -4,6 +4,9 @@ A shard's owner claims its batches from the front, and other workers claim them 
 claim is one compare-and-set of the shard's key in the store. The value of that key is
 "front back tail worker checksum": the `Unclaimed` range, the last worker to change it, and a
 checksum of the shard's batches. A missing key means that no batch has been claimed.
+
+A *shard* is the list of one worker's batches. A *window* is the batches of one optimizer step, and
+the *tail* is an incomplete last window. `BatchLoop` makes its claims through a `Reserve`.
 """
 
 from __future__ import annotations
@@ -42,9 +45,9 @@ class Shard:
         """The unclaimed batches, as of this worker's last claim."""
         if not self._value:
             return Unclaimed(0, len(self.batches), len(self.batches))
-        front, back, tail, _, theirs = map(int, self._value.split())
+        front, back, tail, _, stored_checksum = map(int, self._value.split())
         # Only the first ranks of workers publish checksums, so only they compare them.
-        if theirs != self._checksum and self._store.is_first_rank:
+        if stored_checksum != self._checksum and self._store.is_first_rank:
             raise RunError(
                 f"the ranks disagree on the batches of worker {self.owner}; the sampler's order "
                 "must follow from its seed, epoch and rank alone, or see --balance-batches"
@@ -62,6 +65,7 @@ class Shard:
         """Claim up to `count` batches, in whole windows, from the end of `shareable`."""
 
         def claimed(now: Unclaimed) -> Unclaimed:
+            # The first claim from the back sets the tail, and later ones keep it.
             tail = shareable.stop if now.back == len(self.batches) else now.tail
             back = min(now.back, tail)
             taken = min(count, back - max(now.front, shareable.start)) // window * window
@@ -72,7 +76,11 @@ class Shard:
 
     def _change(self, change: Callable[[Unclaimed], Unclaimed]) -> tuple[Unclaimed, Unclaimed]:
         """Apply `change` atomically, retrying after a race. Return the old and the new range."""
-        while (after := change(before := self.unclaimed)) != before:
+        while True:
+            before = self.unclaimed
+            after = change(before)
+            if after == before:
+                break
             # The worker's index distinguishes its claim from an identical one by another worker.
             claim = f"{after.front} {after.back} {after.tail} {self._store.worker} "
             key, desired = f"{self._loop}/shard/{self.owner}", f"{claim}{self._checksum}"
@@ -112,6 +120,7 @@ class Search:
         return []
 
     def _next_shard(self) -> Shard | None:
+        """Return the next worker's shard that may have an unclaimed window, or None."""
         store, shards = self._store, self._shards
         while self._owners:
             events = store.events(self._loop)
@@ -127,8 +136,8 @@ class Search:
             # A worker that has yet to leave the previous loop does not keep its first window.
             earlier = store.events(self._loop - 1) if front == 0 else ()
             is_late = f"left {store.worker}" in earlier and f"left {owner}" not in earlier
-            is_whole = is_late and self._shareable.start == self._window
-            self._allowed = range(self._shareable.stop) if is_whole else self._shareable
+            takes_first = is_late and self._shareable.start == self._window
+            self._allowed = range(self._shareable.stop) if takes_first else self._shareable
             per_worker = shards.count // store.workers
             batches = shards.batches(owner * per_worker + shards.index % per_worker)
             return Shard(store, self._loop, owner, batches, value)
@@ -151,7 +160,7 @@ class Reserve(Generic[T]):
     ) -> None:
         self._store, self._claim, self._on_claim = store, claim, on_claim
         self._pending: Future[list[T]] | None = None
-        self._is_over = False
+        self._is_exhausted = False
         self.items: list[T] = []
 
     def take(self, window: int, spare: Callable[[], int] = int) -> list[T]:
@@ -161,14 +170,14 @@ class Reserve(Generic[T]):
             spare: Returns the number of extra items to claim ahead, even if requests are fast.
         """
         self._store.begin_step()
-        ahead = window * self._store.ahead
-        while not self._is_over and len(self.items) < max(window + ahead, spare() + 1):
-            count = max(window, ahead)
+        items_ahead = window * self._store.ahead
+        while not self._is_exhausted and len(self.items) < max(window + items_ahead, spare() + 1):
+            count = max(window, items_ahead)
             self._pending = self._pending or self._store.submit(lambda n=count: self._claim(n))
             if len(self.items) >= window and not self._pending.done():
-                break
+                break  # This step has its items, so leave the claim running in the background.
             claimed, self._pending = self._pending.result(), None
-            self.items, self._is_over = self.items + claimed, not claimed
+            self.items, self._is_exhausted = self.items + claimed, not claimed
             self._on_claim(claimed)
         taken, self.items = self.items[:window], self.items[window:]
         return taken

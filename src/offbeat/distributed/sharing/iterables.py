@@ -1,4 +1,7 @@
-"""The iterable that `DistributedOptimizer.share` returns."""
+"""The iterable that `DistributedOptimizer.share` returns.
+
+In a *shared loop*, faster workers take more of the items, so that no worker waits for a slow one.
+"""
 
 from __future__ import annotations
 

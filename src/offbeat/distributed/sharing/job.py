@@ -1,4 +1,9 @@
-"""The state that lasts across the shared loops of a job, and the notices about them."""
+"""The state that lasts across the shared loops of a job, and the notices about them.
+
+In a *shared loop* (see `optimizer.share`), faster workers take more of the batches. A rank's step
+count therefore *drifts* from the count that it would have under DDP. Each `DistributedOptimizer`
+has one `SharingJob`.
+"""
 
 from __future__ import annotations
 
@@ -97,18 +102,18 @@ class SharingJob:
         Raises:
             CannotShare: If another rank has begun more loops.
         """
-        loops, self.loops, is_fine = self.loops, 0, succeeded and not self.loops
+        loops, self.loops, can_finish_together = self.loops, 0, succeeded and not self.loops
         try:
             if succeeded and loops:
                 self.end_overrun()
                 self.store.wait()
                 for schedule in self.schedules[:1]:
                     schedule.finish(loops)
-                is_fine = True
+                can_finish_together = True
         finally:
             if loops:
                 self.store.close()
-            trainer.end(succeeded=is_fine)
+            trainer.end(succeeded=can_finish_together)
         if not (succeeded and loops):
             return
         if self.advice is not None:

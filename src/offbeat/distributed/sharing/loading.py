@@ -1,4 +1,9 @@
-"""Load any rank's batches with this rank's `DataLoader` and its worker processes."""
+"""Load any rank's batches with this rank's `DataLoader` and its worker processes.
+
+A worker that takes over another's batches needs two things. `Shards` computes the indices that the
+other rank's sampler yields, and `Prefetcher` loads arbitrary indices through a copy of the user's
+loader.
+"""
 
 from __future__ import annotations
 
@@ -46,10 +51,10 @@ class Shards:
 
         Each rank computes the next rank's batches, and compares checksums with that rank.
         """
-        following, guess = (self.index + 1) % self.count, None
+        next_index, guess = (self.index + 1) % self.count, None
         with suppress(Exception):  # A subclass need not expect its rank to change.
-            guess = checksum(self.batches(following))
-        value = json.dumps([len(own), (self.index, checksum(own)), (following, guess)])
+            guess = checksum(self.batches(next_index))
+        value = json.dumps([len(own), (self.index, checksum(own)), (next_index, guess)])
         lengths, actual, guesses = zip(
             *map(json.loads, ranks.exchange(key, value).values()), strict=True
         )
@@ -73,25 +78,26 @@ def is_stream(loader: DataLoader[Any]) -> bool:
 
 def shards_of(loader: DataLoader[Any]) -> Shards | None:
     """Return the shards of the current epoch, or None if another rank's cannot be computed."""
-    batches: Any = loader.batch_sampler
-    sampler = loader.sampler if batches is None else getattr(batches, "sampler", None)
+    batch_sampler: Any = loader.batch_sampler
+    sampler = loader.sampler if batch_sampler is None else getattr(batch_sampler, "sampler", None)
     is_plain = type(loader).__iter__ is DataLoader.__iter__
     if not (is_plain and isinstance(sampler, DistributedSampler)):
         return None
-    if batches is not None and type(batches) is not BatchSampler:
+    if batch_sampler is not None and type(batch_sampler) is not BatchSampler:
         return None
-    start = copy.copy(sampler)  # A subclass may advance its epoch when it is iterated.
+    initial_sampler = copy.copy(sampler)  # A subclass may advance its epoch when it is iterated.
 
     def batches_of(shard: int) -> list[Any]:
-        if shard == start.rank:
+        if shard == initial_sampler.rank:
             indices = list(sampler)
         else:
-            (other := copy.copy(start)).rank = shard
+            other = copy.copy(initial_sampler)
+            other.rank = shard
             with keeping_random_state():
                 indices = list(other)
-        if batches is None:
+        if batch_sampler is None:
             return indices
-        return list(BatchSampler(indices, batches.batch_size, batches.drop_last))
+        return list(BatchSampler(indices, batch_sampler.batch_size, batch_sampler.drop_last))
 
     if type(sampler) is not DistributedSampler:
         return Shards(sampler.rank, sampler.num_replicas, batches_of, subclass=type(sampler))
@@ -117,16 +123,18 @@ class Prefetcher:
 
     def __init__(self, loader: DataLoader[Any]) -> None:
         name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-        if (own := _PERSISTENT.get(loader)) is None:
+        if (loader_copy := _PERSISTENT.get(loader)) is None:
             require(KEPT_ITERATOR)
-            own = copy.copy(loader)
-            vars(own).update({name: _Requests(), "in_order": True, KEPT_ITERATOR.name: None})
+            loader_copy = copy.copy(loader)
+            vars(loader_copy).update(
+                {name: _Requests(), "in_order": True, KEPT_ITERATOR.name: None}
+            )
             if loader.persistent_workers:
-                _PERSISTENT[loader] = own
+                _PERSISTENT[loader] = loader_copy
         self.depth: int = loader.num_workers * (loader.prefetch_factor or 0)
-        self._requests: _Requests = getattr(own, name)
+        self._requests: _Requests = getattr(loader_copy, name)
         self._requests.clear()
-        self._iterator: Iterator[Any] = iter(own)
+        self._iterator: Iterator[Any] = iter(loader_copy)
         self._pending = self._cancelled = 0
         """The batches that are still to come from the iterator, and how many of them to skip."""
 
@@ -144,6 +152,7 @@ class Prefetcher:
         self._requests.clear()
 
     def take(self) -> Any:
+        """Return the next requested batch, after skipping those that were cancelled in flight."""
         while self._cancelled:
             self._pending, self._cancelled = self._pending - 1, self._cancelled - 1
             with suppress(Exception):  # The rank that got this batch sees the error.

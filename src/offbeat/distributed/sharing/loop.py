@@ -1,4 +1,10 @@
-"""The base class of shared loops. They track optimizers and schedulers, and reject collectives."""
+"""The base class of shared loops. They track optimizers and schedulers, and reject collectives.
+
+In a shared loop, faster workers take more of the items: batches in a `BatchLoop`, or step numbers
+in a `StepLoop`. Ranks thus take different numbers of steps, so a collective inside would hang, and
+each rank's scheduler would advance differently. `DistributedOptimizer` calls `stepping` around each
+step, which finds the loop that supplied the step's data and lets it set the hyperparameters.
+"""
 
 from __future__ import annotations
 
@@ -73,12 +79,13 @@ class SharedLoop(ABC, Generic[T]):
                 for item in self._items():
                     if torch.is_grad_enabled():
                         self.has_new_item = True
-                        LOOPS.append(LOOPS.pop(LOOPS.index(self)))
+                        LOOPS.append(LOOPS.pop(LOOPS.index(self)))  # Move to the end.
                     yield item
         finally:
             LOOPS.remove(self)
 
     def join(self, job: SharingJob) -> None:
+        """Take the job's next loop number, and intercept collectives and scheduler steps."""
         self.job, self.store, self.has_joined = job, job.store, True
         self.number = job.loops = job.loops + 1
         job.end_overrun()
@@ -92,6 +99,7 @@ class SharedLoop(ABC, Generic[T]):
         self.store.tidy(functools.partial(self.store.leave, self.number, self._names()))
 
     def job_schedule(self, optimizer: Optimizer) -> JobSchedule:
+        """Return the optimizer's schedule, creating it on first use. Order of use identifies it."""
         if (index := [*self.optimizers].index(optimizer)) == len(self.job.schedules):
             self.job.schedules.append(JobSchedule(self.store, index, self.alternative))
         return self.job.schedules[index]
@@ -104,12 +112,14 @@ class SharedLoop(ABC, Generic[T]):
             self.job.steps = self.job.steps[0] + own, self.job.steps[1] + ddp
 
     def _on_collective(self, call: CollectiveCall) -> None:
+        """Raise CannotShare for a collective that spans more than one worker."""
         ranks, size = dist.get_process_group_ranks(call.group), self.store.worker_size
         # `loops` is reset to zero when training ends, after which collectives are allowed again.
         if self.job.loops and len({rank // size for rank in ranks}) > 1:
             raise self.collective_refusal(call.operation, call.location)
 
     def refusal(self, text: str) -> CannotShare:
+        """Return the error for a script that cannot share, and mark this loop as refused."""
         self.was_refused = True
         return CannotShare(text + self.alternative)
 
@@ -185,13 +195,13 @@ def stepping(optimizer: Optimizer, job: SharingJob) -> AbstractContextManager[bo
         require_shareable(job.method)
     if feeding and not any(loop.has_joined for loop in feeding):
         feeding[-1].join(job)
-    trailing, job.schedule = job.schedule, None
+    after_loop_settings, job.schedule = job.schedule, None
     if (loop := current_loop()) is not None:
         loop.optimizers[optimizer] = job
         return loop.stepping(optimizer)
-    if trailing is None:
+    if after_loop_settings is None:
         return nullcontext()
-    return applying(optimizer, trailing(), current_settings(optimizer))
+    return applying(optimizer, after_loop_settings(), current_settings(optimizer))
 
 
 def require_outside_loop(collective: str) -> None:
@@ -200,6 +210,7 @@ def require_outside_loop(collective: str) -> None:
 
 
 def _step_scheduler(original: Any, scheduler: LRScheduler, /, *args: Any, **kwargs: Any) -> None:
+    """Stand in for `LRScheduler.step`, and let the current loop decide whether it runs."""
     if (loop := current_loop()) is None or loop.in_scheduler:
         original(scheduler, *args, **kwargs)
     elif loop.allows_scheduler(scheduler, has_arguments=bool(args or kwargs)):

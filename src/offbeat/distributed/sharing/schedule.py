@@ -1,4 +1,11 @@
-"""Give each step the hyperparameters that DDP would use at the job's progress."""
+"""Give each step the hyperparameters that DDP would use at the job's progress.
+
+When batches are shared, a fast rank takes more steps than under DDP and a slow rank fewer, so
+neither's own scheduler is right. A step's *position* is the number of steps that all workers have
+taken in the loop, divided by the number of workers. `LoopSchedule` maps positions to *settings*,
+which are hyperparameters as JSON. `JobSchedule` tracks the furthest position of any worker, for
+ranks that have fallen far behind.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +60,7 @@ class JobSchedule:
         self._line = user_line()
         self._rates, self._was_constant = list[float](), False
         self._change_at: int | None = None
+        """The batch of a change of learning rate that `check_change` expects to see repeated."""
 
     def refresh(self, task: Callable[[], None]) -> None:
         """Submit a task that reads the latest step. Wait for it if the last reply is outdated."""
@@ -78,6 +86,7 @@ class JobSchedule:
             raise self._uneven(min(loops, self._latest.last_loop))
 
     def _change(self, change: Callable[[Latest], Latest]) -> None:
+        """Apply `change` to the latest step in the store, retrying after a race, and read it."""
         while True:
             after, start = change(self._latest), time.monotonic()
             if after == self._latest:
@@ -102,7 +111,7 @@ class JobSchedule:
         return latest.settings if is_behind or latest.loop > loops else None
 
     def after(self, loops: int) -> str | None:
-        """Return `overriding` for a step after the loop, such as an incomplete window's."""
+        """Return `overriding` for a step after the loop, such as one on leftover micro-batches."""
         self.refresh(lambda: self._change(lambda now: now))
         return self.overriding(loops, math.inf, loops)
 
@@ -138,7 +147,7 @@ class JobSchedule:
 
     def _uneven(self, loops: int) -> CannotShare:
         return CannotShare(
-            f"one rank has left training after {loops} shared epoch{'s' * (loops > 1)}, but "
+            f"one rank has left training after {loops} shared epoch{'s' if loops > 1 else ''}, but "
             "another has continued; each rank counts different steps, so stop after a fixed number "
             f"of epochs, or let all ranks decide together between epochs{self._alternative}"
         )
@@ -152,9 +161,10 @@ class LoopSchedule:
     """
 
     def __init__(self, store: JobStore, overall: JobSchedule, loop: int, index: int) -> None:
-        self._store, self._overall = store, overall
+        self._store, self._job_schedule = store, overall
         self._loop, self._name = loop, f"settings{index}"
         self._own: list[str] = []
+        """The script's settings at each step on this worker's own batches."""
         self._steps = self._published = 0
         self._tables: dict[int, str] = {}
         """The last known value of each key, which has a line for each of `STEPS_PER_KEY` steps."""
@@ -172,13 +182,14 @@ class LoopSchedule:
     def next_position(self) -> int:
         """Count a step, and return the matching step of DDP, estimated if a reply is pending."""
         self._steps += 1
-        self._overall.refresh(self.exchange)
+        self._job_schedule.refresh(self.exchange)
         counted, position = self._counted
         return position + self._steps - counted
 
     def at(self, position: int) -> str | None:
         """Return the settings of a step, or else of the last one that is known before it."""
         if position >= len(self._own):
+            # This rank has not got that far, so search the published tables backwards.
             for number in range(position // STEPS_PER_KEY, len(self._own) // STEPS_PER_KEY - 1, -1):
                 lines = self._tables.get(number, "").splitlines()
                 if lines and number * STEPS_PER_KEY + len(lines) > len(self._own):
@@ -198,7 +209,7 @@ class LoopSchedule:
         if position >= len(self._own) and line >= len(self._tables.get(number, "").splitlines()):
             self._tables[number] = store.get(f"{key}/{number}")
         self._counted = steps, position
-        self._overall.advance(self._loop, position, self.at(position) or "")
+        self._job_schedule.advance(self._loop, position, self.at(position) or "")
 
     def _publish(self, key: str, number: int) -> None:
         """Extend one table with this rank's settings, and check them against the published ones."""
@@ -207,11 +218,12 @@ class LoopSchedule:
         while len(lines := table.splitlines()) < len(own):
             longer = "\n".join(lines + own[len(lines) :])
             table = self._tables[number] = self._store.compare_set(f"{key}/{number}", table, longer)
+        # Compare the learning rates of the steps that were not checked before.
         for pair in [*zip(lines, own, strict=False)][self._published - start :]:
             if pair[0] != pair[1] and not any(each.startswith(_UNCHECKED) for each in pair):
                 for one, other in zip(*map(_rates, pair), strict=True):
                     if not math.isclose(one, other, rel_tol=1e-6):
-                        raise self._overall.disagreement(f"{one:g} and {other:g}")
+                        raise self._job_schedule.disagreement(f"{one:g} and {other:g}")
         self._published = start + len(own)
 
 

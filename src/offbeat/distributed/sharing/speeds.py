@@ -42,7 +42,7 @@ class Speeds:
         now, self._steps = time.monotonic(), self._steps + 1
         self._recent.append(now - self._previous)
         self._previous = now
-        if self._steps >= FIRST_REPORT and self._steps.bit_count() == 1:
+        if self._steps >= FIRST_REPORT and self._steps.bit_count() == 1:  # A power of two.
             # The median leaves out validation and the barrier after an epoch.
             speed = Speed(self._steps, statistics.median(self._recent))
             if self._channel.rank == 0:
@@ -57,6 +57,7 @@ class Speeds:
             return
         seconds = {worker: each.seconds_per_step for worker, each in self._speeds.items()}
         slowest = max(seconds, key=seconds.__getitem__)
+        # With sharing, the workers' rates add up, so a step takes the harmonic mean of the times.
         saved = seconds[slowest] - statistics.harmonic_mean(seconds.values())
         gain = saved / seconds[slowest]
         if gain >= MIN_GAIN and saved * self._speeds[slowest].steps >= MIN_SECONDS:

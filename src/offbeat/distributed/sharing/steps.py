@@ -1,4 +1,9 @@
-"""A shared loop over step numbers."""
+"""A shared loop over step numbers.
+
+This implements `optimizer.share(range(n))`. Workers claim their next number from a counter in the
+store, which advances the number once per `workers` claims. A fast worker thus repeats numbers, and
+a slow one skips some.
+"""
 
 from __future__ import annotations
 
@@ -35,47 +40,52 @@ class StepLoop(SharedLoop[int]):
         return ["range", "steps"]
 
     def _claim(self, count: int) -> list[int]:
+        """Claim `count` iterations and return their positions. Position 0 needs no claim."""
         end = self.store.add(f"{self.number}/steps", count)
         return [1 + claim // self.store.workers for claim in range(end - count, end)]
 
     def _items(self) -> Iterator[int]:
         self.join(self.job)
         self.job.could_share |= len(self._steps) > 1
-        first = self.store.compare_set(f"{self.number}/range", "", str(self._steps))
-        if first != str(self._steps):
+        published = self.store.compare_set(f"{self.number}/range", "", str(self._steps))
+        if published != str(self._steps):
             raise self.refusal(
-                f"ranks share {first} and {self._steps} at {self.location}; pass the same range"
+                f"ranks share {published} and {self._steps} at {self.location}; pass the same range"
             )
-        position, usual, repeated, counts = 0, None, [], []
-        reserve, taken = Reserve(self.store, self._claim), 0
+        position, usual_schedulers, rates_to_repeat, optimizer_steps = 0, None, [], []
+        reserve, iterations = Reserve(self.store, self._claim), 0
         while position < len(self._steps):
             self._schedulers, self._learning_rates, self._position = [], [], position
-            self.count_steps(taken := taken + 1, position + 1)
+            iterations += 1
+            self.count_steps(iterations, position + 1)
             yield self._steps[position]
-            for before, now in zip(repeated, self._learning_rates, strict=False):
+            # If this iteration repeated a number, it must have used the same learning rates.
+            for before, now in zip(rates_to_repeat, self._learning_rates, strict=False):
                 if before != now:
                     raise self.job.schedules[0].disagreement(f"{before:g} and {now:g}")
-            if len(counts) < OBSERVED_STEPS:  # Later, the loop may skip a step that has overflowed.
-                counts.append(len(self._learning_rates))
-            if len(set(counts)) > 1:
+            # Check only the first iterations, since a later one may skip a step that overflowed.
+            if len(optimizer_steps) < OBSERVED_STEPS:
+                optimizer_steps.append(len(self._learning_rates))
+            if len(set(optimizer_steps)) > 1:
                 raise self.refusal(
                     f"the shared loop of {self.location} steps an optimizer in only some "
                     "iterations, but ranks skip and repeat step numbers; accumulate gradients in "
                     "an inner loop"
                 )
-            usual = self._schedulers if usual is None else usual
-            if self._schedulers != usual:
+            usual_schedulers = self._schedulers if usual_schedulers is None else usual_schedulers
+            if self._schedulers != usual_schedulers:
                 raise self.refusal(
                     f"the shared loop of {self.location} steps a scheduler in only some "
                     "iterations, but ranks skip and repeat step numbers; step it in every "
                     "iteration, or compute the learning rate from the step number"
                 )
-            following = min(*reserve.take(1), len(self._steps))
+            next_position = min(*reserve.take(1), len(self._steps))
             with self.stepping_schedulers():
-                for scheduler in usual * (following - position):
+                for scheduler in usual_schedulers * (next_position - position):
                     scheduler.step()
-            position, repeated = following, self._learning_rates if following == position else []
-        self.count_steps(taken, len(self._steps), has_ended=True)
+            rates_to_repeat = self._learning_rates if next_position == position else []
+            position = next_position
+        self.count_steps(iterations, len(self._steps), has_ended=True)
 
     def stepping(self, optimizer: Optimizer) -> AbstractContextManager[None]:
         self._learning_rates.append(float(optimizer.param_groups[0].get("lr") or 0))
@@ -85,6 +95,7 @@ class StepLoop(SharedLoop[int]):
         return applying(optimizer, schedule.overriding(*step, self.job.loops), own)
 
     def allows_scheduler(self, scheduler: LRScheduler, *, has_arguments: bool) -> bool:
+        """Postpone a plain `scheduler.step()`. One with arguments, such as a metric, runs now."""
         if not has_arguments:
             self._schedulers.append(scheduler)
         return has_arguments

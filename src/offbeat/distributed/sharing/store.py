@@ -1,4 +1,9 @@
-"""Requests to the job's store. If its latency is high, they run ahead in a background thread."""
+"""Requests to the job's store. If its latency is high, they run ahead in a background thread.
+
+Shared loops coordinate only through this key-value store: they claim batches and publish learning
+rates in it. With a slow store, `ahead` tells them how many steps early to `submit` a request, so
+that no step waits for it.
+"""
 
 from __future__ import annotations
 
@@ -43,10 +48,11 @@ class JobStore:
         self._rank = ranks.rank
         self._operations, self._round_trip = itertools.count(), self._probe()
         self._thread, self._pending = ThreadPoolExecutor(1, "offbeat-sharing"), deque[Future[Any]]()
-        self._steps = deque[float](maxlen=6)
+        self._step_starts = deque[float](maxlen=6)
         """The start times of the latest steps."""
 
     def _probe(self) -> float:
+        """Check that the store has all required operations, and return its round-trip time."""
         store, key, times = self._store, f"probe/{self._rank}", list[float]()
         try:
             store.append(key, "0")
@@ -66,11 +72,11 @@ class JobStore:
     # Running ahead
 
     def begin_step(self) -> None:
-        self._steps.append(time.monotonic())
+        self._step_starts.append(time.monotonic())
 
     @property
     def _step_seconds(self) -> float:
-        gaps = [b - a for a, b in itertools.pairwise(self._steps)]
+        gaps = [b - a for a, b in itertools.pairwise(self._step_starts)]
         return statistics.median(gaps) + 1e-4 if gaps else math.inf
 
     @property
@@ -122,6 +128,7 @@ class JobStore:
 
     def get(self, key: str) -> str:
         """Return a key's value, or an empty string if it is missing."""
+        # The store's `get` would block on a missing key, whereas this returns `_MISSING`.
         value = self.compare_set(key, _MISSING, _MISSING)
         return "" if value == _MISSING else value
 
@@ -152,6 +159,7 @@ class JobStore:
             self.tidy(lambda: self._delete_in_turns(keys))
 
     def _perform(self, operation: Callable[[], str]) -> str:
+        """Run an operation on the worker's first rank, and return the result on all its ranks."""
         number, store = next(self._operations), self._store
         try:
             if not self.is_first_rank:
