@@ -1,4 +1,16 @@
-"""Save and load the training state of one rank inside a `distribute` block."""
+"""Save and load the training state of one rank inside a `distribute` block.
+
+A state dict takes one of three forms:
+
+- *Exact*: each rank saves its *part* of one snapshot of all nodes, and training resumes as if it
+  had not stopped. `SnapshotVote` finds out whether all ranks can take part.
+- *Portable*: the parameters, optimizer state and outer state of one rank. Any number of ranks can
+  restart the method from it. This is the fallback, both for saving and for loading.
+- The form that `torch.distributed.checkpoint` needs; see `dcp`.
+
+The method's state is also *embedded* in the first parameter group, so that it survives being loaded
+into a plain optimizer before `distribute` is called.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +98,7 @@ class Checkpoints:
         self._channel, self._host = self.rank_host.channel, self.rank_host.host
         self._method = self._host.scheduler.method
         self._shard = self.trained.shard
-        self._states = StateService(self._channel, self.rank_host.await_step)
+        self._state_service = StateService(self._channel, self.rank_host.await_step)
         self.stepping = self._vote = SnapshotVote(
             self._channel,
             self.rank_host.quiescence,
@@ -100,7 +112,7 @@ class Checkpoints:
     def start(self) -> None:
         """Begin to answer other ranks, once the worker has requested its first gradient."""
         self._channel.subscribe(Vote, self._vote.on_vote)
-        self._channel.subscribe(StateRequest, self._states.on_request)
+        self._channel.subscribe(StateRequest, self._state_service.on_request)
 
     def close(self) -> None:
         """Release the last snapshot and remove all hooks from the module."""
@@ -122,17 +134,18 @@ class Checkpoints:
             return state
         if self._worker.own is not None:
             return self.optimizer.state
-        found = OptimizerStates()
+        of_copies = OptimizerStates()
         with self._host.lock:
             for node in self._host.scheduler.nodes.values():
                 if node._optimizer is not None and node._optimizer.has_stepped:
-                    found.states |= node._optimizer.states_by_name()
+                    of_copies.states |= node._optimizer.states_by_name()
         state.update(self.optimizer.state)
-        state.update(as_optimizer(self.optimizer, named, found).state)
+        state.update(as_optimizer(self.optimizer, named, of_copies).state)
         return state
 
     @cached_property
     def _state_keys(self) -> dict[str, list[str]]:
+        """The keys that each parameter's state has in a state dict for DCP, by parameter name."""
         keys = {name: list(state) for name, state in dcp.initial_states(self._worker).items()}
         if outer_state.has_outer_state(self._method):
             keys[self.trained.named[0][0]].append(f"{METHOD_STATE}_{self._shard}")
@@ -158,13 +171,14 @@ class Checkpoints:
                 saved |= exact_part(part, self.settings.current, self.optimizer, scaled_steps)
             if exact:
                 return saved
-            standard = standard_state_dict(self._gather(self._channel.rank))
+            standard = standard_state_dict(self._gather_optimizer(self._channel.rank))
         if part is None:
             saved["outer"] = self._outer_state()
+        # A part already holds the worker's parameters, but not those of the consensus model.
         parameters = {"parameters": self._module_parameters()} if not part or in_consensus else {}
         result = self._with_optimizer(saved | parameters, standard)
         if applies_mean_gradient(self._method):
-            return result
+            return result  # Such a method has no state of its own to embed.
         return embed(result, saved, self.trained.named)
 
     def remains(self, steps: int) -> Remains:
@@ -199,12 +213,13 @@ class Checkpoints:
         return Part(part.save, part.nodes | {rank: encode(state)})
 
     def _save_for_dcp(self) -> dict[str, Any]:
+        """Return the same complete state on all ranks: rank 0's, unless the replicas are equal."""
         named, source = self.trained.named, self._channel.rank
         if not self._method.replicated:
             source = 0
             if self._method.synchronous and self.rank_host.rewinder.is_supported:
                 self._vote.attempt()  # Waits until rank 0 has reached this step.
-        gathered = self._gather(source)
+        gathered = self._gather_optimizer(source)
         if missing := [(name, p) for name, p in named if not gathered.state.get(p)]:
             initial = dcp.initial_states(self._worker)
             copies = {name: _cloned(initial[name]) for name, _ in missing}
@@ -213,22 +228,23 @@ class Checkpoints:
             gathered.state[named[0][1]][f"{METHOD_STATE}_{self._shard}"] = outer
         return standard_state_dict(gathered)
 
-    def _gather(self, worker: int) -> Optimizer:
+    def _gather_optimizer(self, worker: int) -> Optimizer:
         """Return a copy of the optimizer state of one worker and all servers that remain."""
-        found, missing = self._states.fetch(worker, of_servers=False), list[int]()
+        fetched, missing = self._state_service.fetch(worker, of_servers=False), list[int]()
         for rank in self._host.placement[self._channel.size :]:
             try:
-                found.add(self._states.fetch(rank, of_servers=True))
+                fetched.add(self._state_service.fetch(rank, of_servers=True))
             except RunError:
                 if not self._host.router.departed:
                     raise
                 missing.append(rank)
         report_missing(missing)
-        gathered = as_optimizer(self.optimizer, self.trained.named, found)
+        gathered = as_optimizer(self.optimizer, self.trained.named, fetched)
+        # Parameters that the method has not stepped keep their state from the user's optimizer.
         trained = {parameter for _, parameter in self.trained.named}
         for group in self.optimizer.param_groups:
             for parameter in group["params"]:
-                has_stepped = found.groups and parameter in trained
+                has_stepped = fetched.groups and parameter in trained
                 if not has_stepped and (state := self.optimizer.state.get(parameter)):
                     gathered.state[parameter] = _cloned(state)
         return gathered
@@ -267,7 +283,7 @@ class Checkpoints:
         broadcast(self._channel, 0, [applies], "rank 0's loaded state")
         if not applies:
             return None
-        # The script may have changed hyperparameters since it loaded them.
+        # Use the current hyperparameters, since the script may have changed the loaded ones.
         saved = {} if embedded is None else embedded | {"changed": settings_of(self.optimizer)}
         if "nodes" not in saved:
             saved.pop("changed", None)
@@ -276,13 +292,13 @@ class Checkpoints:
 
     def load(self, state_dict: Mapping[str, Any]) -> None:
         self._load(state_dict, keeps_weights=False)
-        self._accept_weights(state_dict)
+        self._allow_late_weights(state_dict)
 
     def check_on_all_ranks(self, state_dict: Mapping[str, Any]) -> None:
         """Raise ValueError on all ranks if any cannot load its state dict. This is a collective."""
         own = b""
         try:
-            self._restored(state_dict)
+            self._restored_nodes(state_dict)
         except ValueError as error:
             own = str(error).encode()
         error_text = LoadError(torch.tensor(list(own), dtype=torch.uint8))
@@ -290,11 +306,13 @@ class Checkpoints:
         if text := own or max((bytes(received.text.tolist()) for received in others), default=b""):
             raise ValueError(text.decode())
 
-    def _restored(self, state_dict: Mapping[str, Any], *, exact: bool = True) -> Scheduler | None:
+    def _restored_nodes(
+        self, state_dict: Mapping[str, Any], *, exact: bool = True
+    ) -> Scheduler | None:
         """Check a state dict on this rank alone, and return its nodes if it has this rank's."""
         if self.is_recorded:
             raise ValueError("a recorded job cannot be resumed; call distribute() without record")
-        if not self._custom(state_dict) or "offbeat" in state_dict:
+        if not self._custom_state(state_dict) or "offbeat" in state_dict:
             require_loadable(state_dict, self._channel, self.optimizer, self._shard)
         part = own_part(state_dict, self._channel) if exact else None
         return None if part is None else self.rank_host.rewinder.restored(self.new_nodes(), part)
@@ -305,7 +323,7 @@ class Checkpoints:
         With `keeps_weights`, the module's parameters take precedence over the saved ones.
         """
         rewinder, paused = self.rank_host.rewinder, self.rank_host.quiescence.paused
-        restored = self._restored(state_dict, exact=not keeps_weights)
+        restored = self._restored_nodes(state_dict, exact=not keeps_weights)
         with self.collective():
             with self.ending_on_error():
                 is_exact = all_have_parts(self._channel, state_dict, has_part=restored is not None)
@@ -333,15 +351,15 @@ class Checkpoints:
             changed = [{} for _ in changed]
         self.settings.restore(changed)
 
-    def _custom(self, saved: Any) -> dict[str, Any]:
+    def _custom_state(self, saved: Any) -> dict[str, Any]:
         """Return the part of a state dict that only the user's optimizer can read, if any."""
         if self._worker.own is None or not isinstance(saved, Mapping):
             return {}
-        found = dict[str, Any](saved)
-        if "offbeat" in found:
-            return found.get(CUSTOM, {})
+        entries = dict[str, Any](saved)
+        if "offbeat" in entries:
+            return entries.get(CUSTOM, {})
         is_custom = self.trained.mesh is None and not has_standard_state(self.optimizer)
-        return found if is_custom and not dcp.is_calling() else {}
+        return entries if is_custom and not dcp.is_calling() else {}
 
     def _broadcast(self, saved: Mapping[str, Any], *, keeps_weights: bool) -> Portable:
         """Return the portable state in rank 0's state dict, or raise ValueError on all ranks."""
@@ -349,7 +367,7 @@ class Checkpoints:
             return receive_checkpoint(self._channel, 0, f"rank 0's state in {_LOAD}")
 
         def read() -> Portable:
-            portable = self._read(saved)
+            portable = self._read_portable(saved)
             if keeps_weights or not portable.parameters:
                 portable.parameters = self._module_parameters()
             portable.fit(self.trained.named, self._outer_state())
@@ -363,19 +381,23 @@ class Checkpoints:
             )
         return portable
 
-    def _read(self, saved: Mapping[str, Any]) -> Portable:
+    def _read_portable(self, saved: Mapping[str, Any]) -> Portable:
+        """Extract the portable state from a state dict of any form, including a plain one."""
         if STATELESS_RANK in saved:
             raise ValueError(
                 "this state dict is empty, because only the first rank of a worker holds its "
                 "state; load one that was saved where optimizer.local_rank is 0"
             )
-        portable = Portable(outer=dict(saved.get("outer", {})), custom=dict(self._custom(saved)))
+        portable = Portable(
+            outer=dict(saved.get("outer", {})), custom=dict(self._custom_state(saved))
+        )
         if not portable.custom:
             portable.read_standard(saved, self.optimizer, self.trained.named)
         if "nodes" in saved:
             read = self.rank_host.rewinder.read
             states = [read(as_bytes(data)) for _, data in sorted(saved["nodes"].items())]
             portable.read_worker(states[0], self._method)
+            # With `exact=True`, the optimizer state was saved only inside the nodes.
             if "params" not in saved["param_groups"][0]:
                 if len(states) != 1 + self._method.server_count:
                     raise ValueError(
@@ -417,8 +439,11 @@ class Checkpoints:
             self.optimizer.state.pop(parameter, None)
         load_states(self.optimizer, self.trained.named, OptimizerStates(portable.states))
 
-    def _accept_weights(self, saved: Mapping[str, Any]) -> None:
-        """Allow `model.load_state_dict` until the next step. DCP loads the model last."""
+    def _allow_late_weights(self, saved: Mapping[str, Any]) -> None:
+        """Allow `model.load_state_dict` until the next step. DCP loads the model last.
+
+        Hooks on the model then load `saved` again, keeping the model's new weights if they differ.
+        """
         model, before = self.trained.module, dict[str, Tensor]()
         pending, replaced = dict(saved), False
 

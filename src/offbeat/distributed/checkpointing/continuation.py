@@ -1,4 +1,10 @@
-"""Carry the method's state from one `distribute` block to the next with the same optimizer."""
+"""Carry the method's state from one `distribute` block to the next with the same optimizer.
+
+A script may open one block per epoch, and expects outer momentum and the like to persist. So a
+finishing block attaches its `final_states` to the optimizer, as a `Continuation`. In the next
+block, the ranks `agree` on whether to resume exactly, to keep only the outer momentum, or to start
+afresh.
+"""
 
 from __future__ import annotations
 
@@ -70,6 +76,7 @@ class Continuation:
                 momentum = torch.zeros_like(outer.parameters)
                 _transfer(saved, layout, momentum, node.layout)
                 outer._optimizer.load_states([{"momentum_buffer": momentum}])
+        # Some methods keep their momentum in a state object instead of an outer optimizer.
         for held in state.states:
             old, new = (getattr(s, "momentum", None) for s in (held, node.states.get(type(held))))
             if isinstance(old, Tensor) and isinstance(new, Tensor):
@@ -77,6 +84,7 @@ class Continuation:
 
 
 def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> None:
+    """Copy the values of each parameter that has the same name and shape in both flat vectors."""
     if old_layout == layout:
         new.copy_(old)
     elif (len(old), len(new)) == (old_layout.size, layout.size):
@@ -87,6 +95,7 @@ def _transfer(old: Tensor, old_layout: Layout, new: Tensor, layout: Layout) -> N
 
 
 def checksum(trained: TrainedParameters) -> int:
+    """Hash the trained parameters, to detect whether the script changes them between blocks."""
     kind = f"{trained.dtype} {trained.device}"
     return checksum_of_values(trained.named, zlib.crc32(kind.encode()))
 
@@ -108,21 +117,21 @@ def agree(
     is_recorded: bool,
 ) -> tuple[Continuation | None, bool]:
     """Return the state to continue from and whether all of it applies. This is a collective."""
-    own = ":"
+    # Each rank offers "BLOCK:ROUND". BLOCK is empty if it has no usable state, and ROUND is empty
+    # if it cannot resume exactly. Equal blocks make the state usable, and equal offers exact.
+    offer = ":"
     states = {} if previous is None else previous.states
     if isinstance(states, str):
         say(f"rank {job.rank} could not keep the state of the previous block: {states}")
     elif previous is not None and job.rank in states and not is_recorded:
-        own = f"{previous.block}:"
-        same = (previous.settings.layout, previous.settings.seed) == (
-            settings.layout,
-            settings.seed,
-        )
-        if same and previous.checksum == checksum(trained):
-            own += str(states[job.rank].round if synchronous else 0)
-    found = set(job.exchange("previous block", own).values())
-    is_usable = own != ":" and len({text.partition(":")[0] for text in found}) == 1
-    is_exact = len(found) == 1 and not own.endswith(":")
+        offer = f"{previous.block}:"
+        earlier = previous.settings
+        is_same_setup = (earlier.layout, earlier.seed) == (settings.layout, settings.seed)
+        if is_same_setup and previous.checksum == checksum(trained):
+            offer += str(states[job.rank].round if synchronous else 0)
+    offers = set(job.exchange("previous block", offer).values())
+    is_usable = offer != ":" and len({text.partition(":")[0] for text in offers}) == 1
+    is_exact = len(offers) == 1 and not offer.endswith(":")
     if previous is not None and not is_exact and job.rank == 0:
         reason = "the parameters, seed or step counts differ, so only outer momentum is kept"
         if not is_usable:
@@ -148,6 +157,7 @@ def final_states(rank_host: RankHost) -> dict[int, NodeState] | str | None:
 
 
 def _rewound_states(rank_host: RankHost) -> Iterator[tuple[int, NodeState]]:
+    """Yield each node's state as of the start of its unfinished round; see `RoundRewinder`."""
     channel, scheduler = rank_host.channel, rank_host.host.scheduler
     sent = {channel.rank: Sent(torch.empty(0, 3, dtype=torch.int64))}
     if rank_host.rewinder.is_in_round:

@@ -1,4 +1,9 @@
-"""Exchange optimizer state between ranks and copy it back to the user's optimizer."""
+"""Exchange optimizer state between ranks and copy it back to the user's optimizer.
+
+If copies of the user's optimizer take the steps, as on parameter servers, the state is spread over
+nodes and ranks. `StateService` collects it for `state_dict()`, and `gather_states` at the end of
+the block. `broadcast_states` makes the ranks' optimizers equal at the start.
+"""
 
 from __future__ import annotations
 
@@ -43,20 +48,20 @@ class OptimizerStates:
     @classmethod
     def of(cls, nodes: Iterable[Node], *, copy: bool = True) -> Self:
         """Collect the state. Without `copy`, only views of larger tensors are cloned."""
-        found = cls()
+        collected = cls()
         for node in nodes:
             optimizer = node._optimizer
             if optimizer is None or not optimizer.has_stepped:
                 continue
             for name, state in optimizer.states_by_name().items():
-                found.states[name] = {
+                collected.states[name] = {
                     key: value.detach().clone()
                     if isinstance(value, Tensor) and (copy or _is_view(value))
                     else value
                     for key, value in state.items()
                 }
-            found.groups |= optimizer.counted()
-        return found
+            collected.groups |= optimizer.counted()
+        return collected
 
     @classmethod
     def of_copies(cls, nodes: Iterable[Node]) -> Self:
@@ -142,18 +147,18 @@ def gather_states(channel: Channel) -> OptimizerStates:
         RunError: If a rank that the method needs has failed or timed out.
     """
     nodes = channel.host.scheduler.nodes.values()
-    found = OptimizerStates.of_copies(node for node in nodes if not node.is_server)
+    gathered = OptimizerStates.of_copies(node for node in nodes if not node.is_server)
     for rank in channel.host.placement[channel.size :]:
         if rank == channel.rank:
-            own = OptimizerStates.of_copies(node for node in nodes if node.is_server)
-            _send_states(channel, own, "its server's optimizer")
-            found.add(own)
+            local_servers = OptimizerStates.of_copies(node for node in nodes if node.is_server)
+            _send_states(channel, local_servers, "its server's optimizer")
+            gathered.add(local_servers)
         else:
             what = f"the optimizer state of rank {rank}'s servers"
             with channel.tolerating_failure():
                 for part in [*receive_values(channel, rank, what)]:  # All parts or none.
-                    found.add(part)
-    return found
+                    gathered.add(part)
+    return gathered
 
 
 def broadcast_states(
@@ -169,10 +174,10 @@ def broadcast_states(
         states = {name: local_state(state[p]) for name, p in named if p in state}
         _send_states(channel, OptimizerStates(states), "its optimizer")
         return
-    stale = dict(named)
+    not_received = dict(named)
     for found in receive_values(channel, 0, "rank 0's optimizer state"):
-        load_states(optimizer, [(name, stale.pop(name)) for name in found.states], found)
-    for parameter in stale.values():
+        load_states(optimizer, [(name, not_received.pop(name)) for name in found.states], found)
+    for parameter in not_received.values():
         state.pop(parameter, None)
 
 

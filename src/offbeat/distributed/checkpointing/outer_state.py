@@ -31,8 +31,8 @@ def has_outer_state(method: Method) -> bool:
 def of_node(worker: Node) -> dict[str, Tensor]:
     """Return a copy of a running worker's outer state."""
     outers = {name: (outer.parameters, _buffers(outer)) for name, outer in worker._outer.items()}
-    found = _flatten(worker.round, worker.states.values(), outers)
-    return {key: value.detach().clone() for key, value in found.items()}
+    tensors = _flatten(worker.round, worker.states.values(), outers)
+    return {key: value.detach().clone() for key, value in tensors.items()}
 
 
 def of_saved(worker: NodeState) -> dict[str, Tensor]:
@@ -56,8 +56,13 @@ def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
 def _flatten(
     round: int, states: Iterable[Any], outers: Mapping[str, tuple[Tensor, Mapping[str, Any]]]
 ) -> dict[str, Tensor]:
-    kinds = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
-    tables = {type(held).__name__: vars(held) for held in states if isinstance(held, kinds)}
+    """Return the state's tensors, without copying, under keys such as "NAME/momentum_buffer"."""
+    outer_state_types = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
+    tables = {
+        type(state).__name__: vars(state)
+        for state in states
+        if isinstance(state, outer_state_types)
+    }
     tables |= {name: {"parameters": x, **buffers} for name, (x, buffers) in outers.items()}
     return {ROUND: torch.tensor(round)} | {
         f"{name}/{key}": value
@@ -71,6 +76,7 @@ def _buffers(outer: OuterOptimizer) -> dict[str, Any]:
     """Return an outer optimizer's buffers, or their initial values before its first step."""
     if buffers := outer._optimizer.states()[0]:
         return buffers
+    # Step a copy on zeros, since an optimizer creates its buffers only in its first step.
     with marked(OWN_OPTIMIZERS):
         scratch = copy.deepcopy(outer._optimizer.inner)
     (parameter,) = scratch.param_groups[0]["params"]

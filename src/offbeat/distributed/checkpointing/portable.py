@@ -1,4 +1,9 @@
-"""The part of a checkpoint that one rank can write and any number of ranks can load."""
+"""The part of a checkpoint that one rank can write and any number of ranks can load.
+
+Unless an exact resume is possible, rank 0 reads its state dict into a `Portable` and broadcasts it,
+and all ranks restart the method from there. The functions at the end build state dicts in the
+layout of `torch.optim`.
+"""
 
 from __future__ import annotations
 
@@ -50,9 +55,9 @@ class Portable:
         names = {parameter: name for name, parameter in named}
         pairs = zip(optimizer.param_groups, saved["param_groups"], strict=True)
         casts = type(optimizer).load_state_dict is Optimizer.load_state_dict
-        for position, (group, stored) in enumerate(pairs):
-            self.groups[position] = hyperparameters(stored)
-            for parameter, key in zip(group["params"], stored.get("params", ()), strict=False):
+        for position, (group, saved_group) in enumerate(pairs):
+            self.groups[position] = hyperparameters(saved_group)
+            for parameter, key in zip(group["params"], saved_group.get("params", ()), strict=False):
                 if parameter not in names:
                     continue
                 state: dict[str, Any] = {}
@@ -72,7 +77,8 @@ class Portable:
     def read_worker(self, saved: NodeState, method: Method) -> None:
         """Read the parameters and outer state of a worker in an exact snapshot."""
         self.parameters = dict(saved.parameters)
-        if any(isinstance(held, methods.sgp.PushSum) for held in saved.states):  # Stored scaled.
+        if any(isinstance(state, methods.sgp.PushSum) for state in saved.states):
+            # These parameters are scaled by the push-sum weight, which `method.model` divides out.
             flat = method.model([saved.snapshot(is_server=False)])
             pieces = flat.split([tensor.numel() for tensor in saved.parameters.values()])
             for (name, tensor), piece in zip(saved.parameters.items(), pieces, strict=True):
@@ -87,9 +93,9 @@ class Portable:
                 state.optimizer.restore(node.optimizer)
         if isinstance(own := scratch[0]._optimizer, OwnOptimizer):
             self.custom = own.restored_custom_state() or {}
-        found = OptimizerStates.of(scratch)
-        self.states = found.states
-        for position, counted in found.groups.items():
+        collected = OptimizerStates.of(scratch)
+        self.states = collected.states
+        for position, counted in collected.groups.items():
             self.groups[position] |= counted
 
     def fit(self, named: Named, outer: Mapping[str, Tensor]) -> None:

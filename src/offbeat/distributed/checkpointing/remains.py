@@ -1,4 +1,9 @@
-"""The state dict of a rank on which training has stopped, for the script's error handler."""
+"""The state dict of a rank on which training has stopped, for the script's error handler.
+
+When an error stops training, `MethodTrainer` disconnects and frees its nodes. It first creates a
+`Remains`, so that `optimizer.state_dict()` still returns a checkpoint from which the job can
+resume.
+"""
 
 from __future__ import annotations
 

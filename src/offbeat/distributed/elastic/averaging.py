@@ -1,4 +1,8 @@
-"""`sync_gradients` for a job with `min_workers`."""
+"""`sync_gradients` for a job with `min_workers`.
+
+The usual averager sends several buckets, and a rank may fail between two of them. This one uses a
+single `node.reduce`, which is retried with the remaining ranks after a failure.
+"""
 
 from __future__ import annotations
 

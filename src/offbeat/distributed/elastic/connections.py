@@ -1,4 +1,9 @@
-"""The connections of one process of a job with `min_workers` to the other ranks."""
+"""The connections of one process of a job with `min_workers` to the other ranks.
+
+Ranks may be restarted, and an *incarnation* numbers the successive processes of one rank. `Member`
+learns the peers' addresses from the job's log, and uses this class to connect to them and to keep
+new processes out of collectives that began without them.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +53,13 @@ class Connections:
     def require_reachable(self, registered: Set[int]) -> None:
         """Raise RunError if one of these ranks has never had a connection to this one."""
         with self._host.lock:
-            stuck = sorted(registered & (self._host.router.departed - self._has_connected))
-            if not stuck or self._host.host_lock.failure is not None:
+            unreached = sorted(registered & (self._host.router.departed - self._has_connected))
+            if not unreached or self._host.host_lock.failure is not None:
                 return
-        if stuck[0] in self._dialed:
-            caller, callee, addresses = self._rank, stuck[0], self._dialed[stuck[0]]
+        if unreached[0] in self._dialed:
+            caller, callee, addresses = self._rank, unreached[0], self._dialed[unreached[0]]
         else:
-            caller, callee, addresses = stuck[0], self._rank, self.own.addresses
+            caller, callee, addresses = unreached[0], self._rank, self.own.addresses
         raise RunError(
             f"rank {caller} reached the store, but not rank {callee} at {addresses.split()[-1]}; "
             f"{UNREACHABLE}"

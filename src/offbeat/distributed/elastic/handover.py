@@ -3,6 +3,11 @@
 The peer sends its worker's state from inside step k, and the joining rank starts at the top of
 iteration k + 1. Data loaders are in that state already. Schedulers and other objects, which the
 loop updates after `step()`, are not, so they follow when the peer begins step k + 1.
+
+The sender calls `admit`, `export`, `publish_objects` and `publish_settings`, in that order. The
+receiver calls `accept`, `receive`, `register` or `load_objects`, and `mismatch`. A *verdict* is the
+job's decision to admit the joining ranks, and its *epoch* numbers the membership, not the passes
+over the data.
 """
 
 from __future__ import annotations
@@ -91,6 +96,7 @@ class Handover:
                 ranks.remove(rank)
 
     def expect_same_settings(self, founders: Iterable[int]) -> None:
+        """Make the ranks that start the job compare their first hyperparameters with rank 0's."""
         if self._channel.rank == 0:
             self._awaiting_settings = list(founders)
         else:
@@ -215,7 +221,7 @@ class Handover:
 
     def _load(self, name: str, stateful: Stateful, state: Any) -> None:
         stateful.load_state_dict(_require_sendable(name, state))
-        # A scheduler keeps the learning rate in the optimizer.
+        # Also load the peer's hyperparameters, since a scheduler keeps its rate in the optimizer.
         for group, values in zip(self._optimizer.param_groups, self._groups, strict=False):
             for key, value in values.items():
                 if isinstance(group.get(key), Tensor):

@@ -5,6 +5,9 @@ The log uses these keys:
 entry/N      written once with `claim`, so a writer that dies leaves no gap
 floor        the first entry that has not been deleted
 snapshot/N   the `MembershipState` before entry N
+
+Each process runs two threads. One appends its events, or an empty entry as a heartbeat. The other
+applies all entries in order, detects silent processes, and replaces old entries with a snapshot.
 """
 
 from __future__ import annotations
@@ -71,17 +74,20 @@ class JobLog:
         store.compare_set("floor", "", "0")
         while True:
             start = self.state.length
-            own = Entry(rank, self.token, start, [["register", machine, addresses]], self._shard)
-            found = claim(store, "entry", start, json.dumps(own).encode())
+            registration = Entry(
+                rank, self.token, start, [["register", machine, addresses]], self._shard
+            )
+            entries = claim(store, "entry", start, json.dumps(registration).encode())
+            # If older entries were deleted, skip ahead to the snapshot that replaces them.
             while (floor := int(store.get("floor"))) > self.state.length:
                 # Unlike `get`, this does not block if the snapshot was deleted meanwhile.
                 if (snapshot := store.compare_set(f"snapshot/{floor}", "-", "-")) != b"-":
                     self.state = decode(snapshot)
-            if (index := start + len(found) - 1) >= floor:
+            if (index := start + len(entries) - 1) >= floor:
                 break
             store.delete_key(_key(index))  # The claim reused the key of a deleted entry.
         effects: list[Effect] = []
-        for data in found[self.state.length - start :]:
+        for data in entries[self.state.length - start :]:
             effects = self.state.apply(Entry(*json.loads(data)))
         with self._lock:
             self._on_effects(effects)

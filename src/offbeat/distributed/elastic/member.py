@@ -3,6 +3,11 @@
 Ranks agree on the membership only through the log. This process appends its events: it has
 registered, needs a verdict for a reduction, has lost a connection or has reached a barrier. Each
 entry of any process may have effects on this one: a verdict, a completed barrier or a removal.
+
+A *verdict* says whether a reduction counts or must be retried, and with which ranks; see `Quorum`.
+The processes that start the job are its *founders*, and those that enter later are *joiners*. An
+*incarnation* numbers the successive processes of one rank. The *host* is the runtime that runs this
+process's worker.
 """
 
 from __future__ import annotations
@@ -80,9 +85,9 @@ class Member:
         """Whether this process entered a job that was already training."""
         self.is_too_late = False
         """Whether this process was removed because the other ranks had finished."""
-        self._own: Process | None = None
+        self._process: Process | None = None
         """This process in the log's state, once it has registered."""
-        self._earlier: Peers = {}
+        self._earlier_peers: Peers = {}
         """The processes that registered before this one."""
         self._barrier: Barrier | None = None
         self.log = JobLog(
@@ -106,7 +111,7 @@ class Member:
         with awaited(self.rank, "the job's log"), self._host.lock:
             self.log.register(*self._connections.own)
         self._channel.require_alive()
-        self._connections.dial(self._earlier)
+        self._connections.dial(self._earlier_peers)
         self.log.append("connected")
         self._await_start()
         with self._host.lock:
@@ -118,14 +123,14 @@ class Member:
         Rank 0 starts a new job once all ranks are connected. After the heartbeat timeout,
         `min_workers` ranks are enough.
         """
-        own, state, began = self._own, self.log.state, time.monotonic()
-        assert own is not None
+        process, state, began = self._process, self.log.state, time.monotonic()
+        assert process is not None
 
         def can_start() -> bool | None:
             is_overdue = time.monotonic() - began >= self._heartbeat_timeout
             needed = state.min_workers if is_overdue else state.size
-            is_ready = own.role == "connected" and len(state.with_role("connected")) >= needed
-            return (is_ready and self.rank == 0) or own.role in ("founder", "joiner") or None
+            is_ready = process.role == "connected" and len(state.with_role("connected")) >= needed
+            return (is_ready and self.rank == 0) or process.role in ("founder", "joiner") or None
 
         what = f"at least {state.min_workers} ranks (min_workers), including rank 0, to start"
         try:
@@ -133,7 +138,7 @@ class Member:
         except RunError:
             self._connections.require_reachable(state.registrations.keys())
             raise
-        self.is_joiner = own.role == "joiner"
+        self.is_joiner = process.role == "joiner"
         if self.is_joiner:
             return
         if self.rank == 0:
@@ -179,7 +184,7 @@ class Member:
     def _on_effects(self, effects: list[Effect]) -> None:
         """Carry out the effects of one entry. The log calls this under the lock."""
         state = self.log.state
-        if self._own is None and (own := state.find(self.rank, self.log.token)) is not None:
+        if self._process is None and (own := state.find(self.rank, self.log.token)) is not None:
             self._on_registered(own)
         if state.quorum is not None and state.quorum.loading:
             # A state transfer suspends the timeouts. Heartbeats detect one that is stuck.
@@ -187,16 +192,17 @@ class Member:
         for effect in effects:
             if isinstance(effect, Removal):
                 self._on_removal(effect)
-            elif effect.process is self._own and effect.shard in (None, self._shard):
+            elif effect.process is self._process and effect.shard in (None, self._shard):
                 self._on_delivery(effect.content)
 
     def _on_registered(self, own: Process) -> None:
         peers = self.log.state.endpoints(self._shard)
         del peers[self.rank]
-        self._own, self._earlier = own, peers
+        self._process, self._earlier_peers = own, peers
         self.elastic.identify(own.incarnation)
 
     def _on_delivery(self, content: Barrier | Verdict) -> None:
+        """Wake the thread that waits in a barrier, or pass a verdict on to the worker."""
         if isinstance(content, Barrier):
             self._barrier = content
             self._host.changed.notify_all()
@@ -210,6 +216,7 @@ class Member:
             self.elastic.deliver(verdict)
 
     def _on_removal(self, removal: Removal) -> None:
+        """Fail if this process was removed, and otherwise disconnect from the one that was."""
         process, reason, can_rejoin = removal
         text = f"rank {process.rank} was removed from the job: {reason}"
         if process.token == self.log.token:
@@ -250,7 +257,11 @@ def _open_host(
 
 
 def _nonce(job: Rendezvous, settings: JobSettings) -> bytes:
-    """Return the job's nonce. Raises RunError unless this process matches the job in the store."""
+    """Return the random bytes from which the job's secret is derived. Rank 0 stores them once.
+
+    Raises:
+        RunError: If this process does not match the job in the store.
+    """
     with awaited(job.rank, "rank 0 to start the job"):
         if job.rank == 0:
             set_once(job.store, "terms", encode((secrets.token_bytes(32), job.size, settings)))

@@ -1,4 +1,9 @@
-"""The membership of a job whose method has `min_workers`."""
+"""The membership of a job whose method has `min_workers`.
+
+This connects `MethodTrainer` to two helpers. `Member` keeps track of the live ranks, through a log
+in a store that outlives them. `Handover` gives a *joiner*, a rank that enters a running job, the
+loop state of a peer. A rank with non-finite values is repaired in the same way, without a restart.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,8 @@ class ElasticMembership(Membership):
     is_elastic, averager_type = True, ElasticAverager
     _finished_blocks: ClassVar[dict[str, int]] = {}
     """The number of finished blocks by store address. A retry of a failed block thus rejoins it."""
-    _open: ClassVar[threading.Lock] = threading.Lock()
+    _block_lock: ClassVar[threading.Lock] = threading.Lock()
+    """Held while a block is open, to detect nested blocks."""
 
     # Starting
 
@@ -57,7 +63,7 @@ class ElasticMembership(Membership):
             unsupported("mesh for a model without DTensors", "pass ranks_per_worker")
         if mesh is not None and options.record is not None:
             unsupported("record for a sharded model", "remove one of them")
-        if self._open.locked():
+        if self._block_lock.locked():
             unsupported("nested blocks", "pass all optimizers to one distribute() as a list")
         if not torchrun.present():
             unsupported("ranks from a process group", f"set {', '.join(torchrun.VARIABLES)}")
@@ -65,8 +71,8 @@ class ElasticMembership(Membership):
         rank, size = (n // ranks for n in torchrun.rank_and_size())
         connect = find_store(options.timeout, options.access)
         self._address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
-        self._number = self._finished_blocks.get(self._address, 0)
-        prefix, self._shards = f"offbeat/elastic/{self._number}", None
+        self._block_number = self._finished_blocks.get(self._address, 0)
+        prefix, self._shards = f"offbeat/elastic/{self._block_number}", None
         self._connect_store = functools.partial(connect, prefix)
         if mesh is not None and ranks > 1:
             _, self._shards = worker_rendezvous(connect, ranks, options.timeout)
@@ -82,9 +88,10 @@ class ElasticMembership(Membership):
         self._has_stepped = self._can_save = False
         self._is_copy = False
         """Whether this rank has taken no step since it received a peer's state."""
-        self._skips = 0
+        self._steps_to_skip = 0
         """The number of steps by which the peer's state is ahead of the training loop."""
-        self._received: Tensor | None = None
+        self._peer_parameters: Tensor | None = None
+        """A joiner's parameters as it received them, until its first step."""
         with contextlib.ExitStack() as cleanup:
             self._siblings, timeout = None, trainer.options.timeout
             if self._shards is not None:
@@ -100,10 +107,10 @@ class ElasticMembership(Membership):
                 steps=lambda: trainer.completed_steps,
                 siblings=self._siblings,
             )
-            cleanup.enter_context(self._open)
+            cleanup.enter_context(self._block_lock)
             cleanup.callback(member.rank_host.host.transport.abort)
             cleanup.callback(member.log.close)
-            with self._detecting_end():
+            with self._raising_if_finished():
                 member.enter()
             if record is not None and member.rank_host.host.records.incarnation == 0:
                 for path in files_of(record, trainer.rank):
@@ -112,13 +119,14 @@ class ElasticMembership(Membership):
         return member.rank_host
 
     @contextlib.contextmanager
-    def _detecting_end(self) -> Generator[None]:
+    def _raising_if_finished(self) -> Generator[None]:
+        """Turn an error into `TrainingFinished` if the job had ended before this rank joined."""
         try:
             yield
         except RunError:
             if not self._member.is_too_late:
                 raise
-            self._finished_blocks[self._address] = self._number + 1
+            self._finished_blocks[self._address] = self._block_number + 1
             raise TrainingFinished(f"rank {self.trainer.rank} cannot join: {FINISHED}") from None
 
     def start(self) -> None:
@@ -135,7 +143,7 @@ class ElasticMembership(Membership):
             if applies_mean_gradient(method):
                 broadcast_states(trainer.channel, trainer.optimizer, trained.named)
                 handover.expect_same_settings(trainer.channel.others)
-            if self._number and trainer.rank == 0 and method.outer_steps:
+            if self._block_number and trainer.rank == 0 and method.outer_steps:
                 say("with min_workers, the outer optimizer restarts in each distribute() block")
         (node,) = trainer.new_nodes()
         on_one_machine = member.log.state.on_one_machine
@@ -145,16 +153,16 @@ class ElasticMembership(Membership):
         self._attach(node)
         if trainer.log is not None and not self.is_joiner:
             trainer.log.begin(node.parameters)
-        with self._detecting_end(), self._detecting_shortfall():
+        with self._raising_if_finished(), self._explaining_too_few_workers():
             trainer.stepper.start()
         if self.is_joiner:
-            trainer.completed_steps = self._receive(is_new=True)
+            trainer.completed_steps = self._receive_handover(is_new=True)
             trainer.guard.expects_write = True
-            self._received = trained.binding.flatten()
+            self._peer_parameters = trained.binding.flatten()
             trainer.mark_stepped()
             say(f"rank {trainer.rank} joined after step {trainer.completed_steps}")
 
-    def _receive(self, *, is_new: bool) -> int:
+    def _receive_handover(self, *, is_new: bool) -> int:
         steps = self._handover.receive(is_new=is_new)
         self.trainer.consensus_ranks, self._is_copy = [self._handover.source or 0], True
         return steps
@@ -166,7 +174,7 @@ class ElasticMembership(Membership):
 
     def prepare(self, node: Node) -> None:
         scheduler = self.trainer.host.scheduler
-        # Loading a state dict replaces the node.
+        # If loading a state dict replaces the node, connect the new one to the job.
         if (previous := scheduler.nodes.get(node.rank)) is not None:
             send = self._member.elastic.send_request
             size = cast(ElasticWorker, previous.elastic).slice_bytes
@@ -190,16 +198,16 @@ class ElasticMembership(Membership):
 
     def step(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
         trainer = self.trainer
-        if self._skips:
-            self._skips -= 1
+        if self._steps_to_skip:
+            self._steps_to_skip -= 1
             return
         self._has_stepped, self._is_copy = True, False
-        if self._received is not None and trainer.stepper.was_overwritten():
-            # A restarted script has loaded its checkpoint, which is older than the peer's state.
-            views = trainer.trained.layout.views(self._received)
+        if self._peer_parameters is not None and trainer.stepper.was_overwritten():
+            # Undo the restarted script's load of its checkpoint, since the peer's state is newer.
+            views = trainer.trained.layout.views(self._peer_parameters)
             for parameter, view in zip(trainer.trained.parameters, views, strict=True):
                 local(parameter).copy_(view)
-        self._received = None
+        self._peer_parameters = None
         self._handover.publish_settings()
         if (mismatch := self._handover.mismatch()) is not None:
             if applies_mean_gradient(trainer.host.scheduler.method):
@@ -212,17 +220,20 @@ class ElasticMembership(Membership):
     def _continue_restored(self) -> None:
         """Align the loop with the peer's state, which has replaced non-finite values."""
         trainer = self.trainer
-        own, handover = trainer.completed_steps, self._handover
+        own_steps, handover = trainer.completed_steps, self._handover
         if trainer.stepper.own is not None:
             trainer.stepper.own.commit()
-        steps = self._receive(is_new=False)
+        peer_steps = self._receive_handover(is_new=False)
         self.restorations += 1
         say(
-            f"rank {trainer.rank} had non-finite values in step {own + 1}; its contribution was "
-            f"dropped, and it continues from the state of rank {handover.source} after step {steps}"
+            f"rank {trainer.rank} had non-finite values in step {own_steps + 1}; its "
+            f"contribution was dropped, and it continues from the state of rank {handover.source} "
+            f"after step {peer_steps}"
         )
-        self._skips = max(0, steps - own - 1)
-        for trainer.completed_steps in range(steps, own + 1):
+        # If the peer is ahead, ignore the loop's next steps. If it is behind, catch up with steps
+        # without data; the `for` statement assigns the trainer's step count.
+        self._steps_to_skip = max(0, peer_steps - own_steps - 1)
+        for trainer.completed_steps in range(peer_steps, own_steps + 1):
             handover.repair_objects()
             handover.publish_objects()
             trainer.settings.update()
@@ -231,9 +242,9 @@ class ElasticMembership(Membership):
     @contextlib.contextmanager
     def stepping(self) -> Generator[None]:
         self._can_save = True
-        with self._detecting_shortfall():
+        with self._explaining_too_few_workers():
             self.trainer.channel.require_alive()
-            if not self._skips:
+            if not self._steps_to_skip:
                 self.restorations += self._handover.load_objects()
             self._handover.publish_objects()
             yield
@@ -241,7 +252,7 @@ class ElasticMembership(Membership):
     # Failing
 
     @contextlib.contextmanager
-    def _detecting_shortfall(self) -> Generator[None]:
+    def _explaining_too_few_workers(self) -> Generator[None]:
         try:
             yield
         except RunError:
@@ -259,7 +270,8 @@ class ElasticMembership(Membership):
         if self._has_stepped:
             unsupported("load_state_dict() after step()", "call it at the start of the block")
         if self.is_joiner:
-            # The peer's state is newer. A scheduler from the same checkpoint needs these values.
+            # Keep the peer's state, which is newer. Load only the hyperparameters, which a
+            # scheduler from the same checkpoint needs.
             require_loadable(state_dict, trainer.channel, trainer.optimizer, 0)
             for group, saved in zip(
                 trainer.optimizer.param_groups, state_dict["param_groups"], strict=True
@@ -275,9 +287,9 @@ class ElasticMembership(Membership):
     # Consensus
 
     def enter_consensus(self) -> None:
-        # The others do not expect a rank that has just joined; it holds a copy of a peer's model.
+        # A rank that has just joined keeps its copy of a peer's model; the others do not expect it.
         if not self._is_copy:
-            self._average(
+            self._load_consensus(
                 "consensus()", self._member.barrier("consensus()", is_finite=self._is_finite)
             )
 
@@ -288,7 +300,7 @@ class ElasticMembership(Membership):
         # Check buffers only for NaN, because masks may hold infinities.
         return all_finite(trained.parameters) and not any(b.isnan().any() for b in buffers)
 
-    def _average(self, what: str, barrier: Barrier) -> None:
+    def _load_consensus(self, what: str, barrier: Barrier) -> None:
         trainer = self.trainer
         trainer.load_consensus(what, barrier.number, barrier.non_finite)
         if trainer.rank not in trainer.consensus_ranks:
@@ -307,7 +319,7 @@ class ElasticMembership(Membership):
         trainer.phase, trainer.channel.loop_ended = Phase.STOPPED, True
         trainer.host.stop()
         with trainer.checkpoints.collective():
-            self._average(
+            self._load_consensus(
                 "the final synchronization", self._member.finish(is_finite=self._is_finite)
             )
             if trainer.record is not None:
@@ -315,5 +327,5 @@ class ElasticMembership(Membership):
             self._member.log.close()
             trainer.rank_host.departures.disconnect()
         trainer.restore_optimizer(OptimizerStates.of_copies([trainer.node]))
-        self._finished_blocks[self._address] = self._number + 1
+        self._finished_blocks[self._address] = self._block_number + 1
         trainer.phase = Phase.FINISHED

@@ -1,4 +1,13 @@
-"""The membership of a job, as a deterministic function of the events in its log."""
+"""The membership of a job, as a deterministic function of the events in its log.
+
+`JobLog` passes each entry to `apply`, and `Member` carries out the *effects* that it returns:
+removals, and deliveries of a completed barrier or of a *verdict*, which is the `Quorum`'s answer to
+a worker's request.
+
+A process begins as "connecting". It becomes "connected" and then a "founder" if training has yet to
+start, and otherwise a "joiner". It ends as "done" or is removed. If a worker is sharded, most of
+its events take effect only when all of its shards have logged them; see `Shards`.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +92,7 @@ class MembershipState:
     processes: dict[int, Process] = field(default_factory=dict[int, Process])
     """The live processes, in order of registration."""
     registrations: dict[int, int] = field(default_factory=dict[int, int])
+    """The number of times that each rank has registered, which is its next incarnation."""
     quorum: Quorum | None = None
     """None until training starts, and again after all state was lost."""
     starts: int = 0
@@ -149,9 +159,10 @@ class MembershipState:
         machines = {end.machine for p in founders for end in p.shards.endpoints.values()}
         self.on_one_machine = len(machines) == 1
         self.starts += 1
-        self._release(founders)
+        self._release_barrier(founders)
 
     def _on_request(self, author: Process, shard: int, fields: list[Any], steps: int) -> None:
+        """Pass a worker's request to the quorum, and deliver the resulting verdicts."""
         assert self.quorum is not None
         kind, tag, epoch, peer, unheard = fields
         request = author.shards.merge(shard, Request(kind, tuple(tag), epoch, peer, tuple(unheard)))
@@ -209,6 +220,7 @@ class MembershipState:
             self._send(self.quorum.remove(process.rank))
 
     def _send(self, replies: list[tuple[int, Verdict]]) -> None:
+        """Remove the workers that the quorum has expelled, and deliver verdicts to the others."""
         while self.quorum is not None and self.quorum.expelled:
             self._remove(self.processes[self.quorum.expelled.pop()], DISCONNECTED)
         for rank, verdict in replies:
@@ -223,20 +235,20 @@ class MembershipState:
             # Do not wait for a rank that joined at this step: its loop starts after this call.
             steps, members = max(self.arrived.values()), self.quorum.members
             if all(r in self.arrived or self.processes[r].first_step >= steps for r in members):
-                self._release([self.processes[rank] for rank in self.arrived])
+                self._release_barrier([self.processes[rank] for rank in self.arrived])
                 self.arrived = {}
         elif self.quorum.lost and (done := self.with_role("done")):
             self.is_finished = True
-            self._release(done)
+            self._release_barrier(done)
             for process in self.with_role("connecting", "joiner"):
                 self._remove(process, FINISHED, can_rejoin=False)
-        elif self.quorum.lost:
+        elif self.quorum.lost:  # All ranks that held the training state have failed.
             reason = f"{self.quorum.shortfall()}; restart all ranks from a checkpoint"
             self.quorum = None
             for process in self.with_role("joiner"):
                 self._remove(process, reason, can_rejoin=False)
 
-    def _release(self, processes: list[Process]) -> None:
+    def _release_barrier(self, processes: list[Process]) -> None:
         non_finite = tuple(p.rank for p in processes if not p.is_finite)
         barrier = Barrier(self.length, {p.rank: p.incarnation for p in processes}, non_finite)
         self.effects += [Delivery(process, barrier) for process in processes]

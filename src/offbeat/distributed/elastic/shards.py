@@ -2,6 +2,8 @@
 
 Each process exchanges its shard with the matching processes of the other workers. The job sees a
 request only once all of them have made it, so a reduction commits for all shards or for none.
+
+`MembershipState` keeps one `Shards` per worker. See `Quorum` for requests, verdicts and epochs.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ class Shards:
     cursors: dict[int, int] = field(default_factory=dict[int, int])
     _pending: dict[Any, dict[int, Any]] = field(default_factory=dict[Any, dict[int, Any]])
     _entered: dict[Tag, list[int]] = field(default_factory=dict[Tag, list[int]])
+    """For each reduction, the shards that have entered it and have no verdict yet."""
 
     def gather(self, key: Any, shard: int, value: Any = None, epoch: int = 0) -> list[Any]:
         """Record a value. Return all shards' values once they are from the same epoch, else []."""
@@ -42,9 +45,9 @@ class Shards:
             self._entered.setdefault(request.tag, []).append(shard)
         if request.kind in ("enter", "suspect"):
             return request
-        found = self.gather((request.kind, request.tag), shard, request.unheard, request.epoch)
-        unheard = tuple(sorted({rank for ranks in found for rank in ranks}))
-        return request._replace(unheard=unheard) if found else None
+        by_shard = self.gather((request.kind, request.tag), shard, request.unheard, request.epoch)
+        unheard = tuple(sorted({rank for ranks in by_shard for rank in ranks}))
+        return request._replace(unheard=unheard) if by_shard else None
 
     def recipient(self, verdict: Verdict) -> int | None:
         """Return the process that a verdict is for, or None if it is for all.
@@ -54,6 +57,6 @@ class Shards:
         entered = self._entered.pop(verdict.tag, None)
         if verdict.accepted or not entered:
             return None
-        if entered[:-1]:
+        if len(entered) > 1:
             self._entered[verdict.tag] = entered[:-1]
         return entered[-1]

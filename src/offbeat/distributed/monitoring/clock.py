@@ -1,4 +1,7 @@
-"""Measure how long a rank works between two points, without its waits for other ranks."""
+"""Measure how long a rank works between two points, without its waits for other ranks.
+
+`Monitor` and `Balancer` end one lap per step, to learn how fast a rank computes.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +49,7 @@ class BusyClock(Generic[T]):
         return is_cuda and torch.cuda.is_current_stream_capturing()
 
     def lap(self, label: T) -> None:
+        """End the current lap and begin the next. `finished` later yields it with this label."""
         start, self._start = self._start, time.monotonic() - WAITING.seconds
         if self._device is not None:
             self._record()

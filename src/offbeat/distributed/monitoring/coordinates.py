@@ -1,5 +1,8 @@
 """Estimate how far the workers' models are apart from a fixed sample of coordinates.
 
+Sending whole models would cost too much. Each worker's `Monitor` samples them with `Coordinates`,
+and rank 0 combines the samples with `Alignment`.
+
 The same sample corrects the loss. With x_i a worker's parameters, g_i its gradient and x their
 mean, the workers' mean loss exceeds that of x by the mean of g_i . (x_i - x) / 2, to second order.
 """
@@ -87,6 +90,7 @@ class Alignment:
 
         A worker whose step spans several ticks had the same parameters at all of them.
         """
+        # Wait for a sample from every worker, except from absent ones that have none queued.
         while queues := [q for worker, q in enumerate(self.pending) if q or worker not in absent]:
             if not all(queues):
                 return

@@ -1,4 +1,8 @@
-"""The per-worker counters that the runtime always maintains."""
+"""The per-worker counters that the runtime always maintains.
+
+`Counters` supplies `optimizer.stats()`. The process-wide `WAITING` clock is entered wherever a rank
+may wait for others, so that monitoring and batch balancing can tell waiting from computing.
+"""
 
 from __future__ import annotations
 
@@ -97,12 +101,14 @@ class Counters:
         self._sent, self._version = self._sent - ended.records.bytes_sent, 0
 
     def before_step(self, host: Host) -> None:
+        """Read the parameters' version before the first step. `after_step` tracks it from there."""
         self._version = self._version or min(host.scheduler.nodes[host.index].versions)
 
     def after_step(self, host: Host) -> tuple[int, int, dict[str, float]]:
         """Return the bytes sent since the last call, the step's staleness and recorded values."""
         records, version = host.records, min(host.scheduler.nodes[host.index].versions)
-        # A server that applies the gradient replies with its version, which counts that step too.
+        # Without a recorded staleness, count the server's steps since the last reply, except the
+        # one that applied this worker's gradient.
         behind = max(0, version - self._version - 1)
         sent = max(0, records.bytes_sent - self._sent)
         self._sent, self._version = records.bytes_sent, version

@@ -1,5 +1,10 @@
 """Rank 0's record of a job, which it saves as a run directory. Its size is bounded.
 
+`Collector` passes the workers' reports to `RunDirectory`, which handles files, loggers and errors.
+`History` turns each step, consensus estimate and parsed metric into a timed *event*, and averages
+the events into the rows of metrics.csv. Only steps have a "bytes" value, so its count in a row is
+that row's number of steps.
+
 This is the only module of `distribute` that uses the code of experiments.
 """
 
@@ -44,7 +49,7 @@ STEPS_PER_ROW, MAX_ROWS = 10, 400
 MAX_TRACED = 100_000
 DELAY = 3.0
 """Seconds for which events are held back, so that those of all workers can be put in order."""
-_TAKEN = {*COLUMNS, *MONITORED, "excess"}
+_RESERVED_NAMES = {*COLUMNS, *MONITORED, "excess"}
 WORKER_COLUMNS = ("worker", "steps", "seconds", "bytes", *MONITORED)
 SAVE_EVERY, SAVE_SHARE = 2.0, 0.001
 """The minimum seconds between saves, and the maximum fraction of the time spent saving."""
@@ -85,9 +90,9 @@ class RunDirectory:
             with self._log:
                 is_shared = output.log.startswith("wandb")
                 self._logger = (Isolated if is_shared else open_logger)(output.log, output.folder)
-        self._unseen = set(output.metrics)
+        self._unmatched_metrics = set(output.metrics)
         if output.metrics:
-            atexit.register(self._report_unseen)
+            atexit.register(self._report_unmatched)
             read_output(output.metrics, self._add_metric)
 
     def resume(self) -> None:
@@ -147,14 +152,14 @@ class RunDirectory:
         if value is None:
             self._note(f"the pattern of metric {name} matched text without a number")
             return
-        self._unseen.discard(name)
+        self._unmatched_metrics.discard(name)
         with self._lock, self._recorder:
             self.history.add_event(*self._progress(), {name: value})
             if self._save_at == math.inf:  # The script evaluates after training has ended.
                 self._save_all()
 
-    def _report_unseen(self) -> None:
-        for name in sorted(self._unseen):
+    def _report_unmatched(self) -> None:
+        for name in sorted(self._unmatched_metrics):
             say(f"the pattern of metric {name} matched no line that Python code printed on rank 0")
 
     def _save_all(self) -> None:
@@ -194,6 +199,7 @@ class _Rows(list[_Row]):
         self._width = width
 
     def at(self, place: int) -> _Row:
+        """Return the row that contains `place`, merging or adding rows as necessary."""
         while place // self._width >= MAX_ROWS:
             for first, second in zip(self[::2], self[1::2], strict=False):
                 first.merge(second)
@@ -232,6 +238,7 @@ class History:
 
     def resume(self, earlier: list[Metrics]) -> None:
         """Put the rows of the job's earlier attempts first. Call this before `add`."""
+        # Thin them out to at most `MAX_ROWS`, counting from the end so that the last row stays.
         self._earlier = earlier[:: -math.ceil(len(earlier) / MAX_ROWS) or 1][::-1]
         self.run.notes.append(CONTINUED.format(self._start) if earlier else RESUMED)
 
@@ -240,14 +247,15 @@ class History:
         return self._earlier[-1].seconds if self._earlier else 0.0
 
     def add(self, worker: int, report: Report) -> None:
+        """Queue a report's steps and samples, and extend the trace until it is full."""
         self._alignment.pending[worker].extend(report.samples)
-        own, trace = self._by_worker[worker], self.run.trace
+        worker_rows, trace = self._by_worker[worker], self.run.trace
         for step in report.steps:
             means = step.loss, step.learning_rate, step.computing, step.waiting, step.staleness
             values = {name: x for name, x in zip(MONITORED, means, strict=True) if x is not None}
-            own.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
+            worker_rows.at(int(step.end)).add(step.end, values | {"bytes": step.bytes})
             for name, value in (step.recorded or {}).items():
-                values[f"method_{name}" if name in _TAKEN else name] = value
+                values[f"method_{name}" if name in _RESERVED_NAMES else name] = value
             self.add_event(step.end, step.number, values | {"bytes": step.bytes})
             if trace.until is None:
                 times = step.end - step.waiting - step.computing, step.end - step.waiting, step.end
@@ -265,8 +273,8 @@ class History:
         for worker, (own, rows) in enumerate(zip(totals, self._by_worker, strict=True)):
             if rows:
                 idle = end - own.computing - sum(row.sums["wait_seconds"] for row in rows)
-                last = next(row for row in reversed(self._rows) if row.counts["bytes"])
-                for row in (rows[-1], last):
+                last_job_row = next(row for row in reversed(self._rows) if row.counts["bytes"])
+                for row in (rows[-1], last_job_row):
                     row.sums.update({"wait_seconds": max(idle, 0.0)})
                 if self.run.trace.until is None and own.seconds < end:
                     times = (round((self._start + seconds) * 1e9) for seconds in (own.seconds, end))
@@ -310,6 +318,11 @@ class History:
                 yield worker, steps, self._start + row.end, sent, *map(row.mean, MONITORED)
 
     def _metrics(self) -> Iterator[Metrics]:
+        """Yield the rows of metrics.csv. The loss is the workers' mean, minus its excess.
+
+        The *excess* estimates how far that mean lies above the consensus model's loss; see
+        `coordinates`.
+        """
         seconds, excess, has_loss = 0.0, 0.0, False
         steps, sent = (
             (self._earlier[-1].steps, self._earlier[-1].bytes) if self._earlier else (0, 0)

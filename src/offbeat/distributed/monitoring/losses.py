@@ -1,4 +1,9 @@
-"""Read the training loss from the script's calls of `backward`."""
+"""Read the training loss from the script's calls of `backward`.
+
+The script never hands its loss to the optimizer, so `Monitor` gets it from `LossReader`. That
+patches `torch.autograd.backward` to see the loss, and `GradScaler` to undo its factor and to notice
+skipped steps.
+"""
 
 from __future__ import annotations
 
@@ -48,8 +53,8 @@ class LossReader:
         self._scaler: GradScaler | None = None
         self._was_taken = False
         """Whether the optimizer has stepped since the scaler's last update."""
-        self._trained: Tensor | None = None
-        """A parameter that has a gradient from the current step."""
+        self._sentinel: Tensor | None = None
+        """A parameter with a gradient from this step. Losing it shows that `zero_grad` has run."""
         reason = "Read the training loss, without a `GradScaler`'s factor"
         self._patches = [
             wrap(torch.autograd, "backward", self._backward, reason, disable_dynamo),
@@ -77,7 +82,7 @@ class LossReader:
         self, original: Any, /, tensors: Any, grad_tensors: Any = None, *args: Any, **kwargs: Any
     ) -> None:
         is_nested = current_autograd_node() is not None  # As under reentrant checkpointing.
-        is_discarded = not is_nested and self._trained is not None and self._trained.grad is None
+        is_discarded = not is_nested and self._sentinel is not None and self._sentinel.grad is None
         original(tensors, grad_tensors, *args, **kwargs)
         if is_nested:
             return
@@ -87,7 +92,7 @@ class LossReader:
             for loss in tensors if isinstance(tensors, list | tuple) else [tensors]:
                 is_known = grad_tensors is None and isinstance(loss, Tensor)
                 self._losses.append(_unscaled(loss, self._scale) if is_known else None)
-            self._trained = next((p for p in self._parameters() if p.grad is not None), None)
+            self._sentinel = next((p for p in self._parameters() if p.grad is not None), None)
             self._after_backward(self._scale)
         self._scale = 1.0
 
@@ -97,12 +102,13 @@ class LossReader:
 
     def take(self) -> Scalar | None:
         """Return the loss of the step that has just been taken, or None if it is unknown."""
-        losses, self._losses, self._trained = self._losses, [], None
+        losses, self._losses, self._sentinel = self._losses, [], None
         self._was_taken = True
         known = [loss for loss in losses if loss is not None]
         if not losses or len(known) < len(losses):
             return None
         total: Scalar = sum(known)
+        # Return `SKIPPED` if the scaler has found an overflow, without waiting for the device.
         states = () if self._scaler is None else SCALER_STATES.of(self._scaler).values()
         for found in (flag for each in states for flag in each["found_inf_per_device"].values()):
             if isinstance(total, Tensor):
@@ -112,7 +118,7 @@ class LossReader:
         return total
 
     def close(self) -> None:
-        self._trained = self._scaler = None
+        self._sentinel = self._scaler = None
         while self._patches:
             self._patches.pop().remove()
 

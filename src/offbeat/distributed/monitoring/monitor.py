@@ -1,6 +1,11 @@
 """Measure one worker's steps, and collect them on rank 0, in a background thread.
 
 That thread touches only host memory and the job's store, and the training loop never waits for it.
+
+`distribute(out=...)` and `offbeat launch` create one `Monitor` per worker. A step first waits in
+`BusyClock` until its compute time is known, then in `_unread` until its loss is read from the
+device, and then in `_steps` until it is sent. On rank 0, `Collector` turns the reports into status
+lines and the run directory.
 """
 
 from __future__ import annotations
@@ -79,8 +84,10 @@ class Monitor:
             deque[Sample](maxlen=MAX_PENDING),
         )
         self._sample: Tensor | None = None
+        """This step's parameters and gradients at the sampled `Coordinates`, if one was due."""
         self._coordinates: Coordinates | None = None
-        self._key, self._sent, self._follows = -1, 0, 0
+        self._sample_key, self._step_bytes, self._follows = -1, 0, 0
+        """`_follows` is the id of the optimizer whose steps are recorded."""
         self._passes = self._passes_per_step = 0
         self._is_sampling = output is not None and workers > 1 and method.family != "all-reduce"
         self._latest: Step | None = None
@@ -147,15 +154,16 @@ class Monitor:
             self.on_step(optimizer, 0)
 
     def _after_backward(self, scale: Scalar) -> None:
+        """Sample the parameters and gradients if that is due, after a step's last backward pass."""
         self._passes += 1
         if self._coordinates is None or self._passes < self._passes_per_step:
             return  # The gradient is still being accumulated.
         if self._method.synchronous:
             key, is_due = self._totals.steps, is_sampled(self._totals.steps)
         else:
-            is_due = (key := tick(self._now)) > self._key or self._sample is not None
+            is_due = (key := tick(self._now)) > self._sample_key or self._sample is not None
         if is_due:
-            self._key, self._sample = key, self._coordinates.sample(scale)
+            self._sample_key, self._sample = key, self._coordinates.sample(scale)
 
     def on_step(
         self,
@@ -165,13 +173,13 @@ class Monitor:
         recorded: dict[str, float] | None = None,
     ) -> None:
         """Record the end of any optimizer's step, for which this rank has sent `sent` bytes."""
-        self._sent += sent
+        self._step_bytes += sent
         self._has_remedy |= bool(LOOPS) or BALANCED.sizes is not None
         if id(optimizer) != self._follows:
             if self._losses is not None:
                 self._losses.note_other_step()
             return
-        now, before, sent, self._sent = self._now, self._totals, self._sent, 0
+        now, before, sent, self._step_bytes = self._now, self._totals, self._step_bytes, 0
         self._totals = Totals(before.steps + 1, now, before.computing, before.bytes + sent)
         rate, loss = 0.0, None
         if self._losses is not None:
@@ -180,7 +188,7 @@ class Monitor:
                 rate = rate.clone() if isinstance(rate, Tensor) else float(rate or 0.0)
         # The whole step counts as waiting until `_count_work` knows its compute time.
         step = Step(before.steps, now, 0, now - before.seconds, None, 0, sent, staleness, recorded)
-        self._clock.lap(_Unread(step, loss, rate, self._sample, self._key))
+        self._clock.lap(_Unread(step, loss, rate, self._sample, self._sample_key))
         self._sample, self._passes, self._passes_per_step = None, 0, self._passes
         self._count_work()
         if not isinstance(loss, Tensor) or len(self._unread) >= READ_EVERY:
@@ -188,6 +196,7 @@ class Monitor:
                 self._read()
 
     def _count_work(self, *, wait: bool = False) -> None:
+        """Split each step that the device has completed into computing and waiting time."""
         for unread, busy in self._clock.finished(wait=wait):
             own = self._totals
             self._totals = Totals(own.steps, own.seconds, own.computing + busy, own.bytes)
@@ -197,10 +206,11 @@ class Monitor:
                 self._unread.append(unread._replace(step=step))
 
     def _read(self) -> None:
+        """Copy the unread steps' values from the device, and queue them for sending."""
         unread, self._unread = self._unread, []
         for step, loss, rate, sample, key in unread:
             value = None if loss is None else float(loss)
-            if value == SKIPPED:  # The sample has the gradients that overflowed.
+            if value == SKIPPED:  # Drop the sample too, since its gradients have overflowed.
                 step, value, sample = step._replace(is_skipped=True), None, None
             self._latest = step._replace(loss=value, learning_rate=float(rate))
             self._steps.append(self._latest)
@@ -314,7 +324,7 @@ class Collector:
 
     def close(self, now: float, error: str | None, recorder: Recorder) -> None:
         with self._lock:
-            deadline = time.monotonic() + LAST_REPORTS * (error is None)
+            deadline = time.monotonic() + (LAST_REPORTS if error is None else 0.0)
             with recorder, contextlib.suppress(RuntimeError):  # The store may have stopped.
                 self._read(now)
                 while self._status.incomplete() and time.monotonic() < deadline:
