@@ -1,4 +1,9 @@
-"""End the `distribute` blocks that are still open when the program exits."""
+"""End the `distribute` blocks that are still open when the program exits.
+
+`DistributedOptimizer` registers here unless a `with` statement manages it. After a success, the
+block finishes together with the other ranks. After an error or a termination signal, it disconnects
+at once.
+"""
 
 from __future__ import annotations
 
@@ -37,14 +42,14 @@ class _Handler:
     """Whether such a handler is running, or has raised `SystemExit`."""
 
     def __call__(self, *arguments: Any) -> None:
-        before, _Handler.is_exiting = _Handler.is_exiting, True
+        remains_exiting, _Handler.is_exiting = _Handler.is_exiting, True
         try:
             self.handle(*arguments)
         except SystemExit:
-            before = True
+            remains_exiting = True
             raise
         finally:
-            _Handler.is_exiting = before
+            _Handler.is_exiting = remains_exiting
 
 
 def is_preempted() -> bool:
@@ -53,8 +58,9 @@ def is_preempted() -> bool:
 
 
 def _set_handler(original: Any, number: int, handler: Any, /) -> Any:
-    is_scripts = callable(handler) and handler is not signal.default_int_handler
-    is_watched = is_scripts and number in _TERMINATING
+    """Stand in for `signal.signal`: wrap the script's handlers of termination signals."""
+    is_script_handler = callable(handler) and handler is not signal.default_int_handler
+    is_watched = is_script_handler and number in _TERMINATING
     return _unwrapped(original(number, _Handler(_unwrapped(handler)) if is_watched else handler))
 
 
@@ -62,7 +68,7 @@ def _unwrapped(handler: Any) -> Any:
     return handler.handle if isinstance(handler, _Handler) else handler
 
 
-def _set_handlers_again() -> None:
+def _reinstall_handlers() -> None:
     """Wrap the current handlers if `signal.signal` is patched, and unwrap them otherwise."""
     for number in _TERMINATING if threading.current_thread() is threading.main_thread() else ():
         handler = signal.getsignal(number)
@@ -96,10 +102,10 @@ class _OpenBlocks:
             reason = "Learn whether the program has failed, which exit handlers cannot see"
             enter(wrap(sys, "exit", self._exit, reason))  # `mp.spawn` reports errors with it.
             enter(wrap(traceback, "print_exc", self._print_exception, reason))
-            self._patches.callback(_set_handlers_again)
+            self._patches.callback(_reinstall_handlers)
             reason = "Learn whether a signal handler is ending the program"
             enter(wrap(signal, "signal", _set_handler, reason))
-            _set_handlers_again()
+            _reinstall_handlers()
         self._ends[end] = threading.current_thread()
 
     def discard(self, end: End) -> None:
@@ -112,6 +118,7 @@ class _OpenBlocks:
         original(status)
 
     def _print_exception(self, original: Any, /, *args: Any, **kwargs: Any) -> None:
+        """Count a traceback as a failure if `multiprocessing` prints it for a crashed child."""
         self._has_failed |= is_called_from("multiprocessing.process", through=wrap.__module__)
         original(*args, **kwargs)
 
@@ -119,8 +126,10 @@ class _OpenBlocks:
         self._has_failed |= is_failure(sys.exception())
 
     def _end_all(self) -> None:
-        if os.getpid() != self._process:
+        """End the blocks, innermost first, except those of other threads that are still running."""
+        if os.getpid() != self._process:  # A forked child has inherited the exit handler.
             return
+        # Python sets `sys.last_value` when it prints an uncaught exception.
         succeeded = not (self._has_failed or is_preempted() or hasattr(sys, "last_value"))
         for end, thread in reversed(list(self._ends.items())):
             if thread is threading.current_thread() or not thread.is_alive():
@@ -132,14 +141,14 @@ class _OpenBlocks:
 
 
 @functools.cache
-def _of_process(process: int) -> _OpenBlocks:
+def _blocks_of_process(process: int) -> _OpenBlocks:
     return _OpenBlocks()
 
 
 def register(end: End) -> None:
     """Call `end` when the program exits, unless it is unregistered first."""
-    _of_process(os.getpid()).add(end)
+    _blocks_of_process(os.getpid()).add(end)
 
 
 def unregister(end: End) -> None:
-    _of_process(os.getpid()).discard(end)
+    _blocks_of_process(os.getpid()).discard(end)

@@ -1,5 +1,8 @@
 """Observe the `torch.distributed` calls that user code makes, and find their source lines.
 
+Shared and balanced batches and `offbeat launch` use this to report a collective that they cannot
+support, instead of hanging in it.
+
 Every public collective and point-to-point function calls a method of `ProcessGroup`, so patching
 those methods works however the function was imported. Calls that bypass Python are not seen: DDP's
 reducer, functional collectives such as DTensor's, and collectives inside a compiled graph.
@@ -108,7 +111,7 @@ def _observe(name: str, original: Any, group: Any, /, *args: Any, **kwargs: Any)
 
 
 def _describe(operation: str, group: dist.ProcessGroup) -> CollectiveCall:
-    """Name a call and its source line, for messages."""
+    """Walk the stack outwards to find the call's public name and the user's line that led to it."""
     location, library, entry = "an unknown line", None, ""
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         file, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))

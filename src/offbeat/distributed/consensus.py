@@ -1,4 +1,9 @@
-"""Compute the consensus model of all ranks."""
+"""Compute the consensus model of all ranks.
+
+`consensus()` and the end of a block use this while no rank steps. Every rank sends its nodes'
+parameters to all others, and each evaluates `method.model` on the same copies, so all get the same
+result. A large model is processed in slices, to bound the memory.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +41,14 @@ def consensus_model(
     """
     host, method = channel.host, channel.host.scheduler.method
     worker = host.scheduler.nodes[channel.rank]
-    layout, like = worker.layout, worker.parameters
-    width = max(1, GATHERED // (worker.size * like.itemsize * ALIGNED)) * ALIGNED
+    layout, template = worker.layout, worker.parameters
+    width = max(1, GATHERED // (worker.size * template.itemsize * ALIGNED)) * ALIGNED
     if layout.size <= width or not _is_elementwise(method):
         model, ranks = _gathered_model(channel, host.final_snapshots(), what, without)
-        return [view.to(like, copy=True) for view in layout.views(model)], ranks
+        return [view.to(template, copy=True) for view in layout.views(model)], ranks
     release_freed_memory()
-    tensors = [like.new_empty(shape) for shape in layout.shapes]
-    result = PiecewiseVector(layout=layout, tensors=tensors, new=lambda: torch.empty_like(like))
+    tensors = [template.new_empty(shape) for shape in layout.shapes]
+    result = PiecewiseVector(layout=layout, tensors=tensors, new=lambda: torch.empty_like(template))
     contributions, ranks = _contributions(channel), set[int]()
     for start in range(0, layout.size, width):
         slices: list[Snapshot] = []
@@ -70,7 +75,7 @@ def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
     """Return the offset and the values of each local node's part of the model, avoiding copies."""
     host, scheduler = channel.host, channel.host.scheduler
     method, shards = scheduler.method, scheduler.nodes[channel.rank].shards
-    found: list[tuple[int, Snapshot]] = []
+    contributions: list[tuple[int, Snapshot]] = []
     with host.lock:
         has_unread = any(unread_model_messages(scheduler, rank) for rank in scheduler.nodes)
         for node in host.final_snapshots() if has_unread else scheduler.nodes.values():
@@ -82,15 +87,16 @@ def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
                 offset = shards[node.rank - channel.size].span.start
                 values = method.part_of_model(node)
             elif type(method).model is ServerMethod.model:
-                values = values[:0]
-            found.append((offset, Snapshot(node.rank, node.is_server, values, states)))
-    return found
+                values = values[:0]  # The model consists of the servers' parameters alone.
+            contributions.append((offset, Snapshot(node.rank, node.is_server, values, states)))
+    return contributions
 
 
 def _gathered_model(
-    channel: Channel, own: Sequence[Snapshot], what: str, without: Collection[int]
+    channel: Channel, local_snapshots: Sequence[Snapshot], what: str, without: Collection[int]
 ) -> tuple[Tensor, set[int]]:
-    copies = {snapshot.rank: snapshot for snapshot in own}
+    """Exchange the nodes' copies with all ranks. Return their model and the contributing nodes."""
+    copies = {snapshot.rank: snapshot for snapshot in local_snapshots}
     types = tuple({t for snapshot in copies.values() for t in snapshot.states})
     for snapshot in copies.values():
         states = as_tensor(encode(list(snapshot.states.values())))
@@ -99,19 +105,19 @@ def _gathered_model(
         with channel.tolerating_failure():
             for _ in range(channel.host.placement.count(rank)):
                 received = channel.receive(Copy, rank, f"rank {rank}'s parameters in {what}")
-                held = decode(as_bytes(received.states), types, "cpu")
-                states = {type(state): state for state in held}
+                decoded = decode(as_bytes(received.states), types, "cpu")
+                states = {type(state): state for state in decoded}
                 is_server = received.rank >= channel.size
                 copies[received.rank] = Snapshot(
                     received.rank, is_server, received.parameters, states
                 )
-    common = _received_by_all(copies.keys(), channel, what)
-    common = common.difference(without) or common
+    contributors = _received_by_all(copies.keys(), channel, what)
+    contributors = contributors.difference(without) or contributors  # Never exclude all nodes.
     try:
-        model = channel.host.scheduler.method.model([copies[rank] for rank in sorted(common)])
+        model = channel.host.scheduler.method.model([copies[rank] for rank in sorted(contributors)])
     except ModelLost:
-        raise channel.loss_of(max(set(range(len(channel.host.placement))) - common)) from None
-    return model, common
+        raise channel.loss_of(max(set(range(len(channel.host.placement))) - contributors)) from None
+    return model, contributors
 
 
 def _received_by_all(nodes: Collection[int], channel: Channel, what: str) -> set[int]:

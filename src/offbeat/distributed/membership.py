@@ -1,4 +1,8 @@
-"""The membership of a job whose ranks all start together, and never join later."""
+"""The membership of a job whose ranks all start together, and never join later.
+
+`MethodTrainer` uses it unless the method has `min_workers`. It connects the ranks, gives them rank
+0's model, and at the end leaves the consensus model and the trained state in the user's objects.
+"""
 
 from __future__ import annotations
 
@@ -65,6 +69,7 @@ class FixedMembership(Membership):
             trained.marks_missing = not applies_mean_gradient(options.method)
 
     def start(self) -> None:
+        """Broadcast rank 0's model and start the nodes, continuing an earlier block if possible."""
         trainer, trained, method = self.trainer, self.trainer.trained, self.trainer.options.method
         trainer.uneven.open()
         broadcast_model(trainer.channel, trained)
@@ -80,7 +85,8 @@ class FixedMembership(Membership):
         )
         if trainer.options.copy_reason is None:
             trainer.stepper.use_this_thread()
-        # Built-in synchronous methods need no copy: their background tasks only communicate.
+        # Compute gradients at a copy of the parameters if a background task may change them
+        # meanwhile. Those of built-in synchronous methods only communicate.
         trainer.host.executor.copies_snapshots = not (method.synchronous and is_built_in(method))
         for node in trainer.new_nodes():
             trainer.host.add(node)
@@ -100,11 +106,13 @@ class FixedMembership(Membership):
         self.trainer.load_consensus("consensus()", quiescence.pause_number())
 
     def finish(self) -> None:
+        """Serve the other ranks until all have finished, then load the consensus and disconnect."""
         trainer, rank_host = self.trainer, self.trainer.rank_host
         trainer.stepper.release_roles()
         trainer.channel.require_alive()
         if trainer.stepper.pending is not None and trainer.phase is Phase.TRAINING:
             if rank_host.backends is not None or not trainer.options.method.survives_loss:
+                # The other ranks cannot step without this one, so step along without data.
                 trainer.uneven.join(math.inf)
             if rank_host.backends is not None:
                 # Finish all transfers first, so that peers get this rank's tensors before its exit.
@@ -119,15 +127,16 @@ class FixedMembership(Membership):
                 trainer.absences.report(UNFINISHED)
             rank_host.quiescence.drain_last("the final synchronization")
             trainer.load_consensus("the final synchronization", rank_host.quiescence.pause_number())
-            states = final_states(rank_host)
-            found = gather_states(trainer.channel)
+            node_states = final_states(rank_host)
+            optimizer_states = gather_states(trainer.channel)
             rank_host.departures.disconnect()
-        trainer.restore_optimizer(found)
-        if states is not None:
+        trainer.restore_optimizer(optimizer_states)
+        # Attach the method's state to the optimizer, for a later block to continue from.
+        if node_states is not None:
             Continuation(
                 settings=trainer.job_settings,
                 block=str(rank_host.quiescence.pause_number()),
-                states=states,
+                states=node_states,
                 checksum=checksum(trainer.trained),
                 elapsed=trainer.host.elapsed,
             ).keep(trainer.optimizer)

@@ -1,4 +1,13 @@
-"""`MethodTrainer`, which runs the method on one rank, and the `Membership` that it uses."""
+"""`MethodTrainer`, which runs the method on one rank, and the `Membership` that it uses.
+
+The constructor connects the ranks, builds the components and runs the method until the worker
+requests its first gradient. Each `step` answers one such request. `end` finishes together with the
+other ranks if it can, then always disconnects (`_abort`) and frees the memory (`_release`).
+
+The *host* is the runtime that runs this rank's nodes: its worker and any parameter servers. Usually
+the user's optimizer takes the worker's steps, but in some jobs copies of it do; see
+`Options.copy_reason`.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +70,10 @@ def unsupported(what: str, advice: str) -> NoReturn:
 
 
 class Membership(ABC):
-    """Decides which ranks take part in a block, and how they start and finish together."""
+    """Decides which ranks take part in a block, and how they start and finish together.
+
+    `FixedMembership` needs all ranks from the start. `ElasticMembership` implements `min_workers`.
+    """
 
     trainer: MethodTrainer
     """The trainer, which sets this attribute before it calls any method."""
@@ -161,8 +173,9 @@ class MethodTrainer(RankTrainer):
         require_carried(all_reduce := options.all_reduce or "ring", trained.device)
         self.completed_steps = 0 if previous is None else previous.completed_steps
         self.consensus_ranks = list(range(self.size))
-        self._has_restored = self._is_released = self._has_started = False
+        self._has_restored_optimizer = self._is_released = self._has_started = False
         self._remains: Remains | None = None
+        """The source of `state_dict()` once an error has stopped training."""
         self.log: GradientLog | None = None
         self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)
         self.rank_host = membership.connect()
@@ -173,7 +186,7 @@ class MethodTrainer(RankTrainer):
                 from .step.gradient_log import GradientLog  # It imports the code for replay.
 
                 self.log = GradientLog(self.record, self.rank, self.host.records.incarnation)
-            self._assemble()
+            self._build_components()
             loaded = self.checkpoints.take_loaded()
             set_synchronizer(module, None)
             membership.start()
@@ -190,13 +203,15 @@ class MethodTrainer(RankTrainer):
     # Starting
 
     def _next_job(self, trained: TrainedParameters) -> Rendezvous:
+        """Return the same ranks under fresh store keys, for the trainer that replaces this one."""
         trained.shard = self.trained.shard
         store = PrefixStore("restart", self.job.store)
         return Rendezvous(rank=self.rank, size=self.size, store=store)
 
-    def _assemble(self) -> None:
+    def _build_components(self) -> None:
         options, method, trained = self.options, self.options.method, self.trained
-        rank_host, channel, is_own = self.rank_host, self.channel, options.copy_reason is None
+        rank_host, channel = self.rank_host, self.channel
+        steps_user_optimizer = options.copy_reason is None
         self._node_factory = NodeFactory(
             trained,
             self.optimizer,
@@ -204,7 +219,7 @@ class MethodTrainer(RankTrainer):
             self.size,
             options.seed,
             is_recorded=self.log is not None,
-            guard=self.guard if is_own else None,
+            guard=self.guard if steps_user_optimizer else None,
             backends=rank_host.backends,
             offloads_outer=options.offload_outer,
         )
@@ -226,9 +241,9 @@ class MethodTrainer(RankTrainer):
         with self.host.lock:
             counts = OperationCounts(channel, self.settings.encoded)
             self._speeds = Speeds(channel)
-        is_quiet = self.membership.is_elastic or trained.shard or not method.survives_loss
-        self.absences = None if is_quiet else AbsenceReporter(channel)
-        self._may_advise = method.can_share_batches and self.size > 1 and not trained.shard
+        omits_absences = self.membership.is_elastic or trained.shard or not method.survives_loss
+        self.absences = None if omits_absences else AbsenceReporter(channel)
+        self._may_advise_sharing = method.can_share_batches and self.size > 1 and not trained.shard
         self.stepper = Stepper(rank_host, trained, self.gradients, self.guard, counts)
         averager = self.membership.averager_type(
             trained,
@@ -250,8 +265,9 @@ class MethodTrainer(RankTrainer):
         )
         self.cleanup.callback(self.uneven.close)
         self._install_hooks(averager, has_peers=self.size > 1)
-        self._check = GradientCheck(trained, self.rank)
+        self._gradient_check = GradientCheck(trained, self.rank)
         self._began_finite = all_finite(trained.parameters)
+        """If False, the model began with non-finite values, so they do not show divergence."""
 
     def _resume(self, loaded: dict[str, Any] | None) -> None:
         """Restore the method state of a state dict that was loaded before this block."""
@@ -265,6 +281,7 @@ class MethodTrainer(RankTrainer):
                 say(f"the loaded method state is ignored: {error}")
 
     def _replace_ddp(self) -> None:
+        """Disable the module's DDP wrappers, and average gradients in their place if required."""
         averager, options = cast(GradientAverager, self.averager), self.options
         if options.sync_gradients:
             averager.average_after_backward()
@@ -310,10 +327,10 @@ class MethodTrainer(RankTrainer):
         overflow: Tensor | float | None = vars(self._proxy).get("found_inf")  # From a GradScaler.
         if overflow is None and not self.membership.is_elastic:
             # Raise before anything changes, so that the loop can still skip the step or save.
-            own = self.averager.sample if self.averager.is_averaged else None
-            self._check.require_finite(self.completed_steps + 1, own)
+            local_sample = self.averager.sample if self.averager.is_averaged else None
+            self._gradient_check.require_finite(self.completed_steps + 1, local_sample)
         if self._in_lockstep and self._discarded.begin_step():
-            return False
+            return False  # `zero_grad()` has already taken this step.
         is_averaged = self._in_lockstep and self.averager.consume()
         with self._stepping():
             is_taken = overflow is None or not self.membership.skips_step(overflow=bool(overflow))
@@ -323,7 +340,7 @@ class MethodTrainer(RankTrainer):
         self.completed_steps += 1
         if self.host.router.departed and self.absences is not None:
             self.absences.report(TAKEN_OVER if LOOPS else UNUSED)
-        if self._may_advise and not LOOPS:
+        if self._may_advise_sharing and not LOOPS:
             self._speeds.count_step()
         return is_taken
 
@@ -383,7 +400,7 @@ class MethodTrainer(RankTrainer):
         if self._remains is not None:
             return self._remains.state_dict()
         self.rank_host.wait_for_device(True)
-        self._check.read()
+        self._gradient_check.read()
         if self._began_finite:
             require_finite(self.trained.parameters, self.rank, self.completed_steps)
         return self.checkpoints.save(
@@ -403,11 +420,13 @@ class MethodTrainer(RankTrainer):
         module = self.trained.module
         self.uneven.join()
         self.stepper.take_writes()
-        own = self.stepper.own
+        # The script may call a schedule-free optimizer's `eval()` on the consensus model. Note the
+        # modes now, to repeat such a switch on the worker's parameters afterwards.
+        own_optimizer = self.stepper.own
         with restoring_buffers(module), self.averager.paused():
             try:
-                if own is not None:
-                    own.hidden_modes = modes(self.optimizer)
+                if own_optimizer is not None:
+                    own_optimizer.hidden_modes = modes(self.optimizer)
                 with self.collective():
                     self.membership.enter_consensus()
                 self.phase = Phase.CONSENSUS
@@ -417,8 +436,8 @@ class MethodTrainer(RankTrainer):
                 if not self.has_ended:
                     self.phase = Phase.TRAINING
                     self.stepper.load()
-                    if own is not None:
-                        own.repeat_mode_switch()
+                    if own_optimizer is not None:
+                        own_optimizer.repeat_mode_switch()
 
     def load_consensus(self, what: str, number: int, without: Collection[int] = ()) -> None:
         """Load the consensus model into the module. `number` identifies it on all ranks."""
@@ -426,7 +445,7 @@ class MethodTrainer(RankTrainer):
         with torch.inference_mode(False):
             tensors, ranks = consensus_model(self.channel, what, without)
             if self._began_finite and not all_finite(tensors):
-                self._check.read()
+                self._gradient_check.read()
                 whose = "another rank" if all_finite(self.trained.parameters) else "it"
                 raise Diverged(
                     f"rank {self.rank} cannot complete {what}: {whose} has non-finite parameters "
@@ -434,6 +453,7 @@ class MethodTrainer(RankTrainer):
                 )
             self.trained.binding.assign(tensors)
         self.consensus_ranks = sorted(rank for rank in ranks if rank < self.size)
+        # Take the buffers of the rank that trained longest, or else of the lowest rank.
         source = last if last is not None and last in ranks else min(ranks)
         broadcast_buffers(self.channel, module, source)
         if self.size > 1:
@@ -457,11 +477,12 @@ class MethodTrainer(RankTrainer):
 
     def restore_optimizer(self, found: OptimizerStates) -> None:
         """Leave the trained state in the user's optimizer."""
-        self._has_restored = True
+        self._has_restored_optimizer = True
         load_states(self.optimizer, self.trained.named, found)
 
     @contextlib.contextmanager
     def _stepping(self) -> Generator[None]:
+        """Wrap a step's communication: time it, exclude snapshots, and abort on `RunError`."""
         try:
             with WAITING, self.checkpoints.stepping, self.membership.stepping():
                 yield
@@ -471,6 +492,7 @@ class MethodTrainer(RankTrainer):
 
     @contextlib.contextmanager
     def collective(self) -> Generator[None]:
+        """Like `_stepping`, for a call that all ranks make, such as `consensus()`."""
         self.rank_host.wait_for_device(True)
         with WAITING, self.ending_on_error(), self.checkpoints.collective():
             yield
@@ -491,11 +513,16 @@ class MethodTrainer(RankTrainer):
             raise
 
     def _abort(self) -> None:
+        """Stop training, give the model and optimizer back to the user, and disconnect.
+
+        This waits for no other rank. It also runs after a normal finish, and may run repeatedly.
+        """
         if self._is_released:  # A signal handler has ended the block during the failing call.
             return
-        self.rank_host.wait_for_device(False)  # A collective may block the stream forever.
+        # Stop waiting for the device, because a collective may block its stream forever.
+        self.rank_host.wait_for_device(False)
         try:
-            if not self._has_restored:
+            if not self._has_restored_optimizer:
                 # Use only local state, since other ranks are unreachable. A failed GPU may raise.
                 with contextlib.suppress(RuntimeError), self.host.lock:
                     self.restore_optimizer(
@@ -540,7 +567,7 @@ class MethodTrainer(RankTrainer):
             self.guard,
             self.settings,
             self.gradients,
-            self._check,
+            self._gradient_check,
         )
         for part in (*parts, self.checkpoints, self.stepper, self.averager, self._discarded):
             vars(part).clear()

@@ -1,4 +1,9 @@
-"""The optimizer returned by `distribute`."""
+"""The optimizer returned by `distribute`.
+
+It presents the `torch.optim` interface and delegates the training to a `RankTrainer`, which it
+replaces when parameters are added. It also owns the features that outlast such a restart: shared
+batches, balanced batches and monitoring.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,7 @@ class DistributedOptimizer(Optimizer):
     ) -> None:
         checked = Options(method=method, **options)
         require(UNSCALES)
-        self._user = optimizer
+        self._user_optimizer = optimizer
         # The base class's constructor would create new groups and state.
         self.defaults = getattr(optimizer, "defaults", {})
         enable_hooks(self)
@@ -100,15 +105,15 @@ class DistributedOptimizer(Optimizer):
         # A GradScaler sets and deletes `found_inf` and `grad_scale` here, so never forward them.
         if name.startswith("_") or name in ("found_inf", "grad_scale"):
             raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
-        return getattr(self._user, name)
+        return getattr(self._user_optimizer, name)
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:
-        return self._user.param_groups
+        return self._user_optimizer.param_groups
 
     @param_groups.setter
     def param_groups(self, groups: list[dict[str, Any]]) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        self._user.param_groups = groups
+        self._user_optimizer.param_groups = groups
 
     @property
     def completed_steps(self) -> int:
@@ -159,7 +164,7 @@ class DistributedOptimizer(Optimizer):
             raise ValueError(
                 "this optimizer is already distributed; exit its with block or call close() first"
             )
-        return self._user
+        return self._user_optimizer
 
     # Stepping
 
@@ -190,12 +195,12 @@ class DistributedOptimizer(Optimizer):
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        trainer = self._current("step()")
-        if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):
+        trainer = self._current_trainer("step()")
+        if not (LOOPS or STEP_OBSERVERS or self._sharing.schedule):  # No sharing or monitoring.
             self.step_was_skipped = not trainer.step(loss)
             return loss
-        with stepping(self._user, self._sharing) as is_surplus:
-            if is_surplus:
+        with stepping(self._user_optimizer, self._sharing) as is_surplus:
+            if is_surplus:  # Another worker has already trained on this batch; see `BatchLoop`.
                 self.step_was_skipped = False
                 return loss
             if STEP_OBSERVERS:
@@ -204,20 +209,20 @@ class DistributedOptimizer(Optimizer):
             if STEP_OBSERVERS:
                 figures = self._counters.after_step(self.host)
                 for observer in STEP_OBSERVERS:
-                    observer(self._user, *figures)
+                    observer(self._user_optimizer, *figures)
         return loss
 
     _observed_step = Optimizer.profile_hook_step(_step)
 
-    def _current(self, what: str) -> RankTrainer:
+    def _current_trainer(self, what: str) -> RankTrainer:
         """Return the trainer, after restarting it if the optimizer has new parameters."""
         self._trainer.require_training(what)
         if self._trainer.trained.addition() is not None:
             require_outside_loop("step() with new parameters")
-            ended = self.host if self.local_rank == 0 else None
+            old_host = self.host if self.local_rank == 0 else None
             self._trainer = self._trainer.restarted()
-            if ended is not None:
-                self._counters.carry_over(ended)
+            if old_host is not None:
+                self._counters.carry_over(old_host)
         return self._trainer
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -228,14 +233,14 @@ class DistributedOptimizer(Optimizer):
         """
         self._trainer.discard_gradients()
         if not set_to_none:
-            self._user.zero_grad(set_to_none=False)
-        elif getattr(self._user.zero_grad, "__func__", None) is Optimizer.zero_grad:
+            self._user_optimizer.zero_grad(set_to_none=False)
+        elif getattr(self._user_optimizer.zero_grad, "__func__", None) is Optimizer.zero_grad:
             # Inline `Optimizer.zero_grad`, whose profiler and compiler calls dominate its time.
-            for group in self._user.param_groups:
+            for group in self._user_optimizer.param_groups:
                 for parameter in group["params"]:
                     parameter.grad = None
         else:
-            self._user.zero_grad()  # Some wrappers take no argument.
+            self._user_optimizer.zero_grad()  # Some wrappers take no argument.
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         """Add a parameter group and restart the method from the consensus. All ranks must call it.
@@ -244,12 +249,12 @@ class DistributedOptimizer(Optimizer):
             ValueError: If the job is recorded or has `min_workers`.
         """
         if self._trainer.phase is Phase.FINISHED:
-            self._user.add_param_group(param_group)
+            self._user_optimizer.add_param_group(param_group)
             return
         self._trainer.require_training("add_param_group()")
         self._trainer.require_restartable("a new parameter group")
-        self._user.add_param_group(param_group)
-        self._current("add_param_group()")
+        self._user_optimizer.add_param_group(param_group)
+        self._current_trainer("add_param_group()")
 
     def share(self, items: DataLoader[Any] | range) -> Shared:
         """Return an iterable that gives faster workers more items, so none waits for a slow one.
@@ -339,7 +344,7 @@ class DistributedOptimizer(Optimizer):
         Raises:
             ValueError: If `clip_norm` or `record` was passed to `distribute`.
         """
-        trainer = self._current("average_gradients()")
+        trainer = self._current_trainer("average_gradients()")
         trainer.options.require_averageable()
         trainer.average_gradients()
 
@@ -385,7 +390,7 @@ class DistributedOptimizer(Optimizer):
     def state(self) -> Any:  # pyright: ignore[reportIncompatibleVariableOverride]
         """The optimizer state of each parameter."""
         trainer = self._trainer
-        return self._user.state if trainer.has_ended else trainer.live_state()
+        return self._user_optimizer.state if trainer.has_ended else trainer.live_state()
 
     def state_dict(self, *, exact: bool | None = None) -> dict[str, Any]:  # pyright: ignore[reportIncompatibleMethodOverride]
         """Return a copy of the training state, for `torch.save`. Any rank may call this.
@@ -407,7 +412,7 @@ class DistributedOptimizer(Optimizer):
                 continue after a failure if the method tolerates node failure.
         """
         if self._trainer.phase is Phase.FINISHED:
-            return self._user.state_dict()
+            return self._user_optimizer.state_dict()
         if exact:
             require_outside_loop("state_dict(exact=True)")
         for before in hooks_of(self, "state_dict", "pre"):
@@ -430,10 +435,10 @@ class DistributedOptimizer(Optimizer):
             RunError: If a rank has exited its loop or timed out.
         """
         if self._trainer.phase is Phase.FINISHED:
-            self._user.load_state_dict(dict(state_dict))
+            self._user_optimizer.load_state_dict(dict(state_dict))
             return
         require_outside_loop("load_state_dict()")
-        trainer = self._current("load_state_dict()")
+        trainer = self._current_trainer("load_state_dict()")
         for before in hooks_of(self, "load_state_dict", "pre"):
             state_dict = dict(state_dict)
             state_dict = before(self, state_dict) or state_dict
@@ -496,7 +501,9 @@ class DistributedOptimizer(Optimizer):
         self._end(error is None)
 
     def _end(self, succeeded: bool) -> None:
+        """End the block. `SharingJob.finish` ends the trainer, even if nothing was shared."""
         at_exit.unregister(self._end)
+        # The error for the job's record. It is cleared below if training finishes.
         error = str(e) if isinstance(e := sys.exception(), RunError) else "the script failed"
         try:
             if self._balancer is not None:
@@ -523,27 +530,29 @@ def _open_trainer(
         The trainer, and the `Rendezvous` of all ranks, which is None in an elastic job.
     """
     require_types(module, optimizer)
-    arguments, has_minimum = (module, optimizer, proxy), min_workers_of(options.method) is not None
-    with as_one_job(is_elastic=has_minimum) as launched:
+    arguments = module, optimizer, proxy
+    has_min_workers = min_workers_of(options.method) is not None
+    with as_one_job(is_elastic=has_min_workers) as launched:
         options = with_worker_size(options, worker_mesh(module.parameters()), launched)
         membership: Membership = FixedMembership()
-        if has_minimum and not is_single_rank():
+        if has_min_workers and not is_single_rank():
             from .elastic.membership import ElasticMembership
 
             membership = ElasticMembership()
-        if (ranks := options.ranks_per_worker or 1) == 1:
+        if (worker_size := options.ranks_per_worker or 1) == 1:
             return MethodTrainer(*arguments, options, membership), membership.all_ranks
+        # Each worker has several ranks, and only the first of them runs the method.
         from .ddp_group.trainer import DDPGroupTrainer
 
         job = None
         if membership.is_elastic:
             connect = find_store(options.timeout, options.access)
-            worker, within = worker_rendezvous(connect, ranks, options.timeout)
+            worker, worker_ranks = worker_rendezvous(connect, worker_size, options.timeout)
         else:
             job = Rendezvous.of_job(options.timeout, options.access)
-            within, across = split(job, ranks)
-            worker, membership = across.rank, FixedMembership(across)
-        leader = functools.partial(MethodTrainer, *arguments, options, membership)
+            worker_ranks, leaders = split(job, worker_size)
+            worker, membership = leaders.rank, FixedMembership(leaders)
+        open_leader = functools.partial(MethodTrainer, *arguments, options, membership)
         return DDPGroupTrainer(
-            *arguments, options, job=within, worker=worker, open_trainer=leader
+            *arguments, options, job=worker_ranks, worker=worker, open_trainer=open_leader
         ), job

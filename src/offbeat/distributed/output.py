@@ -19,7 +19,7 @@ from ..util.patches import wrap
 LOGS = ("tensorboard", "wandb", "wandb-online")
 _NUMBER = re.compile(r"[-+]?((\d+\.?\d*|\.\d+)(e[-+]?\d+)?|nan|inf)", re.IGNORECASE)
 _TERMINAL_CODE = re.compile(r"\x1b\[[\d;?]*[a-zA-Z]")
-_TAKEN = (
+_RESERVED_NAMES = (
     *("seconds", "samples", "steps", "loss", "consensus", "bytes", "excess", "worker_loss"),
     *("learning_rate", "compute_seconds", "wait_seconds", "staleness"),
 )
@@ -42,7 +42,7 @@ class Output:
         if self.log is not None and self.log not in LOGS:
             raise ValueError(f"log is {self.log!r}; choose from {', '.join(LOGS)}")
         for name, pattern in self.metrics.items():
-            if not name.isidentifier() or name in _TAKEN:
+            if not name.isidentifier() or name in _RESERVED_NAMES:
                 raise ValueError(f"a metric cannot be called {name!r}; use a name like val_loss")
             try:
                 groups = re.compile(pattern).groups
@@ -80,7 +80,10 @@ def parse_metrics(options: list[str]) -> dict[str, str]:
 
 
 def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | None], None]) -> None:
-    """From now on, search each line that Python code writes to standard output or error."""
+    """From now on, search each line that Python code writes to standard output or error.
+
+    For each match of a pattern, `on_value` gets its name and the number in its group, or None.
+    """
     compiled = {name: re.compile(pattern) for name, pattern in patterns.items()}
 
     is_writing, process = ContextVar("is_writing", default=False), os.getpid()
@@ -96,8 +99,8 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
             *lines, unfinished = re.split(r"[\r\n]", unfinished[-10_000:] + text)
             for line in (_TERMINAL_CODE.sub("", line) for line in lines):
                 for name, pattern in compiled.items() if not line.startswith("offbeat: ") else ():
-                    if found := pattern.search(line):
-                        number = _NUMBER.search(found[1] or "")
+                    if match := pattern.search(line):
+                        number = _NUMBER.search(match[1] or "")
                         on_value(name, float(number[0]) if number else None)
             with marked(is_writing):
                 return original(text)
@@ -106,7 +109,7 @@ def read_output(patterns: Mapping[str, str], on_value: Callable[[str, float | No
         with suppress(AttributeError):  # It may be None, or not allow new attributes.
             wrap(stream, "write", write, "Find the values of `--metric` in the script's output")
 
-    # A progress bar may have replaced the first two for the moment.
+    # Watch the original streams too, because a progress bar may have replaced the current ones.
     streams = sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__
     for stream in {id(stream): stream for stream in streams}.values():
         watch(stream)

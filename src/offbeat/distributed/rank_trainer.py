@@ -25,6 +25,8 @@ from .step.discarded import DiscardedSteps
 
 
 class Phase(enum.Enum):
+    """The state of a trainer, which decides the calls that it accepts; see `REFUSALS`."""
+
     TRAINING = enum.auto()
     CONSENSUS = enum.auto()
     """The module holds the consensus model."""
@@ -69,8 +71,10 @@ class RankTrainer(ABC):
         self.cleanup = contextlib.ExitStack()
         """Closed when training stops on this rank."""
         self._unstepped = [proxy, *nested(optimizer)]
+        """The optimizers that `mark_stepped` has yet to mark."""
 
     def _install_hooks(self, averager: BackwardAverager, *, has_peers: bool) -> None:
+        """Watch backward passes for steps that the loop skips, and remove all hooks at cleanup."""
         self.averager, self._discarded = averager, DiscardedSteps(self.trained)
         method = self.options.method
         self._in_lockstep = has_peers and (method.synchronous or method.keeps_pace)

@@ -145,9 +145,9 @@ def connected(
     """
     access = options.access
     secret = access.job_secret(job.share("secret", secrets.token_bytes(32)))
-    first = decode(job.share("terms", encode(settings)), types=(JobSettings, Layout))
+    rank_0_settings = decode(job.share("terms", encode(settings)), types=(JobSettings, Layout))
     try:
-        settings.require_equal(first, job.rank)
+        settings.require_equal(rank_0_settings, job.rank)
     except RunError as error:
         job.refuse("machine", str(error))
         raise
@@ -176,6 +176,7 @@ def connected(
 
 
 def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> None:
+    """Connect to all ranks. Name the unreachable ones in a notice if that takes long."""
     rank, transport = rank_host.host.index, rank_host.host.transport
 
     def missing() -> dict[int, str]:
@@ -196,6 +197,6 @@ def _connect(rank_host: RankHost, addresses: dict[int, str], timeout: float) -> 
 
 def broadcast_model(channel: Channel, trained: TrainedParameters) -> None:
     """Broadcast rank 0's parameters and buffers, except those that an enclosing block trains."""
-    own, named = set(trained.parameters), sorted(trained.tensors().items())
-    tensors = [local(t) for _, t in named if t in own or not is_distributed(t)]
+    trained_here, named = set(trained.parameters), sorted(trained.tensors().items())
+    tensors = [local(t) for _, t in named if t in trained_here or not is_distributed(t)]
     broadcast(channel, 0, tensors, "rank 0's parameters")

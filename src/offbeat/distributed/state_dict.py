@@ -3,6 +3,11 @@
 A state dict has a header, and `state` and `param_groups` as in `torch.optim`. It also has either
 `nodes`, this rank's part of an exact snapshot, or `parameters` and `outer`. All values are numbers,
 strings, containers or tensors, so it loads with `weights_only=True`.
+
+In an *exact* snapshot, each rank saves its own *part*, and resuming needs the parts of all ranks.
+The other form is *portable*: any number of ranks can resume from one rank's state dict. `outer` is
+the state of the method's outer optimizer. `Checkpoints` uses the functions here to build and
+validate both forms.
 """
 
 from __future__ import annotations
@@ -29,14 +34,14 @@ LOAD_LATEST = (
     "load the latest checkpoint on every rank, from a shared disk or a copy on each machine"
 )
 Origins = Mapping[int, tuple[object, int]]
-"""For each rank, the saver of the state that it has loaded (None if unknown) and its step count."""
+"""For each rank, which rank saved the state that it loaded (None if unknown), and at which step."""
 
 
 @message
 class Loading:
     """Identifies the state dict from which the sender is about to resume."""
 
-    save: int
+    save: int  # The ID of the exact snapshot, or `_NO_PART`.
     saver: int  # The rank that saved it, or -1 if a plain optimizer did.
     steps: int
 
@@ -98,6 +103,7 @@ def require_loadable(saved: Any, channel: Channel, optimizer: Optimizer, shard: 
     if _has_own_part(saved, channel):
         return
     for position, (group, stored) in enumerate(zip(groups, saved["param_groups"], strict=True)):
+        # The groups of a state dict from `exact=True` list no parameters, and always pass.
         count = len(stored.get("params", group["params"] if "nodes" in saved else ()))
         if count != len(group["params"]):
             raise ValueError(
@@ -106,7 +112,7 @@ def require_loadable(saved: Any, channel: Channel, optimizer: Optimizer, shard: 
             )
 
 
-def _require_header(saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
+def _require_header(saved: Mapping[str, Any], expected: Mapping[str, Any]) -> None:
     if (version := saved.get("offbeat")) != FORMAT:
         raise ValueError(f"unsupported state dict format version {version}; expected {FORMAT}")
     if missing := (_HEADER | (_EXACT if _EXACT & saved.keys() else _PORTABLE)) - saved.keys():
@@ -116,10 +122,10 @@ def _require_header(saved: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         ("optimizer", "use the same optimizer class"),
         ("shard", "save sharded models on all ranks or with torch.distributed.checkpoint"),
     ):
-        if saved.get(what, 0) != own[what]:
+        if saved.get(what, 0) != expected[what]:
             raise ValueError(
                 f"the state dict was saved with {what} {saved.get(what, 0)}, but this process has "
-                f"{what} {own[what]}; {advice}"
+                f"{what} {expected[what]}; {advice}"
             )
 
 
@@ -158,6 +164,7 @@ def steps_by_rank(origins: Origins) -> str:
 def different_saves(origins: Origins) -> str | None:
     """Describe the mismatch if the ranks have loaded one rank's state from different saves."""
     known = {(saver, steps) for saver, steps in origins.values() if saver is not None}
+    # The dict is smaller than the set only if one saver appears with two step counts.
     if len(known) == len(dict(known)):
         return None
     return f"the ranks loaded different checkpoints: {steps_by_rank(origins)}; {LOAD_LATEST}"
@@ -173,9 +180,9 @@ def all_have_parts(channel: Channel, saved: Mapping[str, Any], *, has_part: bool
     origin = (saved["rank"], int(saved_steps(saved))) if "offbeat" in saved else (-1, 0)
     own = Loading(saved["save"] if has_part else _NO_PART, *origin)
     others = channel.exchange(own, "load_state_dict()")
-    found = {channel.rank: own, **others}
-    if any(message.save == _NO_PART for message in found.values()):
-        origins = {rank: (m.saver, m.steps) for rank, m in found.items() if m.saver >= 0}
+    loadings = {channel.rank: own, **others}
+    if any(message.save == _NO_PART for message in loadings.values()):
+        origins = {rank: (m.saver, m.steps) for rank, m in loadings.items() if m.saver >= 0}
         if channel.rank == 0 and (text := different_saves(origins)):
             say(text)  # Not an error: the loop may also take its position from rank 0.
         return False

@@ -1,4 +1,7 @@
-"""Average `.grad` over the ranks of one worker."""
+"""Average `.grad` over the ranks of one worker.
+
+With `ranks_per_worker`, this stands in for DDP within the worker, and also broadcasts its buffers.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +36,7 @@ class WorkerAverager(BackwardAverager):
         self._buckets = Reducer(trained, None, siblings)
         super().__init__(trained, self._buckets, applies=True, communicating=communicating)
         self._siblings, self._on_averaged = siblings, after_backward
+        # The longest message has two checksums, two numbers per bucket and one per parameter.
         siblings.width = 2 + 3 * len(trained.parameters)
         self.average_after_backward()
 
@@ -40,15 +44,16 @@ class WorkerAverager(BackwardAverager):
         self._has_begun, self._deferred = False, None
         buffers, siblings = self.shared_buffers(), self._siblings
         # The ranks check that their buffers match, as part of a collective that they need anyway.
-        sums = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
+        totals = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
 
         def total(numbers: list[int]) -> list[int]:
-            sums[:] = siblings.sum_in_call("backward()", sums + numbers)
-            return sums[2:]
+            """Sum the reducer's numbers, leaving the summed checksums in `totals[:2]`."""
+            totals[:] = siblings.sum_in_call("backward()", totals + numbers)
+            return totals[2:]
 
         with without_autocast(self._trained.device):
             unused = self._buckets.finish(tensors, has_data=has_data, total=total)
-            if siblings.are_equal(*sums[:2]):
+            if siblings.are_equal(*totals[:2]):
                 siblings.share_tensors([b for b in buffers if b.device == self._trained.device])
             else:
                 siblings.share_buffers(buffers)

@@ -1,8 +1,8 @@
 """A worker whose ranks each hold the whole model, as under DDP.
 
-They average their gradients. The first rank, the leader, runs the method on that mean in a
-`MethodTrainer`, and broadcasts the parameters whenever they may have changed. The worker is thus
-the same as a single rank with a larger batch, whatever the method and the optimizer.
+The ranks average their gradients. The first rank, the *leader*, runs the method on that mean in a
+`MethodTrainer`, and broadcasts the parameters to its *followers* whenever they may have changed.
+The worker is thus the same as a single rank with a larger batch, whatever the method and optimizer.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from .averaging import WorkerAverager
 
 _ERRORS = (TrainingFinished, Diverged, RunError, ValueError)
 """Leader exceptions that followers also raise. Followers see any other one as a disconnect."""
-_OPEN: list[DDPGroupTrainer] = []
+_OPEN_TRAINERS: list[DDPGroupTrainer] = []
 
 
 class DDPGroupTrainer(RankTrainer):
@@ -70,15 +70,17 @@ class DDPGroupTrainer(RankTrainer):
         self._job, self._steps, self._has_wrapper = job, 0, False
         self._require_same_settings()
         self._trainer: MethodTrainer | None = None
+        """The method's trainer on the leader, and None on the followers."""
         self._objects: list[Stateful] = []
         self._restorations = 0
+        """The leader's `Membership.restorations` when the followers last copied its state."""
         self._shared_steps = 0
         """The last step count common to all ranks. The script may set `completed_steps` on one."""
-        self._numbers = itertools.count()
+        self._consensus_numbers = itertools.count()
         self._siblings = Siblings(job, worker, self.trained.device, options.timeout)
-        _OPEN.append(self)
+        _OPEN_TRAINERS.append(self)
         try:
-            self._lead(lambda: setattr(self, "_trainer", open_trainer()))
+            self._run_on_leader(lambda: setattr(self, "_trainer", open_trainer()))
             self._begin()
         except BaseException:
             self._abort()
@@ -102,6 +104,7 @@ class DDPGroupTrainer(RankTrainer):
             raise RunError(text) from None
 
     def _begin(self) -> None:
+        """Copy the leader's model and hyperparameters to the followers, and start averaging."""
         trained = self.trained
         if self._trainer is None:
             self.optimizer.param_groups[0].pop(EMBEDDED, None)
@@ -111,8 +114,12 @@ class DDPGroupTrainer(RankTrainer):
         self._share_settings()
         set_synchronizer(trained.module, None)
         self._has_global_mean = False
+        """Whether `.grad` holds the mean of all workers, rather than only of this one's ranks."""
         averager = WorkerAverager(
-            trained, self._siblings, communicating=self._together, after_backward=self._on_backward
+            trained,
+            self._siblings,
+            communicating=self._aborting_on_error,
+            after_backward=self._on_backward,
         )
         self._install_hooks(averager, has_peers=True)
         self._disable_ddp(self._on_wrapper)
@@ -132,7 +139,7 @@ class DDPGroupTrainer(RankTrainer):
             raise RunError("only the first rank of a worker runs the method; check local_rank")
         return self._trainer
 
-    def _lead(
+    def _run_on_leader(
         self, action: Callable[[], Any], call: str | None = None, expected: Any = None
     ) -> Any:
         """Run `action` on the leader. All ranks return its result or raise its error.
@@ -159,11 +166,13 @@ class DDPGroupTrainer(RankTrainer):
             )
         kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(failure, kind)), None)
         outcome: Any = result, status, kind, str(failure)
-        steps, leads = self._shared_steps + (call == "step()"), self.local_rank == 0
+        # All ranks can predict the usual outcome. The barrier tells them whether the leader's
+        # differs, and only then is it broadcast.
+        steps, is_leader = self._shared_steps + (call == "step()"), self.local_rank == 0
         usual = expected, (self.size, steps, self.consensus_ranks, self.phase.name), None, "None"
-        with self._together():
+        with self._aborting_on_error():
             is_usual = call is not None and not self._siblings.barrier(
-                call, leads and outcome != usual, None if leads else math.inf
+                call, is_leader and outcome != usual, None if is_leader else math.inf
             )
             result, status, kind, text = usual if is_usual else self._siblings.share(outcome)
         if status is not None:
@@ -176,13 +185,13 @@ class DDPGroupTrainer(RankTrainer):
     def _call(
         self, name: str, action: Callable[[MethodTrainer], Any], timeout: float | None = None
     ) -> Any:
-        """Wait until all ranks have made the call `name`, then run `action` as `_lead` does."""
-        with self._together():
+        """Wait until all ranks have made the call `name`, then run `action` on the leader."""
+        with self._aborting_on_error():
             self._siblings.barrier(name, timeout=timeout)
-        return self._lead(lambda: action(self._leader))
+        return self._run_on_leader(lambda: action(self._leader))
 
     @contextlib.contextmanager
-    def _together(self) -> Generator[None]:
+    def _aborting_on_error(self) -> Generator[None]:
         """Take the whole worker out of the job if its ranks fail to communicate."""
         try:
             with WAITING:
@@ -192,23 +201,23 @@ class DDPGroupTrainer(RankTrainer):
             raise
 
     def _share_parameters(self, parameters: Sequence[Tensor] | None = None) -> None:
-        with self._together():
+        with self._aborting_on_error():
             self._siblings.share_tensors([p.data for p in parameters or self.trained.parameters])
 
     def _share_model(self, parameters: Sequence[Tensor] | None = None) -> None:
         module = self.trained.module
         self._share_parameters(parameters)
-        with self._together():
+        with self._aborting_on_error():
             self._siblings.share_buffers([b for b in module.buffers() if b.layout == torch.strided])
 
     def _share_settings(self) -> None:
-        settings = self._lead(lambda: settings_of(self.optimizer))
+        settings = self._run_on_leader(lambda: settings_of(self.optimizer))
         for group, values in zip(self.optimizer.param_groups, settings, strict=True):
             group.update({k: v for k, v in values.items() if not isinstance(group.get(k), Tensor)})
 
     def _share_nested(self) -> None:
         """Broadcast the parameters of all open trainers, since `join` may have stepped them all."""
-        for other in _OPEN:
+        for other in _OPEN_TRAINERS:
             if other.phase is Phase.TRAINING:
                 other._share_parameters()
 
@@ -250,8 +259,8 @@ class DDPGroupTrainer(RankTrainer):
             self._leader.average_gradients()
             return trained.missing(has_data=True)
 
-        missing = self._lead(average, "average_gradients()", [])
-        with self._together():
+        missing = self._run_on_leader(average, "average_gradients()", [])
+        with self._aborting_on_error():
             self._siblings.share_tensors(tensors := trained.gradients())
         trained.set_gradients(tensors, missing)
         self._has_global_mean = True
@@ -259,25 +268,28 @@ class DDPGroupTrainer(RankTrainer):
     def step(self, loss: Any) -> bool:
         self.mark_stepped()
         self._average_within()
-        found: Tensor | None = getattr(self._proxy, "found_inf", None)
-        if found is not None:
-            with self._together():
-                if self._siblings.barrier("step() with a GradScaler", bool(found)):
+        found_inf: Tensor | None = getattr(self._proxy, "found_inf", None)
+        # If the gradients of any rank have overflowed, the whole worker counts as overflowed.
+        if found_inf is not None:
+            with self._aborting_on_error():
+                if self._siblings.barrier("step() with a GradScaler", bool(found_inf)):
                     vars(self._proxy)["found_inf"] = 1.0
-        is_taken, restorations = self._lead(
+        is_taken, restorations = self._run_on_leader(
             lambda: (self._leader.step(loss), self._leader.membership.restorations),
             "step()",
             (True, self._restorations),
         )
-        # This follows the leader's step, because the loop may discard a step that raised an error.
+        # Count the step only now, because the loop may discard a step that raised an error.
         self._discarded.begin_step()
         self.averager.consume()
         self._share_parameters()
+        # With `min_workers`, the leader may have taken over a peer's buffers and objects.
         if restorations != self._restorations:
             self._restorations = restorations
             self._share_model()
             self._share_objects(self._objects)
-        if not is_taken and found is not None and (scaler := self.options.scaler) is not None:
+        # Tell this rank's scaler that the step was skipped, so that it lowers its scale too.
+        if not is_taken and found_inf is not None and (scaler := self.options.scaler) is not None:
             for flag in FOUND_INF.of(scaler)(self._proxy).values():
                 flag.fill_(1.0)
         return is_taken
@@ -295,7 +307,7 @@ class DDPGroupTrainer(RankTrainer):
 
     def require_joinable(self) -> None:
         if not self.has_ended:
-            self._lead(lambda: self._leader.require_joinable())
+            self._run_on_leader(lambda: self._leader.require_joinable())
 
     def join(self) -> None:
         self._call("join()", lambda trainer: trainer.join())
@@ -332,14 +344,16 @@ class DDPGroupTrainer(RankTrainer):
         return standard_state_dict(self.optimizer) | {STATELESS_RANK: True}
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
-        if is_loaded := self._lead(lambda: self._leader.register_state(name, stateful)):
+        if is_loaded := self._run_on_leader(lambda: self._leader.register_state(name, stateful)):
             self._share_objects([stateful])
         if not is_loader(stateful):
             self._objects.append(stateful)
         return is_loaded
 
     def _share_objects(self, objects: Sequence[Stateful]) -> None:
-        states = self._lead(lambda: encode([each.state_dict() for each in objects], encodable))
+        states = self._run_on_leader(
+            lambda: encode([each.state_dict() for each in objects], encodable)
+        )
         if self._trainer is None:
             for each, state in zip(objects, decode(states, device="cpu"), strict=True):
                 each.load_state_dict(state)
@@ -366,7 +380,7 @@ class DDPGroupTrainer(RankTrainer):
             def enter() -> None:
                 stack.enter_context(self._leader.consensus())
 
-            self._lead(enter)
+            self._run_on_leader(enter)
             stack.enter_context(self.averager.paused())
             try:
                 self._share_consensus()
@@ -377,8 +391,9 @@ class DDPGroupTrainer(RankTrainer):
                     self.phase = Phase.TRAINING
 
     def _share_consensus(self) -> None:
+        """Broadcast the consensus model, and route re-estimated statistics through the leader."""
         self._share_model()
-        within = SharedStatistics(self._job, str(next(self._numbers)))
+        within = SharedStatistics(self._job, str(next(self._consensus_numbers)))
         across = None if self._trainer is None else self._trainer.statistics
 
         @contextlib.contextmanager
@@ -407,15 +422,15 @@ class DDPGroupTrainer(RankTrainer):
         self._share_settings()
         named, state = self.trained.named, self.optimizer.state
         parts = OptimizerStates({name: state[p] for name, p in named if p in state}).split([])
-        while (part := self._lead(lambda: next(parts, None))) is not None:
+        while (part := self._run_on_leader(lambda: next(parts, None))) is not None:
             if self._trainer is None:
                 load_states(self.optimizer, named, part)
 
     def _abort(self) -> None:
         if self.phase is not Phase.FINISHED:
             self.phase = Phase.STOPPED
-        if self in _OPEN:
-            _OPEN.remove(self)
+        if self in _OPEN_TRAINERS:
+            _OPEN_TRAINERS.remove(self)
             self.cleanup.close()
             self._siblings.close(succeeded=False)
             if self._trainer is not None:

@@ -1,4 +1,10 @@
-"""Connect the user's module to a worker's flat parameter vector, in both directions."""
+"""Connect the user's module to a worker's flat parameter vector, in both directions.
+
+The method updates the vector, while the training loop computes with the module and may write to its
+parameters, as weight clipping does. `Stepper` therefore alternates between two calls: `hold` loads
+the vector before the loop's forward pass, and `absorb` adds the loop's writes to it when the step
+begins.
+"""
 
 from __future__ import annotations
 
@@ -34,27 +40,32 @@ class Binding:
         self._parameters, self._layout, self._dtype = parameters, layout, dtype
         self._fsdp, self._mesh = fsdp_modules(module), worker_mesh(parameters)
         self._kinds = [(p.dtype, p.device, p.shape) for p in parameters]
+        # For each parameter that could alias the vector, find the padding that would align it.
         period = 1 if parameters[0].is_cpu else max(1, DEVICE_ALIGNMENT // dtype.itemsize)
-        leads = {
+        paddings = {
             index: -span.start % period
             for index, (p, span) in enumerate(zip(parameters, layout.spans, strict=True))
             if not is_dtensor(p) and p.dtype == dtype and p.is_contiguous() and p.numel()
         }
-        aligned = Counter({0: 0})
-        for index, lead in leads.items():
-            aligned[lead] += parameters[index].numel()
-        self._lead = aligned.most_common(1)[0][0]
+        aligned_elements = Counter({0: 0})
+        for index, padding in paddings.items():
+            aligned_elements[padding] += parameters[index].numel()
+        self._padding = aligned_elements.most_common(1)[0][0]
         """The elements of padding before a vector, chosen to maximize the aligned parameters."""
-        self.copied = {index for index in range(len(parameters)) if leads.get(index) != self._lead}
-        kinds = dict.fromkeys(p.dtype for p in parameters)
-        groups = ([i for i in self.copied if parameters[i].dtype == kind] for kind in kinds)
+        self.copied = {
+            index for index in range(len(parameters)) if paddings.get(index) != self._padding
+        }
+        """The indices of the parameters that keep their own memory."""
+        dtypes = dict.fromkeys(p.dtype for p in parameters)
+        groups = ([i for i in self.copied if parameters[i].dtype == each] for each in dtypes)
         self._copied_by_dtype = [group for group in groups if group]
         self._aliased = sorted(set(range(len(parameters))).difference(self.copied))
         self._aliased_parameters = [parameters[index] for index in self._aliased]
         self._strides = [p.stride() for p in self._aliased_parameters]
-        self._held: _Aliases | None = None
-        self._previous: _Aliases | None = None
+        self._aliases: _Aliases | None = None
+        self._previous_aliases: _Aliases | None = None
         self._scratch: Tensor | None = None
+        """The copy of the loaded vector that the module aliases, unless that is held in place."""
         self._loaded: Tensor | None = None
         """The vector passed to `hold`, or None while the training loop is not using the module."""
         self._in_place = False
@@ -82,7 +93,7 @@ class Binding:
         Args:
             in_place: Whether the module may use the vector's memory, and thus write to it.
         """
-        start = vector.data_ptr() - self._lead * vector.itemsize
+        start = vector.data_ptr() - self._padding * vector.itemsize
         self._in_place = in_place and start % ALIGNMENT == 0 and vector.is_contiguous()
         if self._in_place:
             self.alias(vector)
@@ -104,7 +115,7 @@ class Binding:
         self.collect()
         if self._aliased and not self._in_place:
             assert self._scratch is not None
-            x.add_(self._scratch.sub_(self._loaded))
+            x.add_(self._scratch.sub_(self._loaded))  # The writes are the difference of the two.
         for indices in self._copied_by_dtype:
             self._add_writes(x, indices)
         self.alias(x)
@@ -133,7 +144,7 @@ class Binding:
         for indices, views in groups:
             _copy_all(values := self._values(indices), views)
             if values[0].dtype != x.dtype:
-                _sub_all(views, values)
+                _sub_all(views, values)  # Leave only the rounding residual in `x`.
         try:
             yield
         finally:
@@ -150,8 +161,8 @@ class Binding:
         """
         for index in self.copied:
             self._require_same_kind(index)
-        if self._held is not None and self._is_rebound():
-            for index, alias in zip(self._aliased, self._held.tensors, strict=True):
+        if self._aliases is not None and self._is_rebound():
+            for index, alias in zip(self._aliased, self._aliases.tensors, strict=True):
                 if (parameter := self._parameters[index]).data_ptr() != alias.data_ptr():
                     self._require_same_kind(index)
                     parameter.data = alias.copy_(parameter.data.clone())
@@ -160,16 +171,16 @@ class Binding:
         """Load one contiguous tensor per parameter. The module takes ownership of their memory."""
         for index, stride in zip(self._aliased, self._strides, strict=True):
             self._parameters[index].data = tensors[index].as_strided(self._kinds[index][2], stride)
-        self._held = self._loaded = None
+        self._aliases = self._loaded = None
         self._copy(tensors)
         self.align_replicas()
 
     def release(self) -> None:
         """Give every parameter its own memory again."""
-        if self._held is not None:
+        if self._aliases is not None:
             for parameter in self._aliased_parameters:
                 parameter.data = parameter.data.clone()
-        self._held = self._previous = self._scratch = self._loaded = None
+        self._aliases = self._previous_aliases = self._scratch = self._loaded = None
 
     def align_replicas(self) -> None:
         """Make replicated parameters equal within a sharded worker. This is a collective."""
@@ -184,16 +195,17 @@ class Binding:
         if self._in_place and values[0].dtype == x.dtype:
             _copy_all(views, values)
             return
-        for value, view, given in zip(
+        for value, view, loaded in zip(
             values, views, self._views(self._loaded, indices), strict=True
         ):
-            written = value if self._in_place else view + (value - given)
-            view.copy_(torch.where(value == given.to(value.dtype), view, written))
+            written = value if self._in_place else view + (value - loaded)
+            # Skip the elements that the loop left alone, so that they keep their full precision.
+            view.copy_(torch.where(value == loaded.to(value.dtype), view, written))
 
     def _new_vector(self) -> Tensor:
-        size = self._lead + self._layout.size
+        size = self._padding + self._layout.size
         memory = local(self._parameters[0]).new_empty(size, dtype=self._dtype)
-        return memory[self._lead :] if self._lead else memory
+        return memory[self._padding :] if self._padding else memory
 
     def _values(self, indices: Iterable[int]) -> list[Tensor]:
         return [local(self._parameters[index]) for index in indices]
@@ -202,8 +214,9 @@ class Binding:
         return [vector[self._layout.spans[i]].view(self._layout.shapes[i]) for i in indices]
 
     def _is_rebound(self) -> bool:
+        """Return whether the script has replaced the `.data` of an aliased parameter."""
         pointers = [*map(Tensor.data_ptr, self._aliased_parameters)]
-        return self._held is not None and pointers != self._held.pointers
+        return self._aliases is not None and pointers != self._aliases.pointers
 
     def _require_same_kind(self, index: int) -> None:
         parameter = self._parameters[index]
@@ -215,18 +228,21 @@ class Binding:
 
     def alias(self, vector: Tensor) -> None:
         """Point all parameters that are not in `copied` at the memory of a vector (d,)."""
-        held, previous = self._held, self._previous
-        if held is not None and held.vector is vector and not self._is_rebound():
+        current, aliases = self._aliases, self._previous_aliases
+        if current is not None and current.vector is vector and not self._is_rebound():
             return
-        if previous is None or previous.vector is not vector:
-            previous = _Aliases(vector, self._layout, self._aliased, self._strides)
-        for parameter, alias in zip(self._aliased_parameters, previous.tensors, strict=True):
+        if aliases is None or aliases.vector is not vector:
+            aliases = _Aliases(vector, self._layout, self._aliased, self._strides)
+        for parameter, alias in zip(self._aliased_parameters, aliases.tensors, strict=True):
             parameter.data = alias
         # Keep the old aliases only when alternating between the scratch and the worker's vector.
-        alternates = held is not None and any(v is self._scratch for v in (vector, held.vector))
-        self._held, self._previous = previous, held if alternates else None
+        alternates = current is not None and any(
+            v is self._scratch for v in (vector, current.vector)
+        )
+        self._aliases, self._previous_aliases = aliases, current if alternates else None
 
     def _copy(self, tensors: Sequence[Tensor]) -> None:
+        """Copy one tensor per parameter into the parameters that keep their own memory."""
         for module in self._fsdp:
             module.reshard()  # A forward pass without backward leaves stale gathered parameters.
         for indices in self._copied_by_dtype:

@@ -1,4 +1,9 @@
-"""Keep the module's buffers equal on all ranks."""
+"""Keep the module's buffers equal on all ranks.
+
+There are three occasions: `BufferBroadcast` replaces DDP's broadcast in each step,
+`broadcast_buffers` completes a consensus model, and `SharedStatistics` follows
+`reestimate_statistics`.
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ class SharedBuffers:
     def __init__(self, find: Callable[[], list[Tensor]] = list) -> None:
         self._find = find
         self.pending: tuple[Sequence[Tensor], Tensor, list[tuple[Tensor, Tensor]]] | None = None
+        """The buffers, their bytes at the time of `defer`, and (buffer, rank 0's value) pairs."""
 
     def __call__(self) -> list[Tensor]:
         return self._find()
@@ -70,8 +76,8 @@ class SharedBuffers:
     def adopt(self) -> None:
         """Take rank 0's values, unless the script has since changed the buffers itself."""
         assert self.pending is not None
-        buffers, own, values = self.pending
-        if _packed(buffers).equal(own):
+        buffers, bytes_when_deferred, values = self.pending
+        if _packed(buffers).equal(bytes_when_deferred):
             self.pending = None
             for buffer, value in values:
                 overwrite(buffer, value)
@@ -98,7 +104,7 @@ class BufferBroadcast:
     ) -> None:
         self._shared, buffers = shared, shared()
         self._channel, self._backends = channel, backends
-        # Widest first, so that each is aligned within the message.
+        # Sort the widest dtypes first, so that each buffer is aligned within the message.
         self._buffers = sorted(map(local, buffers), key=lambda buffer: -buffer.itemsize)
         self._sent: Buffers | None = None
         if buffers and channel.rank == 0:
@@ -109,6 +115,7 @@ class BufferBroadcast:
             channel.send_to_others(self._sent if backends is None else Buffers(layout, nothing))
 
     def finish(self) -> None:
+        """Receive rank 0's values, and keep them for the next forward pass."""
         if not self._buffers:
             return
         sent = self._sent or self._channel.receive(Buffers, 0, "rank 0's buffers", needs_loop=False)
@@ -165,6 +172,7 @@ class SharedStatistics:
 
     @contextlib.contextmanager
     def __call__(self, statistics: Sequence[Tensor]) -> Generator[None]:
+        """Wrap one re-estimation, after which all ranks take rank 0's `statistics`."""
         job, key = self._job, f"statistics/{self._name}/{self._calls}"
         self._calls += 1
         with contextlib.suppress(DistError):  # The store ends with rank 0's process.
@@ -189,14 +197,15 @@ class SharedStatistics:
         return True
 
     def _fetch(self, key: str, statistics: Sequence[Tensor]) -> bool:
-        store, found = self._job.store, self._have_begun(key, [0])
-        if found:
+        store, has_rank_0_begun = self._job.store, self._have_begun(key, [0])
+        if has_rank_0_begun:
             for tensor, value in zip(statistics, decode(store.get(key)), strict=True):
                 tensor.copy_(value)
         store.set(f"{key}/read/{self._job.rank}", "")
-        return found
+        return has_rank_0_begun
 
     def _have_begun(self, key: str, ranks: Sequence[int]) -> bool:
+        """Return whether these ranks begin the same re-estimation within `GRACE` seconds."""
         deadline = time.monotonic() + GRACE
         while not self._job.store.check([f"{key}/began/{rank}" for rank in ranks]):
             if time.monotonic() > deadline:

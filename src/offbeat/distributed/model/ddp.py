@@ -1,4 +1,9 @@
-"""Disable `DistributedDataParallel` wrappers, which would average gradients under any method."""
+"""Disable `DistributedDataParallel` wrappers, which would average gradients under any method.
+
+A script may keep its wrapper under `distribute`. Until the block ends, four of the wrapper's
+methods are replaced by the functions of the same names at the end of this file, and DDP's reducer
+is never activated.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +80,7 @@ class DisabledWrappers:
     def _disable(
         self, wrapper: nn.Module, name: str, module: nn.Module | None, *, is_new: bool = True
     ) -> None:
+        """Disable `wrapper` if it is DDP around our parameters. Also a submodule hook."""
         if not isinstance(wrapper, DistributedDataParallel) or name != "module" or module is None:
             return
         if not self._parameters.isdisjoint(module.parameters()):
@@ -89,7 +95,7 @@ class DisabledWrappers:
         enter = self._patches.enter_context
         reason = "Keep DDP from averaging gradients, since the method communicates instead"
         for function in (_pre_forward, _post_forward, join, _register_accum_grad_hook):
-            # Pickle stores a bound method by its name, so a saved wrapper gets DDP's own.
+            # Keep DDP's names: pickle stores a bound method by name, and so restores the original.
             enter(replace(wrapper, function.__name__, function.__get__(wrapper), reason))
         reason = "Lightning and Accelerate call DDP's reducer outside the wrapper's forward pass"
         for entry in private.REDUCER_ENTRIES:
@@ -105,6 +111,7 @@ def _disarm(wrapper: Any) -> None:
 
 
 def _arm_reducer(original: Any, reducer: Any, /, *args: Any) -> None:
+    """Stand in for a call that activates a reducer. For a disabled wrapper, tell its blocks."""
     owners = (each for each in _BLOCKS if vars(each).get("reducer") is reducer)
     blocks = [block for wrapper in owners for block in _BLOCKS[wrapper]]
     for block in blocks:
@@ -127,7 +134,7 @@ def _existing_wrappers() -> list[DistributedDataParallel]:
     was_frozen = gc.get_freeze_count() > 0
     gc.unfreeze()
     kinds = [DistributedDataParallel]
-    for kind in kinds:
+    for kind in kinds:  # The list grows to include all subclasses.
         kinds += kind.__subclasses__()
     found = [item for item in gc.get_referrers(*kinds) if type(item) in kinds]
     if was_frozen:
@@ -136,6 +143,7 @@ def _existing_wrappers() -> list[DistributedDataParallel]:
 
 
 def _pre_forward(self: Any, *inputs: Any, **kwargs: Any) -> tuple[Any, Any]:
+    """Adopt rank 0's buffers, report the state of `no_sync`, and move the inputs as DDP does."""
     for block in _BLOCKS.get(self, ()):
         if block.broadcast_buffers.pending is not None:
             block.broadcast_buffers.adopt()

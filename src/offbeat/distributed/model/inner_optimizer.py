@@ -1,4 +1,9 @@
-"""Run a copy of the user's optimizer on a flat vector, for servers and recorded jobs."""
+"""Run a copy of the user's optimizer on a flat vector, for servers and recorded jobs.
+
+A server has no module, and a replay has no script, so neither can step the user's optimizer itself.
+`rebind` makes the copy and `InnerOptimizer` steps it. The other functions inspect optimizers that
+wrap others.
+"""
 
 from __future__ import annotations
 
@@ -92,23 +97,23 @@ def rebind(
     position = 0
     for member in members(optimizer):
         # Bypass the constructor, whose arguments cannot be recovered.
-        inner = object.__new__(type(member))
-        inner.__dict__.update(member.__dict__)
-        inner.__dict__.pop("step", None)  # A scheduler's wrapper, which steps the original.
-        inner.__dict__.pop("eval", None)  # The guard's wrapper.
-        inner.state, inner.param_groups = defaultdict(dict), []
-        reset_hooks(inner)
+        clone = object.__new__(type(member))
+        clone.__dict__.update(member.__dict__)
+        clone.__dict__.pop("step", None)  # Drop a scheduler's wrapper of the original.
+        clone.__dict__.pop("eval", None)  # Drop the replacement that `WriteGuard` has set.
+        clone.state, clone.param_groups = defaultdict(dict), []
+        reset_hooks(clone)
         for group in member.param_groups:
             kept = {p: counterparts[p] for p in group["params"] if p in counterparts}
             for parameter, counterpart in kept.items():
                 if parameter in member.state:
-                    inner.state[counterpart] = copy.deepcopy(local_state(member.state[parameter]))
+                    clone.state[counterpart] = copy.deepcopy(local_state(member.state[parameter]))
             if kept:
-                own = {"params": list(kept.values()), "original": position}
-                inner.param_groups.append({**group, **settings[position], **own})
+                overrides = {"params": list(kept.values()), "original": position}
+                clone.param_groups.append({**group, **settings[position], **overrides})
             position += 1
-        if inner.param_groups:
-            copies.append(inner)
+        if clone.param_groups:
+            copies.append(clone)
     return Combined(copies) if type(optimizer) is Combined else copies[0]
 
 
@@ -143,7 +148,7 @@ class InnerOptimizer(MixedPrecisionOptimizer):
         super().step(gradient, scale)
 
     def _gradient_of(self, index: int, tensor: Tensor) -> Tensor | None:
-        found = None if index in self._missing else super()._gradient_of(index, tensor)
-        if found is not None and self._tensors[index] in self._sparse:
-            return to_sparse(found)
-        return found
+        gradient = None if index in self._missing else super()._gradient_of(index, tensor)
+        if gradient is not None and self._tensors[index] in self._sparse:
+            return to_sparse(gradient)
+        return gradient

@@ -1,4 +1,7 @@
-"""Select and validate the trainable parameters of the user's module."""
+"""Select and validate the trainable parameters of the user's module, and read their gradients.
+
+The functions at the end read, compare and serialize the optimizer's hyperparameters ("settings").
+"""
 
 from __future__ import annotations
 
@@ -64,14 +67,14 @@ class TrainedParameters:
             sharded.reshard()
         self.module, self._optimizer = module, optimizer
         self._group_sizes = _group_sizes(optimizer)
-        held = {p for group in optimizer.param_groups for p in group["params"]}
+        in_optimizer = {p for group in optimizer.param_groups for p in group["params"]}
         named = list(module.named_parameters())
-        frozen = {p for p in held if not p.requires_grad}.difference(kept)
-        self.named = [(n, p) for n, p in named if p in held and p not in frozen]
+        frozen = {p for p in in_optimizer if not p.requires_grad}.difference(kept)
+        self.named = [(n, p) for n, p in named if p in in_optimizer and p not in frozen]
         self._frozen = [(n, p) for n, p in named if p in frozen]
-        self.foreign = [(n, p) for n, p in named if p not in held]
+        self.foreign = [(n, p) for n, p in named if p not in in_optimizer]
         """The parameters that are not in the optimizer."""
-        self._require_held(optimizer)
+        self._require_all_in_model(optimizer)
         self.parameters = [parameter for _, parameter in self.named]
         sparse = [member for member in nested(optimizer) if isinstance(member, SparseAdam)]
         in_sparse = {p for member in sparse for g in member.param_groups for p in g["params"]}
@@ -102,11 +105,15 @@ class TrainedParameters:
         return None
 
     def gradients(self) -> list[Tensor]:
-        """Return `.grad` as dense, contiguous, local tensors of `dtype`, copying only if needed."""
-        found: list[Tensor] = []
+        """Return `.grad` as dense, contiguous, local tensors of `dtype`, copying only if needed.
+
+        A missing gradient is filled with -0.0 (`MISSING`), which a sum keeps only if all terms have
+        it.
+        """
+        tensors: list[Tensor] = []
         for parameter in self.parameters:
             if (gradient := parameter.grad) is None:
-                found.append(self._missing(local(parameter).shape))
+                tensors.append(self._missing(local(parameter).shape))
                 continue
             if gradient.requires_grad:  # After `backward(create_graph=True)`.
                 gradient = gradient.detach()
@@ -116,11 +123,12 @@ class TrainedParameters:
                 gradient = to_dense(gradient)
             if gradient.dtype != self.dtype:
                 gradient = gradient.to(self.dtype)
-            found.append(gradient.contiguous())
-        for index in missing_tensors(found) if self.marks_missing else ():
+            tensors.append(gradient.contiguous())
+        for index in missing_tensors(tensors) if self.marks_missing else ():
             if self.parameters[index].grad is not None and not self._is_sparse(index):
-                found[index] = torch.zeros_like(found[index])  # Clear the missing-gradient mark.
-        return found
+                # This real gradient happens to be all -0.0, so keep it from counting as missing.
+                tensors[index] = torch.zeros_like(tensors[index])
+        return tensors
 
     def missing(self, *, has_data: bool) -> list[int]:
         """Return the indices of the parameters for which this rank has no gradient."""
@@ -136,10 +144,10 @@ class TrainedParameters:
         for index, (parameter, tensor) in enumerate(zip(self.parameters, tensors, strict=True)):
             if index in missing:
                 parameter.grad = None
-            elif tensor is not (own := parameter.grad):
+            elif tensor is not (current := parameter.grad):
                 if index in self.binding.copied:
                     tensor = like(parameter, tensor.to(parameter.dtype))
-                is_sparse = index in self._sparse or (own is not None and own.is_sparse)
+                is_sparse = index in self._sparse or (current is not None and current.is_sparse)
                 parameter.grad = to_sparse(tensor) if is_sparse else tensor
 
     def _is_sparse(self, index: int) -> bool:
@@ -149,11 +157,11 @@ class TrainedParameters:
     def _missing(self, shape: Sequence[int]) -> Tensor:
         return torch.full(shape, MISSING, dtype=self.dtype, device=self.device)
 
-    def _require_held(self, optimizer: Optimizer) -> None:
-        own = {id(p) for _, p in self.named}
+    def _require_all_in_model(self, optimizer: Optimizer) -> None:
+        trained_ids = {id(p) for _, p in self.named}
         for group in optimizer.param_groups:
             for parameter in group["params"]:
-                if parameter.requires_grad and id(parameter) not in own:
+                if parameter.requires_grad and id(parameter) not in trained_ids:
                     shape = tuple(parameter.shape)
                     raise ValueError(
                         f"the optimizer has a parameter of shape {shape} that is not in the "

@@ -1,4 +1,13 @@
-"""Refuse the uses of the model and optimizer that a `distribute` block cannot honor."""
+"""Raise an error for uses of the model and optimizer that would silently go wrong in a block.
+
+`MethodTrainer` keeps one `WriteGuard` for as long as it trains. The guard rejects:
+
+- `step`, `state_dict` and `load_state_dict` on the wrapped optimizer, which bypass the method.
+- Updates to a parameter that is in no distributed optimizer, which would let the ranks drift apart.
+- Writes to the parameters and `optimizer.eval()`, but only in jobs where copies of the optimizer
+  take the steps on a separate vector (see `Options.copy_reason`). The next step would overwrite the
+  change.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +26,14 @@ from .dtensors import local
 from .inner_optimizer import nested
 from .trained_parameters import TrainedParameters
 
-_OPEN: dict[WriteGuard, set[Tensor]] = {}
+_TRAINED_BY_GUARD: dict[WriteGuard, set[Tensor]] = {}
 """The parameters that each open block trains."""
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32}
+_INTEGER_OF_SIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32}
 
 
 def is_distributed(parameter: Tensor) -> bool:
     """Return whether an open block trains this parameter."""
-    return any(parameter in parameters for parameters in list(_OPEN.values()))
+    return any(parameter in parameters for parameters in list(_TRAINED_BY_GUARD.values()))
 
 
 class WriteGuard:
@@ -39,14 +48,15 @@ class WriteGuard:
         self, trained: TrainedParameters, optimizer: Optimizer, copy_reason: str | None
     ) -> None:
         self._trained, self._optimizer, self._copy_reason = trained, optimizer, copy_reason
-        self._foreign = {name: (p, p._version) for name, p in trained.foreign}
+        self._outside = {name: (p, p._version) for name, p in trained.foreign}
         """The parameters outside the optimizer, and their initial versions."""
-        self._names_to_check = itertools.cycle(self._foreign)
+        self._names_to_check = itertools.cycle(self._outside)
         self.expects_write = False
         """Whether to accept in-place changes made before the next step."""
         self._checksums: Tensor | None = None
-        self._entered: list[None] = []
-        _OPEN[self] = set(trained.parameters)
+        self._own_calls: list[None] = []
+        """One element per `with guard:` in progress. The hooks allow calls while there is any."""
+        _TRAINED_BY_GUARD[self] = set(trained.parameters)
         self._hooks: list[RemovableHandle | Patch] = [
             hook
             for member in nested(optimizer)
@@ -62,14 +72,14 @@ class WriteGuard:
             self._hooks.append(replace(optimizer, "eval", self._refuse_eval, reason))
 
     def __enter__(self) -> None:
-        self._entered.append(None)
+        self._own_calls.append(None)
 
     def __exit__(self, *_: object) -> None:
-        self._entered.pop()
+        self._own_calls.pop()
 
     def remove(self) -> None:
         """Stop watching."""
-        _OPEN.pop(self, None)
+        _TRAINED_BY_GUARD.pop(self, None)
         while self._hooks:
             self._hooks.pop().remove()
 
@@ -92,12 +102,15 @@ class WriteGuard:
             )
 
     def require_nothing_trained_locally(self) -> None:
-        """Raise if a parameter outside the optimizer was trained. Each call checks one in turn."""
+        """Raise ValueError if something has updated a parameter that no open block trains.
+
+        To keep steps cheap, each call checks the version counter of only one parameter, in turn.
+        """
         if self.expects_write:
-            self._foreign = {key: (p, p._version) for key, (p, _) in self._foreign.items()}
+            self._outside = {key: (p, p._version) for key, (p, _) in self._outside.items()}
         if (name := next(self._names_to_check, None)) is None:
             return
-        parameter, version = self._foreign[name]
+        parameter, version = self._outside[name]
         if parameter._version == version:
             return
         if parameter.requires_grad and not is_distributed(parameter):
@@ -105,26 +118,27 @@ class WriteGuard:
                 f"parameter {name} is not in the optimizer but was updated on this rank alone; "
                 "pass all optimizers to distribute(), as a list or in nested blocks"
             )
-        self._foreign[name] = parameter, parameter._version
+        # The parameter is frozen or another block trains it, so accept the change.
+        self._outside[name] = parameter, parameter._version
 
     def _current_checksums(self) -> Tensor:
-        """Sum each parameter's bits. Version counters miss writes through `.data`."""
+        """Sum each parameter's bits as integers, since version counters miss writes to `.data`."""
         sums, is_sharded = list[Tensor](), self._trained.mesh is not None
         for parameter in self._trained.parameters:
             values = local(parameter) if is_sharded else parameter
-            bits = _INTEGERS.get(parameter.itemsize, torch.int64)
+            bits = _INTEGER_OF_SIZE.get(parameter.itemsize, torch.int64)
             sums.append(values.view(bits).sum(dtype=bits))
         return torch.stack(sums)
 
     def _refuse_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        if not self._entered:
+        if not self._own_calls:
             raise RunError(
                 "step() on the wrapped optimizer would update only this rank; call step() on the "
                 "optimizer that distribute() returned"
             )
 
     def _refuse_state(self, optimizer: Optimizer, *state: Any) -> None:
-        if not self._entered:
+        if not self._own_calls:
             raise RunError(
                 "the wrapped optimizer's state is unavailable until the block ends; call "
                 "state_dict() and load_state_dict() on the optimizer that distribute() returned"

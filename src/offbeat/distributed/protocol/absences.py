@@ -42,6 +42,7 @@ class AbsenceReporter:
         self._channel, self._known = channel, set[int]()
 
     def report(self, consequence: str) -> None:
+        """Announce each rank that has failed since the last call. `consequence` ends the notice."""
         channel, host = self._channel, self._channel.host
         with host.lock:
             gone = {rank for rank in host.router.departed if rank < channel.size}

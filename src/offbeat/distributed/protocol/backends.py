@@ -1,5 +1,6 @@
 """Collectives over torch.distributed's backends, for the training thread.
 
+`TorchCollectives` uses this between workers, and `Siblings` between the ranks of one worker.
 The backends belong to no registered process group, so they outlive `destroy_process_group()`.
 """
 
@@ -57,6 +58,7 @@ class Backends:
         self._timeouts, self._label = timeouts, label
         self._backends: dict[tuple[str, Group], Any] = {}
         self._unfinished = 0
+        """The number of operations that were started and have not completed."""
 
     def start_mean(self, values: Tensor, group: Group | None = None) -> Callable[[], None]:
         """Start averaging `values` in place, and return a function that waits for the result."""
@@ -107,6 +109,7 @@ class Backends:
         """Raise RunError if a rank is known to have failed."""
 
     def _backend(self, side: str, group: Group) -> Any:
+        """Return the backend for a side and group. Creating it on first use is a collective."""
         if (side, group) not in self._backends:
             make = BACKEND_FACTORIES["gloo" if side == "host" else self._name]
             store, index = PrefixStore(f"{side} {group}", self._store), group.index(self.rank)
@@ -125,6 +128,7 @@ class Backends:
         call: Callable[[Any], Any],
         timeout: float = math.inf,
     ) -> Callable[[], None]:
+        """Start an operation with `call(backend)`, and return a function that waits for it."""
         self._before_blocking()
         backend = self._backend(side, group)
         self._unfinished += 1

@@ -1,4 +1,9 @@
-"""The control channel between the ranks of a `distribute` job."""
+"""The control channel between the ranks of a `distribute` job.
+
+Control messages coordinate saving, consensus and exit. They share the connections of the method's
+messages, but the method never sees them. The `Host`, which runs this rank's nodes, hands each one
+to `Channel.put`. "The lock" below is the host's lock, and `what` names the awaited event in errors.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +98,7 @@ class Channel:
         """Return the error for a departed worker or server that the method needs."""
         rank, method = self.host.placement[node], self.host.scheduler.method
         need = "its parameter server" if node >= self.size else f"every {self.unit}"
-        hint = "; set min_workers to continue without it" * supports_min_workers(method)
+        hint = "; set min_workers to continue without it" if supports_min_workers(method) else ""
         return RunError(
             f"{self.unit} {rank} {self.host.executor.absence(rank)}, and {type(method).__name__} "
             f"needs {need}{hint}"
@@ -243,9 +248,9 @@ class Channel:
         for rank in awaited:
             if rank in self.host.router.departed and rank not in left:
                 raise RankGone(f"{what} requires all ranks, but rank {rank} has disconnected")
-        for rank in left:
+        if left:
             raise RankLeft(
-                f"{what} requires all ranks, but rank {rank} has exited its training loop"
+                f"{what} requires all ranks, but rank {left[0]} has exited its training loop"
             )
 
     def tolerating_failure(self) -> contextlib.AbstractContextManager[None]:

@@ -3,6 +3,9 @@
 The rank sends `Left`. Each peer that still trains stops making new requests to it, and sends
 `RequestsDone`. The rank answers the remaining requests and sends `RepliesDone`, after which the
 peer treats it as departed.
+
+A *role* is the coroutine that runs a node's rounds. `scheduler.lose` tells a node that a peer has
+departed, which ends its waits for that peer.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ class Departures:
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._host = channel, channel.host
-        self._exits: set[tuple[int, int]] = set()
+        self._unnotified_exits: set[tuple[int, int]] = set()
         """The (local server, exited rank) pairs for which the server has not been notified yet."""
         self._early: list[tuple[int, Left | RepliesDone]] = []
         """Messages that arrived before the local roles began."""
@@ -42,6 +45,7 @@ class Departures:
             self._handle(rank, message)
 
     def _handle(self, rank: int, message: Left | RepliesDone) -> None:
+        """Take this rank's next step in the handshake with an exiting rank."""
         if not self._host.host_lock.running:
             self._early.append((rank, message))
         elif isinstance(message, Left) and not self._channel.loop_ended:
@@ -51,7 +55,7 @@ class Departures:
             if method.survives_loss or not method.synchronous:
                 self._exclude(rank, message.rounds)
             self._host.router.send_control(rank, RequestsDone())
-        elif isinstance(message, Left):
+        elif isinstance(message, Left):  # This rank has exited too, so only its servers still care.
             self._queue_exit(rank)
             self._host.drain()
         elif not self._channel.loop_ended:  # RepliesDone
@@ -72,7 +76,7 @@ class Departures:
     def _queue_exit(self, rank: int) -> None:
         """Queue a notice for each local server that this rank's worker sends no more requests."""
         nodes = self._host.scheduler.nodes.values()
-        self._exits |= {(node.rank, rank) for node in nodes if node.is_server}
+        self._unnotified_exits |= {(node.rank, rank) for node in nodes if node.is_server}
 
     def notify_servers(self) -> bool:
         """Notify local servers of exited workers. Return whether any was. Requires the lock.
@@ -80,16 +84,17 @@ class Departures:
         A server that needs every worker is notified only once another worker begins a round with
         it. That never happens if all workers run the same number of rounds.
         """
-        if not self._exits:
+        if not self._unnotified_exits:
             return False
         scheduler, notified = self._host.scheduler, set[tuple[int, int]]()
-        for server, rank in self._exits:
+        for server, rank in self._unnotified_exits:
             role = next((task for task in scheduler.tasks[server] if task.id == 0), None)
             fresh = role is not None and role.fresh
+            # A server is idle if its round has not begun and no message is waiting for it.
             is_idle = fresh and not scheduler.mailboxes[server].unread()
             if scheduler.method.survives_loss or not is_idle:
                 notified.add((server, rank))
-        self._exits -= notified
+        self._unnotified_exits -= notified
         for server, rank in sorted(notified):
             scheduler.lose(server, rank)
         return bool(notified)
@@ -100,11 +105,12 @@ class Departures:
         return self._reasons.get(rank)
 
     def _note_silence(self, rank: int) -> None:
-        theirs, own = self._host.transport.silence_before_loss(rank)
-        if theirs:
-            self._reasons[rank] = f"is gone: it was silent for {theirs:.0f} s"
-        elif own > 2 * HEARTBEAT_SECONDS:
-            self._reasons[rank] = f"is gone: it left while this rank was paused for {own:.0f} s"
+        """Record whether a lost connection followed the peer's silence or a pause of this rank."""
+        peer_silence, pause = self._host.transport.silence_before_loss(rank)
+        if peer_silence:
+            self._reasons[rank] = f"is gone: it was silent for {peer_silence:.0f} s"
+        elif pause > 2 * HEARTBEAT_SECONDS:
+            self._reasons[rank] = f"is gone: it left while this rank was paused for {pause:.0f} s"
 
     def leave_loop(self) -> None:
         """Announce this rank's exit, and serve the other ranks until all have exited their loops.
@@ -124,6 +130,7 @@ class Departures:
         began = time.monotonic()
 
         def all_left() -> bool | None:
+            """Complete the due handshakes. Return True once all ranks have exited or failed."""
             is_busy = any(not task.is_role for task in host.scheduler.waiting())
             if not is_busy or time.monotonic() - began > DRAIN_TIMEOUT:
                 for rank in channel.others:

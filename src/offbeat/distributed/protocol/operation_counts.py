@@ -3,6 +3,10 @@
 As in `DistributedDataParallel.join`, a rank *joins* when it runs out of data. Until one has, this
 protocol sends no messages. Afterwards, ranks that still train announce each operation to the
 joined ranks, which perform it without a gradient.
+
+An *operation* is a step of the method or an early all-reduce of `.grad`. This module only counts
+them. `UnevenInputs` drives a join: it calls `begin`, performs operations while a rank is `ahead`,
+and calls `end`.
 """
 
 from __future__ import annotations
@@ -35,43 +39,43 @@ class OperationCounts:
     def __init__(self, channel: Channel, settings: Callable[[], Tensor]) -> None:
         self._channel, self._settings = channel, settings
         self.steps = self.reductions = 0
-        self._own = Joined(0, 0)
-        self._latest: Progress | None = None
-        self._waiting: set[int] = set()
+        self._own_joined = Joined(0, 0)
+        self._furthest: Progress | None = None
+        self._joined_ranks: set[int] = set()
         channel.subscribe(Joined, self._on_joined, queue=True)
         channel.subscribe(Progress, self._on_progress)
 
     def _on_joined(self, rank: int, joined: Joined) -> None:
-        self._waiting.add(rank)
+        self._joined_ranks.add(rank)
         if _total(joined) < _total(self):
             self._report(rank)
 
     def _on_progress(self, rank: int, progress: Progress) -> None:
-        if self._latest is None or _total(progress) > _total(self._latest):
-            self._latest = progress
+        if self._furthest is None or _total(progress) > _total(self._furthest):
+            self._furthest = progress
 
     def announce(self, *, steps: int = 0, reductions: int = 0) -> None:
         """Count an operation that this rank is about to perform."""
         self.steps += steps
         self.reductions += reductions
-        if self._waiting:
+        if self._joined_ranks:
             with self._channel.host.lock:
-                for rank in self._waiting:
+                for rank in self._joined_ranks:
                     self._report(rank)
 
     def begin(self) -> None:
         """Tell the other ranks that this one has no more data."""
-        self._own = Joined(self.steps, self.reductions)
-        self._channel.send_to_others(self._own)
+        self._own_joined = Joined(self.steps, self.reductions)
+        self._channel.send_to_others(self._own_joined)
 
     def ahead(self) -> Progress | None:
         """Return the progress of a rank that has begun more operations than this one."""
-        latest = self._latest
+        latest = self._furthest
         return latest if latest is not None and _total(latest) > _total(self) else None
 
     def is_complete(self) -> bool:
         """Return whether no rank is still training and this one has caught up."""
-        channel, joined = self._channel, self._joined()
+        channel, joined = self._channel, self._joined_messages()
         return all(
             _total(joined[rank]) <= _total(self) if rank in joined else channel.has_left(rank)
             for rank in channel.others
@@ -86,20 +90,21 @@ class OperationCounts:
         """
         channel = self._channel
         with channel.host.lock:
-            joined = self._joined()
+            joined = self._joined_messages()
+            # Drop each rank's `Joined`, and the overflow flags from the steps before it.
             for rank, received in joined.items():
                 unread = channel.unread[rank]
                 for earlier in list(unread)[: unread.index(received) + 1]:
                     if isinstance(earlier, Joined | Overflow):
                         unread.remove(earlier)
-            self._waiting = set(self._joined())
-        joined[channel.rank] = self._own
+            self._joined_ranks = set(self._joined_messages())
+        joined[channel.rank] = self._own_joined
         if len({_total(received) for received in joined.values()}) == 1:
-            return None, False
+            return None, False  # All ranks performed the same number of operations.
         last = max(joined, key=lambda rank: (_total(joined[rank]), rank))
         return last, len({received.reductions for received in joined.values()}) > 1
 
-    def _joined(self) -> dict[int, Joined]:
+    def _joined_messages(self) -> dict[int, Joined]:
         """Return each rank's oldest message. A fast rank may be in the next join already."""
         with self._channel.host.lock:
             unread = self._channel.unread

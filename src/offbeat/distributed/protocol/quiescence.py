@@ -1,4 +1,7 @@
-"""Collective pauses in which no rank steps and no message is in flight."""
+"""Collective pauses in which no rank steps and no message is in flight.
+
+A consensus model or an exact snapshot taken at any other time could miss an update in transit.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from .control_messages import Copy, Counts, Paused
 _LAST_PAUSE = 1 << 62
 """The base number of the final pause, which is higher than that of any earlier pause."""
 _BALLOTS = 1 << 30
-"""Collective calls number their pauses in multiples of this. `SnapshotVote` uses the rest."""
+"""Collective calls number their pauses in multiples of this. Pauses that follow a vote on a
+snapshot, or *ballot* (see `SnapshotVote`), take the numbers in between."""
 
 
 @message
@@ -42,7 +46,7 @@ class Quiescence:
         self.before_draining: Callable[[], None] = lambda: None
         """Completes transfers that the message counts do not wait for."""
         self._pauses = 0
-        self._known: dict[int, Counts] = {}
+        self._counts_by_rank: dict[int, Counts] = {}
         """The latest counts of each rank, including this one. A peer's may be for a later pause."""
         self._steps: dict[int, int] = {}
         self._progress_at = 0.0
@@ -119,10 +123,10 @@ class Quiescence:
         # Round down: after a failure, only some ranks may have paused for a ballot.
         self._pauses -= self._pauses % _BALLOTS
         self._pauses += _BALLOTS if ballot is None else ballot + 1
-        channel, known = self._channel, self._known
+        channel, latest = self._channel, self._counts_by_rank
 
         def report(counts: Counts) -> None:
-            known[channel.rank] = counts
+            latest[channel.rank] = counts
             channel.send_to_others(counts)
 
         def all_arrived() -> bool | None:
@@ -130,8 +134,8 @@ class Quiescence:
                 channel.require_all(what)
             for rank in channel.others:
                 while (counts := channel.take(Counts, rank)) is not None:
-                    known[rank] = counts
-                if rank not in known or known[rank].pause < self._pauses:
+                    latest[rank] = counts
+                if rank not in latest or latest[rank].pause < self._pauses:
                     channel.require_in_loop(rank, what)
                     return None
             return True
@@ -139,17 +143,17 @@ class Quiescence:
         def is_quiescent() -> bool | None:
             if not all_arrived():
                 return None
-            own, last = self._counts(), known[channel.rank]
+            own, last = self._counts(), latest[channel.rank]
             is_same = own.sent.equal(last.sent) and own.received.equal(last.received)
             if not is_same or own.busy != last.busy:
                 report(own)
             # Skip ranks that have sent a `Copy`. They observed quiescence and no longer update
             # their counts, although a failure detected since may make other ranks send messages.
             live = [channel.rank, *(r for r in channel.others if not channel.has_unread(Copy, r))]
-            if any(known[rank].pause != self._pauses for rank in live):
+            if any(latest[rank].pause != self._pauses for rank in live):
                 return None
-            equal = all(known[a].sent[b] == known[b].received[a] for a in live for b in live)
-            return True if equal and not any(known[rank].busy for rank in live) else None
+            equal = all(latest[a].sent[b] == latest[b].received[a] for a in live for b in live)
+            return True if equal and not any(latest[rank].busy for rank in live) else None
 
         with self._host.lock:
             report(self._counts())

@@ -1,4 +1,9 @@
-"""One rank of a `distribute` job: a host and the protocols that it runs with other ranks."""
+"""One rank of a `distribute` job: a host and the protocols that it runs with other ranks.
+
+The `Host` is the runtime that runs this rank's nodes and carries their messages. `RankHost` creates
+it, and adds the `channel` for control messages and the protocols for exits (`departures`), pauses
+(`quiescence`) and snapshots (`rewinder`). The trainer reaches all of them through this object.
+"""
 
 from __future__ import annotations
 
@@ -41,13 +46,14 @@ class RankHost:
         method, rank, size = options.method, job.rank, job.size
         if journals is not None:
             journals.mkdir(parents=True, exist_ok=True)
-        self._user = threading.current_thread()
+        self._training_thread = threading.current_thread()
         """The thread that runs the training loop. It may outlive the main thread."""
         self.backends: TorchCollectives | None = None
         self.stream_lock = StreamLock(device) if has_streams(device) else None
         try:
             self.host: Host = Host(
                 method,
+                # The rank of each node: worker i and server i both run on rank i.
                 [*range(size), *range(method.server_count)],
                 rank,
                 listen=listen,
@@ -104,7 +110,7 @@ class RankHost:
 
     def _end_with_program(self) -> None:
         """Abort the transport if the program ends with the block open, so that it can exit."""
-        if not (threading.main_thread().is_alive() or self._user.is_alive()):
+        if not (threading.main_thread().is_alive() or self._training_thread.is_alive()):
             self.host.transport.abort()
 
     def await_request(self, timeout: float) -> tuple[Task, GradientRequest] | None:

@@ -52,15 +52,15 @@ class RoundRewinder:
 
     def __init__(self, channel: Channel) -> None:
         self._channel, self._host = channel, channel.host
-        self._began: Counters | None = None
-        self._requested: Counters | None = None
+        self._at_round_start: Counters | None = None
+        self._at_request: Counters | None = None
 
     def round_began(self, node: Node) -> None:
         node.rng.keep()
-        self._began, self._requested = self._counters(), None
+        self._at_round_start, self._at_request = self._counters(), None
 
     def gradient_requested(self) -> None:
-        self._requested = self._counters()
+        self._at_request = self._counters()
 
     def _counters(self) -> Counters:
         scheduler, rank = self._host.scheduler, self._channel.rank
@@ -70,12 +70,12 @@ class RoundRewinder:
     @property
     def is_in_round(self) -> bool:
         """Whether the worker has begun a round that must be rewound to save it."""
-        return self._began is not None
+        return self._at_round_start is not None
 
     @property
     def is_supported(self) -> bool:
         """Whether the worker did nothing before its gradient request that cannot be rewound."""
-        began, requested = self._began, self._requested
+        began, requested = self._at_round_start, self._at_request
         return began is None or (requested is not None and requested[1:] == began[1:])
 
     def require_supported(self) -> None:
@@ -88,11 +88,11 @@ class RoundRewinder:
     def sent_before_request(self) -> Sent:
         """Return the messages that a rewound worker sends again, or raise RunError."""
         self.require_supported()
-        assert self._began is not None
-        assert self._requested is not None
+        assert self._at_round_start is not None
+        assert self._at_request is not None
         rows = [
-            (to, self._began[0].get((source, to), 0), count)
-            for (source, to), count in self._requested[0].items()
+            (to, self._at_round_start[0].get((source, to), 0), count)
+            for (source, to), count in self._at_request[0].items()
             if source == self._channel.rank
         ]
         return Sent(torch.tensor(rows, dtype=torch.int64))
@@ -108,20 +108,26 @@ class RoundRewinder:
             CaptureError: If the node has already read one of those messages.
         """
         scheduler = self._host.scheduler
-        mailbox, earlier = scheduler.mailboxes[rank], Mailbox()
-        earlier.counts = dict(mailbox.counts)
+        mailbox, rewound_mailbox = scheduler.mailboxes[rank], Mailbox()
+        rewound_mailbox.counts = dict(mailbox.counts)
         omitted = {source: messages.to(rank) for source, messages in sent.items()}
         for kind, queue in mailbox.by_type.items():
-            earlier.by_type[kind] = deque(m for m in queue if m[2] not in omitted.get(m[0], ()))
-        if len(mailbox.unread()) - len(earlier.unread()) != sum(map(len, omitted.values())):
+            rewound_mailbox.by_type[kind] = deque(
+                (source, unread, number)
+                for source, unread, number in queue
+                if number not in omitted.get(source, ())
+            )
+        # Every omitted message must have been found in the mailbox.
+        if len(mailbox.unread()) - len(rewound_mailbox.unread()) != sum(map(len, omitted.values())):
             raise CaptureError(
                 f"this method does not support state_dict(): node {rank} has read messages that "
                 "other workers sent before requesting their gradients"
             )
         with contextlib.ExitStack() as undo:
             undo.callback(scheduler.mailboxes.__setitem__, rank, mailbox)
-            scheduler.mailboxes[rank] = earlier
+            scheduler.mailboxes[rank] = rewound_mailbox
             if rank == self._channel.rank and self.is_in_round:
+                # Reset the random state, and mark the worker's main task as not yet in its round.
                 rng = scheduler.nodes[rank].rng
                 role = next(task for task in scheduler.tasks[rank] if task.id == 0)
                 undo.callback(rng.setstate, rng.getstate())
@@ -180,15 +186,15 @@ class RoundRewinder:
             renumber(mailbox, rank, self._host.records.received)
         with self._host.lock:
             self._host.replace(scheduler)
-            self._began = self._requested = None
+            self._at_round_start = self._at_request = None
 
 
 def renumber(mailbox: Mailbox, rank: int, received: MessageCounts) -> None:
     """Renumber the messages of a restored mailbox to match this job's message counts."""
-    ahead = {source: received.get((source, rank), 0) for source in mailbox.counts}
+    job_counts = {source: received.get((source, rank), 0) for source in mailbox.counts}
     for kind, queue in mailbox.by_type.items():
         mailbox.by_type[kind] = deque(
-            (source, unread, number + ahead[source] - mailbox.counts[source])
+            (source, unread, number + job_counts[source] - mailbox.counts[source])
             for source, unread, number in queue
         )
     mailbox.counts = {source: count for (source, to), count in received.items() if to == rank}

@@ -90,7 +90,8 @@ class SnapshotVote:
         self._outcome: Part | Exception | None = None
         """The result of the snapshot at the current position, if one was attempted."""
         self._declined: Position | None = None
-        self._answering = False
+        """The latest position at which a vote found that there is no snapshot."""
+        self._is_answering = False
         self.depth = 0
         """The number of steps and collective calls in progress. A signal handler may see one."""
         self._is_interrupted = False
@@ -117,7 +118,7 @@ class SnapshotVote:
         self._lock.release()
 
     @contextlib.contextmanager
-    def _calling(self) -> Generator[None]:
+    def _in_call(self) -> Generator[None]:
         with self._lock:
             self.depth += 1
             try:
@@ -128,7 +129,7 @@ class SnapshotVote:
     @contextlib.contextmanager
     def collective(self) -> Generator[None]:
         """Exclude snapshots during a call that all ranks make."""
-        with self._calling():
+        with self._in_call():
             with self._host.lock:
                 self._collectives, self._steps = self._collectives + 1, 0
             self.forget()
@@ -150,12 +151,12 @@ class SnapshotVote:
         if self._is_interrupted:
             return None
         self._rewinder.require_supported()
-        with self._calling():
+        with self._in_call():
             self.was_cached = self._outcome is not None
             while self._outcome is None and self._declined != self._position:
                 with self._host.lock:
                     ballot = self._vote(self._position, joins=True)
-                self._finish(ballot)
+                self._conclude_ballot(ballot)
             if isinstance(self._outcome, Exception):
                 raise self._outcome
             return self._outcome
@@ -164,8 +165,8 @@ class SnapshotVote:
         """Record another rank's vote, and answer it in a background thread."""
         if vote.ballot >= self._ballot or vote.ballot in self._votes:
             self._votes.setdefault(vote.ballot, {})[rank] = vote
-        if self._ballot in self._votes and not self._answering:
-            self._answering = True
+        if self._ballot in self._votes and not self._is_answering:
+            self._is_answering = True
             threading.Thread(target=self._answer_all, name="offbeat-save", daemon=True).start()
 
     @property
@@ -192,7 +193,7 @@ class SnapshotVote:
             del self._votes[vote.ballot]
         return vote.ballot
 
-    def _finish(self, ballot: int) -> None:
+    def _conclude_ballot(self, ballot: int) -> None:
         """Wait for the other votes, and take the snapshot if all ranks join. Requires `_lock`."""
         votes, channel = self._votes[ballot], self._channel
 
@@ -229,24 +230,31 @@ class SnapshotVote:
             self._outcome = error  # The other ranks still expect the end of the pause.
 
     def _answer_all(self) -> None:
+        """Answer the other ranks' ballots in order, in the background, until none is open."""
         while True:
             with self._host.lock:
                 ballot = self._ballot
                 if self._channel.loop_ended or ballot not in self._votes:
-                    self._answering = False
+                    self._is_answering = False
                     return
             if self._answer(ballot):
                 try:
-                    self._finish(ballot)
+                    self._conclude_ballot(ballot)
                 finally:
                     self._lock.release()
 
     def _answer(self, ballot: int) -> bool:
-        """Vote unless the training thread does. On joining, keep `_lock` held and return True."""
+        """Vote unless the training thread does. On joining, keep `_lock` held and return True.
+
+        This polls until the rank reaches the wanted position and, under an asynchronous method, for
+        a grace period after that. It joins if the rank is then exactly there and not inside a step.
+        It declines if the rank has gone further or makes no progress, or if the snapshot is
+        impossible anyway.
+        """
         timeout = self._channel.timeout
-        grace, idle = 0.0, timeout
+        grace, idle_limit = 0.0, timeout
         if not self._host.scheduler.method.synchronous:
-            grace, idle = min(GRACE, timeout / 4), IDLE * timeout
+            grace, idle_limit = min(GRACE, timeout / 4), IDLE * timeout
         position = self._position
         behind_at = moved_at = time.monotonic()
         while True:
@@ -258,15 +266,15 @@ class SnapshotVote:
                     position, moved_at = self._position, now
                 if position < wanted:
                     behind_at = now
-                due = position >= wanted and now - behind_at >= grace
+                is_due = position >= wanted and now - behind_at >= grace
                 declines = (
                     self._is_declined(ballot)
                     or self._is_interrupted
                     or position.collectives > wanted.collectives
-                    or (due and position > wanted)
-                    or now - moved_at > idle
+                    or (is_due and position > wanted)
+                    or now - moved_at > idle_limit
                 )
-                if due and not declines and self._lock.acquire(blocking=False):
+                if is_due and not declines and self._lock.acquire(blocking=False):
                     if self._position == wanted and self._rewinder.is_supported:
                         self._vote(wanted, joins=True)
                         return True

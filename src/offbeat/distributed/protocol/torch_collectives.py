@@ -45,10 +45,10 @@ class Scalars:
 def default_backend(job: Rendezvous, device: torch.device, *, allowed: bool) -> str | None:
     """Return the backend if all ranks allow it and have separate accelerators. All must call it."""
     name = DEFAULT_BACKENDS.get(device.type, "") if allowed else ""
-    own = torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else job.rank
-    found = set(job.exchange("device", f"{name} {own}").values())
-    is_uniform = {text.partition(" ")[0] for text in found} == {name}
-    return name if name and is_uniform and len(found) == job.size else None
+    device_id = torch.cuda.get_device_properties(device).uuid if device.type == "cuda" else job.rank
+    choices = set(job.exchange("device", f"{name} {device_id}").values())
+    is_uniform = {text.partition(" ")[0] for text in choices} == {name}
+    return name if name and is_uniform and len(choices) == job.size else None
 
 
 class TorchCollectives(Backends):
@@ -65,21 +65,24 @@ class TorchCollectives(Backends):
             label=f"rank {channel.rank}",
         )
         self._queued: deque[Callable[[], Completion]] = deque()
+        """The operations that are not issued yet. Calling one issues it."""
         self._issued: deque[Completion] = deque()
         method = self._host.scheduler.method
-        # Waiting for Gloo's sends and receives cannot be interrupted, and the transport is faster.
-        self._gossip = None if name == "gloo" else gossip_message(method)
-        self._gathers = name != "gloo" and all_gathers(method)
+        # With Gloo, leave gossip and all-gathers to offbeat's transport: it is faster, and a wait
+        # for Gloo's sends and receives cannot be interrupted.
+        self._gossip_type = None if name == "gloo" else gossip_message(method)
+        self._carries_all_gathers = name != "gloo" and all_gathers(method)
         # AllReduceSGD's steps begin with a CPU collective, which already detects failed ranks.
         self._waits_on_host = type(method) is not methods.AllReduceSGD
         self._sources: Collection[int] = ()
-        self._awaited = set[int]()
+        self._unsent_to = set[int]()
         """The neighbors that the worker has yet to send to in this round."""
         self._outgoing: dict[int, Any] = {}
         self._host.executor.on_meet = self._queue_mean
         self._backend("host", self._everyone)
         self._backend("device", self._everyone)
-        if self._gossip is not None:  # All ranks must take part in a backend's first operation.
+        if self._gossip_type is not None:
+            # Gossip involves only some ranks, but all must take part in the first operation.
             self.broadcast(torch.zeros(1, device=device))
 
     def start_mean(self, values: Tensor, group: Group | None = None) -> Callable[[], None]:
@@ -90,6 +93,8 @@ class TorchCollectives(Backends):
     # Operations of the method, which are queued under the host's lock
 
     def _queue_mean(self, task: Task, meet: Meet) -> None:
+        """Queue the mean that a task awaits. Its completion resumes the task with the result."""
+
         def issue() -> Completion:
             return functools.partial(complete, self.start_mean(meet.values, meet.group))
 
@@ -103,33 +108,34 @@ class TorchCollectives(Backends):
 
     def begin_round(self, neighbors: Neighbors) -> None:
         """Record the neighbors with which the worker gossips in this round."""
-        if self._gossip is not None:
-            self._sources, self._awaited = sorted(neighbors.into), set(neighbors.out)
+        if self._gossip_type is not None:
+            self._sources, self._unsent_to = sorted(neighbors.into), set(neighbors.out)
             self._queue_exchange_if_complete()
 
     def takes(self, to: int, sent: Any) -> bool:
         """Queue a message if the backend carries its type, and return whether it does."""
-        if type(sent) is self._gossip:
+        if type(sent) is self._gossip_type:
             self._outgoing[to] = sent
-            self._awaited.remove(to)
+            self._unsent_to.remove(to)
             self._queue_exchange_if_complete()
-        elif not (self._gathers and type(sent) is Compressed):
+        elif not (self._carries_all_gathers and type(sent) is Compressed):
             return False
-        elif to == (self.rank + 1) % self.size:  # Queue once, for `exchange`'s first receiver.
+        elif to == (self.rank + 1) % self.size:
+            # The worker sends this message to every rank, but one all-gather serves them all.
             self._queued.append(functools.partial(self._all_gather, sent))
         self._host.scheduler.acted()
         self._host.records.sent[self.rank, to] += 1
         return True
 
     def _queue_exchange_if_complete(self) -> None:
-        if not self._awaited:
+        if not self._unsent_to:
             self._queued.append(functools.partial(self._exchange, self._outgoing, self._sources))
             self._outgoing = {}
 
     def _exchange(self, outgoing: dict[int, Any], sources: Collection[int]) -> Completion:
         """Issue a round's sends and receives as one group, so that they cannot deadlock."""
-        assert self._gossip is not None
-        kind, codec, host = self._gossip, codec_of(self._gossip), self._host
+        assert self._gossip_type is not None
+        kind, codec, host = self._gossip_type, codec_of(self._gossip_type), self._host
         x = host.scheduler.nodes[self.rank].parameters
         sends: list[tuple[int, Tensor]] = []
         for to, sent in sorted(outgoing.items()):
@@ -167,7 +173,8 @@ class TorchCollectives(Backends):
         return complete
 
     def _all_gather(self, own: Compressed) -> Completion:
-        # As bytes, because NCCL lacks some integer types. The wider field is first, for alignment.
+        """Issue an all-gather of compressed gradients, which then arrive as ordinary messages."""
+        # Send bytes, since NCCL lacks some integer types. Put the wider field first, for alignment.
         names = sorted(codec_of(Compressed).tensors, key=lambda name: -getattr(own, name).itemsize)
         fields: list[Tensor] = [getattr(own, name).to(self._device) for name in names]
         data = torch.cat([field.reshape(-1).view(torch.uint8) for field in fields])

@@ -1,4 +1,9 @@
-"""Send values of any size to other ranks, with bounded memory on both sides."""
+"""Send values of any size to other ranks, with bounded memory on both sides.
+
+Models, buffers and optimizer state travel this way over the control channel. Each value is sent as
+a header followed by slices of its tensors, and an empty `Part` ends the transfer. The sender
+regularly waits for a `Receipt`, so that unread slices cannot pile up at the receiver.
+"""
 
 from __future__ import annotations
 
@@ -142,6 +147,7 @@ def _pieces(tensor: Tensor) -> Iterable[Tensor]:
 
 def overwrite(tensor: Tensor, value: Tensor) -> None:
     """Copy a value into a tensor, which may be expanded or an inference tensor."""
+    # Write only the first index of an expanded dimension, whose elements share their memory.
     once = tuple(slice(0, 1) if stride == 0 else slice(None) for stride in tensor.stride())
     with torch.inference_mode(tensor.is_inference()):
         tensor[once].copy_(value[once])

@@ -1,4 +1,7 @@
-"""Agree on the parameters that no rank used, for methods that compress the mean gradient."""
+"""Agree on the parameters that no rank used, for methods that compress the mean gradient.
+
+The optimizer must skip these parameters, as it does for a gradient of None in a plain loop.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +33,7 @@ class UnusedParameters:
         self._channel, self._step = channel, 0
 
     def on_all_ranks(self, own: list[int]) -> set[int]:
+        """Return the indices in `own` that all other ranks report too. Call this in every step."""
         channel, common = self._channel, set(own)
         self._step += 1
         channel.send_to_others(Unused(self._step, torch.tensor(own, dtype=torch.int64)))

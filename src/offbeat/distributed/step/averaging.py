@@ -1,4 +1,9 @@
-"""Average `.grad` across ranks before `step()`, so that the loop can read and clip the mean."""
+"""Average `.grad` across ranks before `step()`, so that the loop can read and clip the mean.
+
+This implements `sync_gradients` and `average_gradients()`. A hook on each parameter clears
+`is_averaged` and, in automatic mode, queues `average` for the end of the backward pass. The next
+step calls `consume` to learn whether it can skip its own all-reduce.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,7 @@ class BackwardAverager(ABC):
         self.is_averaged = False
         """Whether `.grad` holds the mean."""
         self.sample: Tensor | None = None
-        """The sum of the last parameter's gradient before it was averaged."""
+        """The sum of the last parameter's local gradient, which shows where a NaN came from."""
         self._automatic = self._paused = self._wrapper_paused = False
         self._hooks: list[RemovableHandle] = []
         self._versions: dict[Tensor, int] | None = None
@@ -128,6 +133,7 @@ class BackwardAverager(ABC):
                 self._overlap(self._reducer, index, parameter)
 
     def _overlap(self, reducer: Reducer, index: int, parameter: Tensor) -> None:
+        """Tell the reducer that a gradient is ready, or defer that if other hooks may change it."""
         self._begin()
         if self._deferred is not None:
             reducer.mark_ready(self._deferred)
@@ -144,10 +150,10 @@ class BackwardAverager(ABC):
 
     def _after_backward(self) -> None:
         """Average, unless this pass is nested in another, as in reentrant checkpointing."""
-        outer: Any = current_autograd_node()
-        edges = () if outer is None else outer.next_functions
-        following = next((node for node, _ in edges if node is not None), None)
-        if following is None:
+        outer_node: Any = current_autograd_node()
+        edges = () if outer_node is None else outer_node.next_functions
+        next_node = next((node for node, _ in edges if node is not None), None)
+        if next_node is None:
             self._finish_backward()
             return
 
@@ -155,7 +161,7 @@ class BackwardAverager(ABC):
             handle.remove()
             after_backward(self._after_backward)
 
-        handle = following.register_prehook(queue_in_outer_pass)
+        handle = next_node.register_prehook(queue_in_outer_pass)
 
     def _finish_backward(self) -> None:
         self.average()  # All but the first call return immediately.

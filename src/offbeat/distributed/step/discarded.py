@@ -1,4 +1,9 @@
-"""Detect non-finite gradients, both in steps that the loop takes and in steps that it skips."""
+"""Detect non-finite gradients, both in steps that the loop takes and in steps that it skips.
+
+`GradientCheck` raises an error before a step with such a gradient. A loop may also notice it by
+itself, and call `zero_grad()` without `step()`. Other ranks would then wait for that step forever,
+so `DiscardedSteps` recognizes this case, and the trainer takes the step without gradients.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +42,7 @@ class GradientCheck:
     def __init__(self, trained: TrainedParameters, rank: int) -> None:
         self._parameters, self._rank = trained.parameters, rank
         self._unread: list[tuple[int, Tensor, Tensor | None]] = []
+        """The step, gradient norm and local sample of each check that is still on the device."""
 
     def require_finite(self, step: int, own: Tensor | None) -> None:
         """Raise if `.grad` is non-finite. If it is averaged, `own` samples the local gradient."""
@@ -76,12 +82,12 @@ class DiscardedSteps:
     def __init__(self, trained: TrainedParameters) -> None:
         self._parameters = trained.parameters
         self._passes, self._passes_per_step = 0, 1
-        self._was_counted = False
+        self._taken_by_zero_grad = False
         self._hook: RemovableHandle | None = None
 
     def watch(self) -> None:
-        if parameter := [p for p in self._parameters if p.requires_grad][-1:]:
-            self._hook = parameter[0].register_post_accumulate_grad_hook(self._count)
+        if trainable := [p for p in self._parameters if p.requires_grad]:
+            self._hook = trainable[-1].register_post_accumulate_grad_hook(self._count)
 
     def close(self) -> None:
         if self._hook is not None:
@@ -89,9 +95,9 @@ class DiscardedSteps:
 
     def begin_step(self) -> bool:
         """Record a call of `step()`, and return whether `zero_grad()` has taken it already."""
-        is_taken = self._was_counted and not self._passes
+        is_taken = self._taken_by_zero_grad and not self._passes
         self._passes_per_step = self._passes or self._passes_per_step
-        self._passes, self._was_counted = 0, False
+        self._passes, self._taken_by_zero_grad = 0, False
         return is_taken
 
     def is_due(self) -> bool:
@@ -102,8 +108,8 @@ class DiscardedSteps:
         if not gradients:
             return False
         finite = [_values(gradient).isfinite().all() for gradient in gradients]
-        self._passes, self._was_counted = 0, not torch.stack(finite).all()
-        return self._was_counted
+        self._passes, self._taken_by_zero_grad = 0, not torch.stack(finite).all()
+        return self._taken_by_zero_grad
 
     def _count(self, parameter: Tensor) -> None:
         self._passes += 1

@@ -1,4 +1,9 @@
-"""Record and replay the gradients of a `distribute` job."""
+"""Record and replay the gradients of a `distribute` job.
+
+With `record=`, the runtime writes a *journal* of the order of each node's events. A replay has no
+data or script, so `GradientLog` adds what the loop supplied, and `replay_loop` feeds that to new
+nodes.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +52,7 @@ class GradientLog:
         self._file.flush()  # The process may be killed.
 
     def retuned(self, changed: list[dict[str, Any]], attached: bytes) -> None:
+        """Record a change of hyperparameters, and the JSON that the worker sends to servers."""
         line = {"changed": changed, "attached": attached.decode()} if attached else changed
         self._settings.write(json.dumps(line) + "\n")
 
@@ -95,7 +101,7 @@ def replay_loop(
         size = path.stat().st_size // start.nbytes * len(start)
         return torch.from_file(str(path), size=size, dtype=start.dtype).view(-1, len(start))
 
-    def recorded(node: Node, request: GradientRequest) -> tuple[Tensor, float]:
+    def recorded_gradient(node: Node, request: GradientRequest) -> tuple[Tensor, float]:
         def of(rank: int) -> Tensor:
             return gradients(executor.paths[rank])[request.step]
 
@@ -108,7 +114,7 @@ def replay_loop(
     def changes(journal: Path) -> list[str]:
         return journal.with_suffix(".settings").read_text().splitlines()
 
-    def settings(node: Node, change: int) -> list[dict[str, Any]]:
+    def recorded_settings(node: Node, change: int) -> list[dict[str, Any]]:
         # In recordings without attached hyperparameters, server i uses those of worker i.
         rank = node.rank - workers if node.is_server else node.rank
         if isinstance(line := json.loads(changes(executor.paths[rank])[change]), list):
@@ -118,7 +124,7 @@ def replay_loop(
 
     # A single rank trains without a quorum.
     kind = executor_type(method) if workers > 1 else ReplayExecutor
-    executor = kind(method, folder, recorded, settings, all_reduce)
+    executor = kind(method, folder, recorded_gradient, recorded_settings, all_reduce)
     executor.add_all(
         range(workers + method.server_count),
         lambda rank: factory.node(rank, executor, start.to(trained.device, copy=True)),

@@ -1,4 +1,7 @@
-"""Collect, unscale and clip the gradients of the user's module."""
+"""Collect, unscale and clip the gradients of the user's module.
+
+`Stepper` calls `take` once per step. With a `GradScaler`, `are_skipped` first decides on the step.
+"""
 
 from __future__ import annotations
 
@@ -70,8 +73,8 @@ class UserGradients:
         anywhere = self._overflow_anywhere(self.scaled_steps, overflow)
         if anywhere and not overflow and self._scaler is not None:
             # This tells the scaler's `update()` that the step was skipped.
-            for own in FOUND_INF.of(self._scaler)(self._stepped).values():
-                own.fill_(1.0)
+            for flag in FOUND_INF.of(self._scaler)(self._stepped).values():
+                flag.fill_(1.0)
         return anywhere
 
     def _overflow_anywhere(self, step: int, found: bool) -> bool:
@@ -84,14 +87,14 @@ class UserGradients:
         for rank in self._channel.others:
             what = f"rank {rank}'s gradient overflow flag"
             with contextlib.suppress(RankGone, RankLeft):  # The method handles a missing rank.
-                said = self._channel.receive(Overflow, rank, what)
-                if said.step != step:
+                report = self._channel.receive(Overflow, rank, what)
+                if report.step != step:
                     raise RunError(
-                        f"rank {rank} is at scaled step {said.step}, but rank "
+                        f"rank {rank} is at scaled step {report.step}, but rank "
                         f"{self._channel.rank} is at {step}; use GradScaler the same way on all "
                         "ranks"
                     )
-                anywhere = anywhere or said.found
+                anywhere = anywhere or report.found
         return anywhere
 
     def take(self, step: int, *, has_data: bool, is_averaged: bool) -> PiecewiseVector | Tensor:
@@ -109,14 +112,16 @@ class UserGradients:
         gradient = ModuleGradients(trained, lambda: self._host.buffer(node.parameters))
         if not has_data:
             gradient.tensors = trained.no_gradients()
+        # The mean usually reveals the parameters that no rank used, but not after compression or on
+        # a torch.distributed backend. There, agree on them now so that the optimizer skips them.
         if self._unused is not None:
             skipped = self._unused.on_all_ranks(missing_tensors(gradient.tensors))
             cast(InnerOptimizer, node.optimizer).skipped = skipped
         elif not (trained.marks_missing or is_averaged):
             assert node.backends is not None
             assert node.own is not None
-            own = trained.missing(has_data=has_data)
-            node.own.skipped = node.backends.unused_everywhere(own, len(trained.parameters))
+            unused_here = trained.missing(has_data=has_data)
+            node.own.skipped = node.backends.unused_everywhere(unused_here, len(trained.parameters))
         if self._clip_norm is None and self._log is None:
             is_small = node.make_own is None and trained.nbytes <= COPIED
             return trained.layout.flatten(gradient.tensors) if is_small else gradient

@@ -1,4 +1,8 @@
-"""Propagate hyperparameter changes, such as a scheduler's, to the inner optimizers."""
+"""Propagate hyperparameter changes, such as a scheduler's, to the inner optimizers.
+
+A scheduler changes the user's optimizer, but a copy of it may take the steps, on this rank or on a
+server. The trainer calls `update` before each step to pass the changes on.
+"""
 
 from __future__ import annotations
 
@@ -70,12 +74,13 @@ class Hyperparameters:
         self._changes += 1
 
     def _retune(self, changed: Sequence[Mapping[str, Any]]) -> None:
+        """Apply changes to the worker's optimizer and to the settings that it sends to servers."""
         worker = self._worker
         if self._has_servers:
             self._sent_keys.update(*changed)
             worker.settings = to_json(self.current, self._sent_keys).encode()
         if self._log is not None:
-            self._host.retune(changed, self._changes)
+            self._host.retune(changed, self._changes)  # This also journals the change.
         elif worker._optimizer is not None:  # An optimizer created later gets the current values.
             worker._optimizer.retune(changed)
 

@@ -1,4 +1,9 @@
-"""Build worker and server nodes from the user's model and optimizer."""
+"""Build worker and server nodes from the user's model and optimizer.
+
+A method sees only a `Node`. The subclasses here add what a user's loop needs: stepping the user's
+optimizer or a copy of it, reducing large models in buckets or on a torch.distributed backend, and
+making servers follow the workers' learning rate.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +67,7 @@ class LoopNode(Node):
 
     @property
     def own(self) -> OwnOptimizer | None:
+        """The adapter of the user's optimizer, or None if a copy of it takes the steps."""
         return self._optimizer if isinstance(self._optimizer, OwnOptimizer) else None
 
     def make_optimizer(self) -> ParameterOptimizer:
@@ -125,6 +131,8 @@ class LoopNode(Node):
         return reduced(self.layout.flatten(values.tensors))
 
     async def _reduce(self, values: Dense, group: Group, tag: tuple[int, int]) -> None:
+        """Average `values` over the group in place, bucket by bucket."""
+
         def bucket_mean(x: Tensor) -> Awaitable[Tensor]:
             if self.backends is not None:
                 return Meet(x, group, tag)
@@ -135,8 +143,8 @@ class LoopNode(Node):
         streams = host.streams if isinstance(host, Host) and self.backends is None else 1
         if isinstance(host, Host) and self.elastic is not None:
             # Membership can change, so agree on the stream count, which sets the bucket size.
-            own = self.parameters.new_full((len(group),), host.transport.most_streams)
-            streams = round(float((await bucket_mean(own))[0]))
+            local_streams = self.parameters.new_full((len(group),), host.transport.most_streams)
+            streams = round(float((await bucket_mean(local_streams))[0]))
         await reduce_in_buckets(self, values, len(group), bucket_mean, streams)
 
 
@@ -166,6 +174,7 @@ class LoopServer(LoopNode):
         return found and self._follow_sender(found)
 
     def _follow_sender(self, received: tuple[int, M]) -> tuple[int, M]:
+        """Adopt the hyperparameters that are attached to a message, and return the message."""
         settings: bytes = vars(received[1]).pop(ATTACHMENT, self.settings)
         if settings != self.settings:
             self.settings = settings
@@ -243,6 +252,7 @@ class NodeFactory:
         return OwnOptimizer(x, self._trained, self._optimizer, self._guard)
 
     def _optimizer_on(self, named: Iterable[tuple[str, nn.Parameter]]) -> Optimizer:
+        """Return a copy of the user's optimizer that updates these parameters of the same names."""
         counterparts: dict[Tensor, nn.Parameter] = {self._named[name]: p for name, p in named}
         require_copyable(self._optimizer, "a server or torch.distributed.checkpoint")
         return rebind(self._optimizer, counterparts, settings_of(self._optimizer))

@@ -1,4 +1,9 @@
-"""Take a worker's steps with the user's own optimizer object."""
+"""Take a worker's steps with the user's own optimizer object.
+
+This is the usual case; `Options.copy_reason` lists the exceptions. When the method applies a
+gradient, `OwnOptimizer` points the module's parameters at the worker's vector, puts the gradient in
+`.grad` and calls `step()`, so that the optimizer's hooks and custom state work as in a plain loop.
+"""
 
 from __future__ import annotations
 
@@ -88,11 +93,12 @@ class OwnOptimizer(ExternalOptimizer):
         """The parameters without a gradient, if the next gradient does not mark them."""
         self.hidden_modes: list[dict[str, bool]] | None = None
         """The worker's own `modes`, saved while the module holds the consensus model."""
-        self._counted = set[str]()
+        self._counter_keys = set[str]()
         """The keys of parameter groups whose values the optimizer's own step changes."""
         self._adopted: dict[tuple[int, str], Any] = {}
         """Another rank's hyperparameters, for steps that this rank takes without data."""
         self._restored: OptimizerState | None = None
+        """A state from `restore` that `commit` has yet to load into the optimizer."""
         self._scale = 1.0
         # Shortcuts gain nothing for a large model, and were measured to fragment the heap more.
         self._is_small = self._vector.nbytes < LARGE
@@ -109,20 +115,20 @@ class OwnOptimizer(ExternalOptimizer):
         self.commit()
         self._scale = scale
         if isinstance(gradient, ModuleGradients) and gradient.is_unread:
-            self._step_inner(scale)
+            self._step_inner(scale)  # The gradient is the loop's own `.grad`, already in place.
             return
         parameters, missing = self._trained.parameters, self.skipped
         if missing is None:
             missing = missing_parameters(gradient, self._layout)
         if len(missing) == len(parameters):
             return
-        before = [parameter.grad for parameter in parameters]
+        originals = [parameter.grad for parameter in parameters]
         try:
             self._trained.set_gradients(self._tensors_of(gradient), missing)
             self._step_inner(scale)
         finally:
-            for parameter, own in zip(parameters, before, strict=True):
-                parameter.grad = own
+            for parameter, original in zip(parameters, originals, strict=True):
+                parameter.grad = original
 
     def _tensors_of(self, gradient: Dense) -> Sequence[Tensor]:
         """Return one tensor per parameter, copied if the optimizer may write to it."""
@@ -139,13 +145,14 @@ class OwnOptimizer(ExternalOptimizer):
         return buffer, self._layout.views(buffer)
 
     def _step_inner(self, scale: float) -> None:
+        """Step on `.grad`, by a shortcut with the same result if nothing observes the step."""
         inner, binding = self.inner, self._trained.binding
         is_plain = scale == 1.0 and not (self._adopted or binding.copied or _is_intercepted(inner))
         if self._is_small and is_plain:
             binding.alias(self._vector)
             if (self._is_simple_sgd and self._step_in_c()) or functional_step(inner):
                 return
-        with binding.updating(self._vector), self._settings(scale), self._guard:
+        with binding.updating(self._vector), self._overriding_settings(scale), self._guard:
             inner.step()
 
     def _step_in_c(self) -> bool:
@@ -158,13 +165,13 @@ class OwnOptimizer(ExternalOptimizer):
         return True
 
     @contextlib.contextmanager
-    def _settings(self, scale: float) -> Generator[None]:
+    def _overriding_settings(self, scale: float) -> Generator[None]:
         """Override hyperparameters temporarily, and record which values the step changes."""
         groups = self.inner.param_groups
         temporary = dict(self._adopted)
         if scale != 1.0:
             temporary |= {(i, "lr"): self._rate(i) * scale for i in range(len(groups))}
-        own = {(i, key): groups[i].get(key) for i, key in temporary}
+        originals = {(i, key): groups[i].get(key) for i, key in temporary}
         for (i, key), value in temporary.items():
             groups[i][key] = value
         before = [dict(group) for group in groups]
@@ -175,11 +182,13 @@ class OwnOptimizer(ExternalOptimizer):
                 if len(old) != len(group) or any(
                     map(operator.is_not, old.values(), group.values())
                 ):
-                    self._counted.update(key for key in group if group[key] is not old.get(key))
+                    self._counter_keys.update(
+                        key for key in group if group[key] is not old.get(key)
+                    )
             for (i, key), value in temporary.items():
                 if groups[i][key] is value:
-                    groups[i][key] = own[i, key]
-                else:
+                    groups[i][key] = originals[i, key]
+                else:  # The step has set this value itself, so stop overriding it.
                     self._adopted.pop((i, key), None)
 
     @property
@@ -190,12 +199,13 @@ class OwnOptimizer(ExternalOptimizer):
         return _only_reads(self.inner) and not any(map(_is_intercepted, stepped))
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
+        """Override the hyperparameters that differ from the user's, without changing the groups."""
         for index, (changed, group) in enumerate(
             zip(settings, self.inner.param_groups, strict=False)
         ):
-            own = plain(group) if changed else {}
+            current = plain(group) if changed else {}
             for key, value in changed.items():
-                if own.get(key) == value:
+                if current.get(key) == value:
                     self._adopted.pop((index, key), None)
                 else:
                     self._adopted[index, key] = value
@@ -209,14 +219,14 @@ class OwnOptimizer(ExternalOptimizer):
 
     @property
     def rates(self) -> float | Tensor:
-        found = {
+        rate_of = {
             p: float(self._rate(i)) * self._scale for i, g in self._trained_groups() for p in g
         }
-        if len(set(found.values())) == 1:
+        if len(set(rate_of.values())) == 1:
             return self.lr
         rates = torch.zeros_like(self._vector)
         for parameter, span in zip(self._trained.parameters, self._layout.spans, strict=True):
-            rates[span] = found[parameter]
+            rates[span] = rate_of[parameter]
         return rates
 
     def reset(self) -> None:
@@ -243,18 +253,18 @@ class OwnOptimizer(ExternalOptimizer):
         groups = ([p for p in g["params"] if p in trained] for g in self.inner.param_groups)
         return [(index, parameters) for index, parameters in enumerate(groups) if parameters]
 
-    def _order(self) -> list[Tensor]:
+    def _in_group_order(self) -> list[Tensor]:
         return [parameter for _, parameters in self._trained_groups() for parameter in parameters]
 
     def states(self) -> tuple[dict[str, Any] | None, ...]:
         if self._restored is not None:
             return self._restored.buffers
         state: Mapping[Tensor, Any] = getattr(self.inner, "state", {})
-        return tuple(local_state(state[p]) if p in state else None for p in self._order())
+        return tuple(local_state(state[p]) if p in state else None for p in self._in_group_order())
 
     def states_by_name(self) -> dict[str, dict[str, Any]]:
         names: dict[Tensor, str] = {parameter: name for name, parameter in self._trained.named}
-        pairs = zip(self._order(), self.states(), strict=True)
+        pairs = zip(self._in_group_order(), self.states(), strict=True)
         return {names[parameter]: state for parameter, state in pairs if state is not None}
 
     def counted(self) -> dict[int, dict[str, Any]]:
@@ -266,7 +276,7 @@ class OwnOptimizer(ExternalOptimizer):
         return [
             hyperparameters(groups[index])
             | flags[index]
-            | {_POSITION: index, _COUNTED: sorted(self._counted - {"params"})}
+            | {_POSITION: index, _COUNTED: sorted(self._counter_keys - {"params"})}
             for index, _ in self._trained_groups()
         ]
 
@@ -319,18 +329,18 @@ class OwnOptimizer(ExternalOptimizer):
             return
         custom, self._restored = self.restored_custom_state(), None
         if custom is None:
-            for parameter, held in zip(self._order(), state.buffers, strict=True):
+            for parameter, buffers in zip(self._in_group_order(), state.buffers, strict=True):
                 self.inner.state.pop(parameter, None)
-                if held:
-                    self.inner.state[parameter] = state_like(self.inner, parameter, held)
+                if buffers:
+                    self.inner.state[parameter] = state_like(self.inner, parameter, buffers)
         else:
             settings = [*map(hyperparameters, self.inner.param_groups)]
             with self._guard:
                 self.inner.load_state_dict(custom)
-            for group, own in zip(self.inner.param_groups, settings, strict=True):
-                group.update(own)
+            for group, previous in zip(self.inner.param_groups, settings, strict=True):
+                group.update(previous)
         for saved in state.groups:
-            self._counted.update(counted := saved.get(_COUNTED, ()))
+            self._counter_keys.update(counted := saved.get(_COUNTED, ()))
             self.inner.param_groups[saved[_POSITION]].update(
                 (key, value)
                 for key, value in saved.items()

@@ -167,7 +167,7 @@ class Reducer:
                 self._start(reduction, bucket, concatenate(parts, sum(map(torch.numel, parts))))
 
         start(self._order[len(reduction.started) :])
-        stale, positions, users = self._agree(reduction, total, has_data=has_data)
+        stale, positions, user_counts = self._agree(reduction, total, has_data=has_data)
         start([bucket for bucket in self._order if stale[bucket]])
         waits = dict(enumerate(reduction.waits))
         reduction.waits.clear()  # The wait functions keep the buckets in memory.
@@ -178,8 +178,9 @@ class Reducer:
                 tensors[index].copy_(view)
         for wait in waits.values():  # The remaining all-reduces are of stale copies.
             wait()
+        # Next time, start the buckets in the order in which they became ready on average.
         self._order.sort(key=positions.__getitem__)
-        return [index for index, count in enumerate(users) if not count]
+        return [index for index, count in enumerate(user_counts) if not count]
 
     def _reduction(self) -> _Reduction:
         """Return the current reduction, resuming one that an exception in backward interrupted."""
@@ -190,6 +191,7 @@ class Reducer:
         return self._current
 
     def _start(self, reduction: _Reduction, bucket: int, values: Tensor) -> None:
+        """Start a bucket's all-reduce. Over the channel, at most `_in_flight` run at a time."""
         reduction.started[bucket] = len(reduction.waits), values
         if self._backends is not None:
             reduction.waits.append(self._backends.start_mean(values))

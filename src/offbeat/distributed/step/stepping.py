@@ -1,4 +1,10 @@
-"""Pass gradients to this rank's worker and load the parameters that it asks for next."""
+"""Pass gradients to this rank's worker and load the parameters that it asks for next.
+
+The method is a coroutine that suspends whenever it needs a gradient. Its request names the
+parameters, or *snapshot*, at which to compute it. Between steps, that request is `pending` and the
+module holds its snapshot. A step adds the loop's parameter writes to the worker, answers the
+request with `.grad`, runs the method until its next request, and loads the new snapshot.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ from .gradients import UserGradients
 from .nodes import LoopNode, applies_mean_gradient
 from .own_optimizer import OwnOptimizer
 
-_NOTHING = contextlib.nullcontext()
+_NO_CONTEXT = contextlib.nullcontext()
 
 
 class Stepper:
@@ -56,7 +62,8 @@ class Stepper:
         self._depends_on_timing = not method.synchronous or bool(method.absorbs)
         self._is_periodic = is_one_of(method, PLAIN_LOCAL_STEPS)
         self._reads_loss = trained.device.type == "cpu" or not is_built_in(method)
-        self._running_roles: contextlib.AbstractContextManager[None] = _NOTHING
+        self._exclusive: contextlib.AbstractContextManager[None] = _NO_CONTEXT
+        """While this is entered, no other thread runs the method; see `use_this_thread`."""
         self._versions: list[int] | None = None
         """The parameters' version counters, from the start until the first step."""
         self.pending: tuple[Task, GradientRequest] | None = None
@@ -67,19 +74,19 @@ class Stepper:
 
     def use_this_thread(self) -> None:
         """During a step, run the method's code, and thus the optimizer, only in `step`'s thread."""
-        self._running_roles = self._host.exclusive
+        self._exclusive = self._host.exclusive
 
     def release_roles(self) -> None:
         """Let the method continue with a step that an exception has interrupted."""
-        self._running_roles.__exit__(None, None, None)
+        self._exclusive.__exit__(None, None, None)
 
     def start(self, elapsed: int = 0) -> None:
         """Start the nodes, with `elapsed` nanoseconds on their clock."""
         self.node = cast(LoopNode, self._host.scheduler.nodes[self._channel.rank])
-        self._has_own = self.node.own is not None
+        self._has_own_optimizer = self.node.own is not None
         self._trained.binding.reclaim()
         with without_autocast(self._trained.device):
-            with self._running_roles:
+            with self._exclusive:
                 self._rank_host.begin(time.monotonic_ns() - elapsed)
                 self.pending = self._next_request(time.monotonic())
                 self._communicate(waits=False)
@@ -102,7 +109,7 @@ class Stepper:
         device = self._trained.device
         if (lock := self._rank_host.stream_lock) is not None:
             lock.training_waits = not self._may_run_ahead()
-        with without_autocast(device) if torch.is_autocast_enabled(device.type) else _NOTHING:
+        with without_autocast(device) if torch.is_autocast_enabled(device.type) else _NO_CONTEXT:
             self._fulfil(loss, is_averaged=is_averaged, has_data=has_data)
             self._load()
         if lock is not None and not lock.training_waits:
@@ -131,10 +138,14 @@ class Stepper:
         assert self.pending is not None
         request, binding = self.pending[1], self._trained.binding
         with without_autocast(self._trained.device), torch.inference_mode(False):
-            is_apart = binding.is_in_use and request.snapshot is not self.node.parameters
-            shown = binding.flatten() if is_apart and self.own is not None else request.snapshot
+            is_other_point = binding.is_in_use and request.snapshot is not self.node.parameters
+            # If the module holds a point other than the worker's parameters, keep the writes in
+            # that point too, so that `load` restores what the loop last saw.
+            snapshot = (
+                binding.flatten() if is_other_point and self.own is not None else request.snapshot
+            )
             self._absorb()
-        request.snapshot = shown
+        request.snapshot = snapshot
 
     def load(self) -> None:
         """Load the parameters of the pending request into the module."""
@@ -145,7 +156,9 @@ class Stepper:
         assert self.pending is not None
         point, binding, node = self.pending[1].snapshot, self._trained.binding, self.node
         # If `point` is not `node.parameters`, writes are detected by comparing the module with it.
-        in_place = point is node.parameters or (not self._has_own and point.nbytes > COPIED)
+        in_place = point is node.parameters or (
+            not self._has_own_optimizer and point.nbytes > COPIED
+        )
         if self._depends_on_timing and self._trained.mesh is not None:
             binding.hold(point, in_place=False)
             binding.align_replicas()  # Each shard may receive messages in a different order.
@@ -154,8 +167,9 @@ class Stepper:
         self._guard.record_checksums()
 
     def _absorb(self) -> None:
+        """Add the loop's writes to the worker, or reject them if an optimizer copy steps."""
         binding, node = self._trained.binding, self.node
-        if self._has_own:
+        if self._has_own_optimizer:
             with self._host.lock:
                 binding.absorb(node.parameters)
         elif binding.is_in_use:
@@ -163,10 +177,11 @@ class Stepper:
             binding.reclaim()
 
     def _report_late_load(self) -> None:
+        """Warn if weights were loaded after the method had already used the initial model."""
         method = self._host.scheduler.method
-        keeps_start = method.outer_steps or method.server_count or self._host.records.sent
+        has_used_start = method.outer_steps or method.server_count or self._host.records.sent
         is_expected = self._guard.expects_write or self.own is None
-        if keeps_start and not is_expected and self.was_overwritten():
+        if has_used_start and not is_expected and self.was_overwritten():
             say(
                 f"rank {self._channel.rank} overwrote all parameters before its first step, which "
                 f"{type(method).__name__} treats as an update of the model that it started from; "
@@ -175,6 +190,7 @@ class Stepper:
         self._versions = None
 
     def _fulfil(self, loss: Any, *, is_averaged: bool, has_data: bool) -> None:
+        """Answer the pending request, and run the method until it makes the next one."""
         assert self.pending is not None
         task, request = self.pending
         self._guard.require_nothing_trained_locally()
@@ -187,19 +203,19 @@ class Stepper:
         self.pending = None
         pieces = weakref.ref(gradient) if isinstance(gradient, PiecewiseVector) else None
         has_loss = loss is not None and self._reads_loss
-        value = float(torch.as_tensor(loss).detach()) if has_loss else float("nan")
-        host, roles, began = self._host, self._running_roles, time.monotonic()
+        loss_value = float(torch.as_tensor(loss).detach()) if has_loss else float("nan")
+        host, exclusive, began = self._host, self._exclusive, time.monotonic()
         try:
-            with roles:
+            with exclusive:
                 # A signal handler that raises could leave a message half sent.
                 with DeferredSignals(host.transport.wake) as arrived:
-                    host.fulfil(task, request, gradient, value)
+                    host.fulfil(task, request, gradient, loss_value)
                     del gradient
-                    asked = self._rank_host.request_unless(arrived, self.notice)
-                self.pending = asked or self._next_request(began)
+                    next_request = self._rank_host.request_unless(arrived, self.notice)
+                self.pending = next_request or self._next_request(began)
                 self._communicate(waits=False)
         except BaseException:
-            roles.__enter__()  # The script may now save the model, so no thread may change it.
+            exclusive.__enter__()  # The script may now save the model, so no thread may change it.
             raise
         # The pieces alias `.grad`, which the loop will overwrite, so copy them if the method still
         # needs them. The lock keeps the transport thread from running a role that reads them.
@@ -209,6 +225,7 @@ class Stepper:
                     still_wanted.keep()
 
     def _next_request(self, began: float) -> tuple[Task, GradientRequest]:
+        """Wait for the worker's next gradient request, with notices and a timeout from `began`."""
         channel = self._channel
         wait = Wait(f"rank {channel.rank}", channel.timeout, began)
         seconds = began + self.notice - time.monotonic()
@@ -217,7 +234,7 @@ class Stepper:
             if (asked := self._rank_host.await_request(seconds)) is not None:
                 return asked
             channel.require_alive()
-            seconds = wait.check(self._awaited, channel.last_transfer_at, self._details)
+            seconds = wait.check(self._awaited_ranks, channel.last_transfer_at, self._details)
             if self._skips_silent and time.monotonic() - began >= SILENCE:
                 skip_silent_neighbor(channel)
                 seconds = min(seconds, 0.1)
@@ -228,7 +245,7 @@ class Stepper:
             return ""
         return f" ({'; '.join(self._host.status().waiting)})"
 
-    def _awaited(self) -> str:
+    def _awaited_ranks(self) -> str:
         """Name the ranks from which this rank's worker or server expects a message."""
         host, rank = self._host, self._channel.rank
         with host.lock:

@@ -1,4 +1,8 @@
-"""Take steps without data until all ranks of a synchronous method have run out of it."""
+"""Take steps without data until all ranks of a synchronous method have run out of it.
+
+Ranks that still train need every rank in their reductions. A rank without data therefore waits in
+`join`, and repeats each operation that they announce through `OperationCounts`, without a gradient.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from .nodes import applies_mean_gradient
 from .own_optimizer import OwnOptimizer
 from .stepping import Stepper
 
-_OPEN: dict[UnevenInputs, threading.Thread] = {}
+_THREAD_OF: dict[UnevenInputs, threading.Thread] = {}
 """The instance and the thread of each open block with a synchronous method, outermost first."""
 
 
@@ -41,24 +45,24 @@ class UnevenInputs:
 
     def open(self) -> None:
         if self.channel.size > 1 and self.channel.host.scheduler.method.synchronous:
-            _OPEN[self] = threading.current_thread()
+            _THREAD_OF[self] = threading.current_thread()
 
     def close(self) -> None:
-        _OPEN.pop(self, None)
+        _THREAD_OF.pop(self, None)
 
     def join(self, timeout: float | None = None) -> None:
         """Return when all ranks have called this.
 
         Nested blocks join together, because another rank may be waiting in any of them.
         """
-        if self not in _OPEN:
+        if self not in _THREAD_OF:
             return
-        blocks = [block for block, thread in list(_OPEN.items()) if thread is _OPEN[self]]
+        blocks = [block for block, thread in list(_THREAD_OF.items()) if thread is _THREAD_OF[self]]
 
-        def behind() -> list[UnevenInputs] | None:
+        def blocks_behind() -> list[UnevenInputs] | None:
             is_complete = all(block.counts.is_complete() for block in blocks)
-            found = [block for block in blocks if block.counts.ahead() is not None]
-            return found if found or is_complete else None
+            lagging = [block for block in blocks if block.counts.ahead() is not None]
+            return lagging if lagging or is_complete else None
 
         what, poll = (
             "the other ranks to finish their steps (all ranks must make this call)",
@@ -72,8 +76,8 @@ class UnevenInputs:
             for block in blocks:
                 stack.enter_context(block.communicating())
                 block.counts.begin()
-            while found := self.channel.wait(behind, what, poll, timeout):
-                for block in found:
+            while lagging := self.channel.wait(blocks_behind, what, poll, timeout):
+                for block in lagging:
                     block._follow()
             for block in blocks:
                 block._finish()
@@ -91,11 +95,12 @@ class UnevenInputs:
             self.stepper.step_without_data()
 
     def _finish(self) -> None:
+        """End the join. If ranks hold identical replicas, copy that of the last rank with data."""
         self.last, missed_steps = self.counts.end()
         self.gradients.scaled_steps = 0
         is_replica = applies_mean_gradient(self.channel.host.scheduler.method)
         if self.last is not None and is_replica and self.stepper.own is not None:
-            # Only ranks with data saw the loop's writes to the parameters.
+            # Broadcast, because only ranks with data saw the loop's writes to the parameters.
             broadcast(self.channel, self.last, [self.stepper.node.parameters], "a replica")
             if missed_steps:
                 self._copy_progress(self.last, self.stepper.own)

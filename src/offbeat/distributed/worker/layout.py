@@ -1,4 +1,9 @@
-"""Divide the ranks of a job into workers."""
+"""Divide the ranks of a job into workers.
+
+A worker is usually one rank. With `ranks_per_worker`, its ranks hold replicas of the model and only
+the first runs the method (`split`). If the model is sharded over a mesh, each rank runs the method
+with the ranks that hold the same shard in the other workers (`shard_group`).
+"""
 
 from __future__ import annotations
 
@@ -59,8 +64,8 @@ def report_single_worker(method: Method, *, is_sharded: bool) -> None:
 
 def split(job: Rendezvous, ranks: int) -> tuple[Rendezvous, Rendezvous]:
     """Return the rendezvous of this worker's ranks, and that of all workers' first ranks."""
-    if len(found := set(job.exchange("ranks_per_worker", str(ranks)).values())) > 1:
-        raise ValueError(f"ranks_per_worker differs between ranks: {' and '.join(sorted(found))}")
+    if len(values := set(job.exchange("ranks_per_worker", str(ranks)).values())) > 1:
+        raise ValueError(f"ranks_per_worker differs between ranks: {' and '.join(sorted(values))}")
     worker, rank = divmod(job.rank, ranks)
     return (
         Rendezvous(rank=rank, size=ranks, store=PrefixStore(f"worker-{worker}", job.store)),
@@ -152,4 +157,5 @@ def _ranks(mesh: DeviceMesh) -> list[int]:
 
 
 def _distinct(job: Rendezvous, key: str, own: list[int]) -> list[tuple[int, ...]]:
+    """Gather every rank's list of ranks, and return the distinct lists in sorted order."""
     return sorted({tuple(json.loads(text)) for text in job.exchange(key, json.dumps(own)).values()})

@@ -1,4 +1,8 @@
-"""Communication between the ranks of one worker."""
+"""Communication between the ranks of one worker, which are called siblings.
+
+`DDPGroupTrainer` uses it to average gradients and to pass on the state of the first rank, the
+*leader*. With `min_workers`, the shards of a worker use it to take decisions together.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +96,7 @@ class Siblings(Backends):
 
     def share_tensors(self, tensors: Sequence[Tensor]) -> None:
         """Overwrite dense tensors with the leader's, which have the same shapes."""
-        # A bucket then starts with its widest tensors, so that each is aligned.
+        # Buckets fill from the end, so this order puts the widest dtypes first and aligns each.
         tensors = sorted(tensors, key=lambda tensor: tensor.itemsize)
         for bucket in assign_buckets([tensor.nbytes for tensor in tensors], BUCKET):
             parts = [tensors[index].detach() for index in bucket]
@@ -109,10 +113,10 @@ class Siblings(Backends):
         own = {index: b for index, b in enumerate(buffers) if b.device == self._device}
         described = [(index, signature(b), b.numel(), str(b.dtype)) for index, b in own.items()]
         values: list[Tensor] = []
-        for index, leaders, size, dtype in self.share(described):
-            if index in own and signature(own[index]) == leaders:
+        for index, leader_signature, size, dtype in self.share(described):
+            if index in own and signature(own[index]) == leader_signature:
                 values.append(own[index])
-            else:
-                kind = getattr(torch, dtype.removeprefix("torch."))
-                values.append(torch.empty(size, dtype=kind, device=self._device))
+            else:  # Receive the leader's buffer into a temporary tensor, and drop it.
+                torch_dtype = getattr(torch, dtype.removeprefix("torch."))
+                values.append(torch.empty(size, dtype=torch_dtype, device=self._device))
         self.share_tensors(values)
