@@ -236,7 +236,7 @@ def test_checkpoints_from_two_ranks_resume_on_three(tmp_path):
 
 @pytest.mark.parametrize("exact", [False, None, True])
 @pytest.mark.parametrize("saved_wrapped", [False, True])
-def test_a_state_dict_loads_with_or_without_a_wrapper(saved_wrapped, exact):
+def test_a_state_dict_loads_after_the_model_gains_or_loses_a_module_prefix(saved_wrapped, exact):
     def start(seed, wrapped):
         model = model_of(seed)
         whole = nn.ModuleDict({"module": model}) if wrapped else model
@@ -290,7 +290,7 @@ def test_model_weights_can_be_loaded_after_the_optimizer():
     assert flat(pickle.loads(pickle.dumps(model))).equal(flat(model_of(7)))
 
 
-def test_parameters_keep_their_values_in_any_memory_format():
+def test_channels_last_model_resumes_from_a_state_dict_of_another_world_size():
     model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
     inputs = torch.randn(2, 3, 4, 4)
     with distribute(model, torch.optim.Adam(model.parameters()), method=LocalSGD()) as optimizer:
@@ -319,7 +319,7 @@ def test_state_dict_hooks_run():
     assert calls == ["saving", "loaded"]
 
 
-def test_dcp_with_several_optimizers_and_unused_parameters(tmp_path):
+def test_dcp_resumes_exactly_with_several_optimizers_and_unused_parameters(tmp_path):
     def run(load=None):
         model = model_of(int(load is True))
         model[0].unused = nn.Parameter(torch.ones(3))

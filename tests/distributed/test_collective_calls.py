@@ -20,7 +20,7 @@ def process_group():
 
 
 @pytest.mark.filterwarnings("ignore:Dynamo does not know how to trace")
-def test_calls_are_named_and_located_and_torch_is_restored():
+def test_observe_collectives_reports_operation_and_line_and_restores_process_group():
     before, outer, inner = dict(vars(dist.ProcessGroup)), [], []
     with observe_collectives(outer.append):
         with observe_collectives(inner.append):
@@ -44,7 +44,7 @@ def run_as(module, file):
     exec(compile("dist.barrier()", file, "exec"), {"dist": dist, "__name__": module})
 
 
-def test_libraries_are_named_and_other_threads_and_offbeat_are_ignored():
+def test_observe_collectives_names_the_calling_library_and_ignores_other_threads_and_offbeat():
     calls = []
     with observe_collectives(calls.append):
         with marked(OWN_COLLECTIVES):
@@ -56,7 +56,7 @@ def test_libraries_are_named_and_other_threads_and_offbeat_are_ignored():
     assert [(c.library, c.location.partition(":")[0]) for c in calls] == [("metrics", __file__)]
 
 
-def test_an_observer_that_raises_prevents_the_call():
+def test_an_observer_that_raises_prevents_the_collective():
     def refuse(call):
         raise ValueError(call.operation)
 

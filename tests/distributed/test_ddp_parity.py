@@ -212,7 +212,7 @@ def no_method_moves_a_parameter_that_is_never_used(rank):
     assert moved == [], moved
 
 
-def test_models_save_completely_inside_and_after_the_block(tmp_path):
+def test_safetensors_and_accelerate_keep_all_parameters_inside_and_after_the_block(tmp_path):
     accelerate = pytest.importorskip("accelerate.utils")
 
     def check():
@@ -232,7 +232,7 @@ def test_models_save_completely_inside_and_after_the_block(tmp_path):
 
 
 @pytest.mark.parametrize("training", [True, False])
-def test_reestimation_leaves_frozen_layers_untouched(training):
+def test_reestimate_statistics_leaves_frozen_batch_norm_layers_untouched(training):
     model = nn.Sequential(nn.BatchNorm1d(16), nn.BatchNorm1d(16)).train(training)
     model[0].requires_grad_(False).eval()
     reestimate_statistics(model, [batch(0, 0)])
@@ -241,7 +241,7 @@ def test_reestimation_leaves_frozen_layers_untouched(training):
     assert [layer.training for layer in model] == [False, training]
 
 
-def test_an_optimizer_that_is_not_distributed_is_detected():
+def test_updating_parameters_with_a_second_undistributed_optimizer_is_an_error():
     model = mlp()
     with distribute(model, sgd(model[2])) as optimizer:
         train(model, optimizer, 0)
@@ -250,7 +250,7 @@ def test_an_optimizer_that_is_not_distributed_is_detected():
             train(model, [optimizer, sgd(model[0])], 0)
 
 
-def test_local_and_mean_clipping_exclude_each_other():
+def test_sync_gradients_with_clip_norm_is_rejected():
     model = mlp()
     with pytest.raises(ValueError, match="cannot be combined with clip_norm"):
         distribute(model, sgd(model), sync_gradients=True, clip_norm=1.0)

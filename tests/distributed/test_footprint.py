@@ -56,7 +56,7 @@ def test_a_script_that_leaves_a_block_open_ends_and_leaves_no_file(script_output
     assert not folders_of(*script_output[2])
 
 
-def test_every_method_and_module_of_the_lazy_package_resolves():
+def test_offbeat_methods_lazily_resolves_every_method_and_submodule():
     assert set(methods.__all__) == {"METHODS", "method_class", *methods.METHODS}
     assert set(methods.__all__) <= set(dir(methods))
     assert all(getattr(methods, name).__name__ == name for name in methods.METHODS)
@@ -68,7 +68,7 @@ def test_every_method_and_module_of_the_lazy_package_resolves():
         assert not hasattr(methods, name)
 
 
-def test_a_step_makes_few_calls():
+def test_a_distributed_step_makes_a_bounded_number_of_python_calls():
     """Counts what `sys.setprofile` reports, which includes each resumption of a coroutine."""
     model, calls = torch.nn.Linear(2, 2), Counter()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -411,7 +411,7 @@ def train_through_faults(out, method):
     train_with_a_bad_link(AllReduceSGD(min_workers=2))
 
 
-def test_results_match_without_faults_and_survive_overflows_nans_and_a_bad_link(launcher):
+def test_min_workers_keeps_fault_free_results_and_survives_overflows_nans_and_a_bad_link(launcher):
     method = DiLoCo(min_workers=3)
     launcher.expect(0, *(launcher.start(r, method, train_through_faults) for r in range(3)))
 
@@ -478,7 +478,7 @@ def test_both_ranks_report_an_unreachable_address(launcher, port):
         )
 
 
-def test_the_example_trains_and_its_launcher_restarts_a_failed_command(tmp_path):
+def test_elastic_example_trains_and_its_restart_script_reruns_a_failed_command(tmp_path):
     (alone,) = run_ranks(run, 1, tmp_path, "elastic.py", "--steps", "640", "--min-workers", "1")
     assert float(re.search(r"ranks \[0\], test accuracy ([\d.]+)%", alone.output)[1]) > 85
     third_time = "echo >> tries; test $(wc -l < tries) = 3"

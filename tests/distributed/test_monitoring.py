@@ -149,14 +149,14 @@ def test_run_directory_has_worker_losses_and_consensus_distance(recorded):
     assert any((recorded[0] / "diloco" / "tensorboard").iterdir())
 
 
-def test_a_second_job_keeps_the_record_of_the_first(recorded):
+def test_a_second_job_in_the_same_directory_keeps_the_first_record_under_earlier(recorded):
     first, second = (load_run(recorded[0] / "async" / path) for path in ("earlier/1", "."))
     assert (first.metrics[-1].steps, second.metrics[-1].steps) == (2 * STEPS, 6)
     slow = first.trace.steps[first.trace.steps["node"] == 1]
     assert 0 < slow["staleness"].sum() <= STEPS
 
 
-def test_the_first_step_has_its_staleness_and_all_clocks_start_together(recorded):
+def test_trace_of_a_late_rank_shows_the_staleness_and_delay_of_its_first_step(recorded):
     trace = load_run(recorded[0] / "late").trace
     assert trace.steps[trace.steps["node"] == 0]["staleness"].tolist() == [5]
     assert trace.gradients[trace.gradients["node"] == 0]["start_ns"].min() >= 0.5e9
@@ -197,7 +197,7 @@ def killed(out):
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def test_a_running_or_killed_job_can_be_read(tmp_path):
+def test_run_directory_of_a_killed_job_loads_and_is_reported_as_unfinished(tmp_path):
     assert run_ranks(killed, 1, tmp_path)[0].returncode == -signal.SIGKILL
     run = load_run(tmp_path / "run")
     assert (run.stop, run.metrics[0].steps) == ("unfinished", 10)
@@ -285,7 +285,7 @@ def test_metrics_are_read_from_whole_lines_of_the_output(monkeypatch):
     assert found == [7, 7, 8, 0.25, 0.0015, None, -2]
 
 
-def test_a_long_job_keeps_a_bounded_record(tmp_path: Path, monkeypatch):
+def test_history_merges_rows_and_caps_the_trace_of_a_long_job(tmp_path: Path, monkeypatch):
     monkeypatch.setattr(history, "MAX_ROWS", 8)
     monkeypatch.setattr(history, "MAX_TRACED", 100)
     sgd = torch.optim.SGD(nn.Linear(1, 1).parameters(), 0.1)

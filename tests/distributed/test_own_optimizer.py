@@ -407,7 +407,7 @@ def parameters_can_be_added_and_unfrozen(rank):
                 assert_close(flat(net), flat(expected), how)
 
 
-def test_eval_inside_consensus_lasts_until_train():
+def test_schedule_free_eval_inside_consensus_lasts_until_train_is_called():
     expected, model = mlp(), mlp()
     train(expected, plain := schedule_free(expected), 0, range(3))
     plain.eval()
@@ -426,7 +426,7 @@ def test_eval_inside_consensus_lasts_until_train():
             optimizer.load_state_dict(saved)
 
 
-def test_weights_loaded_after_the_start_are_reported(capsys):
+def test_loading_weights_after_distribute_prints_a_warning_under_diloco(capsys):
     model = mlp()
     with distribute(model, sgd(model), DILOCO) as optimizer:
         model.load_state_dict(mlp().state_dict())

@@ -69,5 +69,5 @@ def train_and_compare(out):
     dist.destroy_process_group()
 
 
-def test_a_block_restores_every_attribute_even_after_an_exception(tmp_path):
+def test_distribute_restores_every_patched_attribute_even_after_an_exception(tmp_path):
     assert_fine(run_ranks(train_and_compare, 2, tmp_path))

@@ -379,7 +379,7 @@ def test_no_rank_hangs_when_a_rank_dies_during_a_save(tmp_path: Path):
 
 
 @pytest.mark.usefixtures("alone")
-def test_exchange_raises_when_a_peer_has_abandoned_the_save(
+def test_channel_exchange_raises_when_a_peer_has_abandoned_the_save(
     monkeypatch: pytest.MonkeyPatch,
 ):
     model = nn.Linear(3, 2)
