@@ -165,12 +165,12 @@ def test_stand_by_defers_events_until_the_caller_runs_the_loop(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     own = served.thread_of_call()
-    served.reactor._left = -1000.0  # The monotonic clock may have started only recently.
+    served.reactor._grace_began = -1000.0  # The monotonic clock may have started only recently.
     monkeypatch.setattr(module, "GRACE_SECONDS", 1000.0)
     served.reactor.stand_by()
     # The reactor thread may already be blocked, waiting for the next event.
     served.reactor.call_soon(lambda: None)
-    wait_until(lambda: served.reactor._left > 0)
+    wait_until(lambda: served.reactor._grace_began > 0)
     assert_left_to_the_caller(served, own)
 
 
@@ -361,7 +361,7 @@ def test_signal_handler_exception_during_hand_over_leaves_no_lock_held() -> None
             try:
                 signal.setitimer(signal.ITIMER_REAL, 0.0002 + 0.00001 * (struck % 10))
                 while True:
-                    served.reactor._left = 1.0  # As if another thread had just served.
+                    served.reactor._grace_began = 1.0  # As if another thread had just served.
                     served.reactor.hand_over()
             except Alarm:
                 struck += 1

@@ -1,4 +1,9 @@
-"""Accept and authenticate incoming connections."""
+"""Accept and authenticate incoming connections.
+
+This is the listening side of the handshake in `wire/handshake.py`, used by `Transport` and by the
+private store. A distant peer may open several connections that act as one, called a bundle
+(`wire/streams.py`). They are passed on together once all have authenticated.
+"""
 
 import contextlib
 import functools
@@ -142,6 +147,7 @@ class Acceptor:
         self._drop_incomplete(math.inf)
 
     def _drop_incomplete(self, before: float) -> None:
+        """Close the partial bundles that began before the monotonic time `before`."""
         for key in [key for key, (began, _) in self._incomplete.items() if began < before]:
             for sock in self._incomplete.pop(key)[1].values():
                 sock.close()
@@ -187,10 +193,10 @@ class Acceptor:
         Return False if it is younger than `EVICTION_SECONDS`, since it may be a legitimate peer's.
         """
         ((busiest, _),) = Counter(pending.where for pending in self._handshakes).most_common(1)
-        slowest = next(pending for pending in self._handshakes if pending.where == busiest)
-        if time.monotonic() - slowest.accepted_at < EVICTION_SECONDS:
+        oldest = next(pending for pending in self._handshakes if pending.where == busiest)
+        if time.monotonic() - oldest.accepted_at < EVICTION_SECONDS:
             return False
-        self._refuse(slowest, f"{MAX_HANDSHAKES} handshakes are already in progress")
+        self._refuse(oldest, f"{MAX_HANDSHAKES} handshakes are already in progress")
         return True
 
     def _challenge(self, pending: _Handshake) -> None:
@@ -200,6 +206,10 @@ class Acceptor:
         pending.challenged = True
 
     def _advance_handshake(self, pending: _Handshake) -> None:
+        """Continue a handshake as far as possible without blocking.
+
+        Send the challenge, read and verify the answer, and pass the socket on or refuse it.
+        """
         try:
             if not pending.challenged:
                 self._challenge(pending)
@@ -224,6 +234,7 @@ class Acceptor:
             # Port scanners and health checks disconnect early, as do clients that probe for TLS.
             if not pending.challenged:
                 with contextlib.suppress(OSError):
+                    # Reply in plaintext, so that a probing client can tell that TLS is required.
                     os.write(pending.sock.fileno(), header(Kind.GOODBYE, self._host, 0))
             self._refuse(pending, "disconnected during the handshake", logging.INFO)
             return

@@ -9,6 +9,9 @@ immediately, whatever the link's speed.
 
 The active writer may still be slow, because its receiver also reads in turns. The next writer is
 then admitted too. Otherwise both would wait for a third process while their links are idle.
+
+Each connection is a `Writer`. It calls `LinkScheduler.acquire` before it writes part of a large
+frame, and `release` once its queue is empty. `ingress.py` uses a second scheduler for reading.
 """
 
 from __future__ import annotations
@@ -112,10 +115,15 @@ class LinkScheduler:
         """Bytes delivered at the last sample, for each writer with data in flight."""
         self._waiting: deque[tuple[Writer, float]] = deque()
         """The queue of waiting writers and their arrival times."""
-        self._ahead: dict[Writer, int] = {}
-        """Each waiting writer's delivered bytes, which can grow as the kernel buffers data."""
-        self._alone, self._together = _Throughput(), _Throughput()
+        self._waiting_arrived: dict[Writer, int] = {}
+        """Bytes delivered at the last sample, for each waiting writer.
+
+        These grow while a connection waits to be read, because the kernel fills its buffer.
+        """
+        self._single_writer, self._several_writers = _Throughput(), _Throughput()
+        """The throughput while one writer has data in flight, and while several do."""
         self._current = _Throughput(SHORT_SAMPLE_SECONDS, 1)
+        """The latest short sample, which shows whether the active writers have slowed down."""
         self._sampled_at = self._reset_at = time.monotonic()
         self._disabled = False
 
@@ -123,13 +131,14 @@ class LinkScheduler:
         """Return whether `writer` may write now. If not, its `resume` is called later."""
         now = time.monotonic()
         with self._lock:
-            writes = writer in self._writing
-            if writes and (not self._waiting or now - self._sampled_at < SHORT_SAMPLE_SECONDS):
+            has_turn = writer in self._writing
+            # An active writer continues. If others wait, it also checks on them once per sample.
+            if has_turn and (not self._waiting or now - self._sampled_at < SHORT_SAMPLE_SECONDS):
                 return True
-            if not writes and all(waiting is not writer for waiting, _ in self._waiting):
+            if not has_turn and all(waiting is not writer for waiting, _ in self._waiting):
                 self._waiting.append((writer, now))
             admitted = self._admit(now)
-        return self._notify(admitted, writer) or writes
+        return self._notify(admitted, writer) or has_turn
 
     def release(self, writer: Writer) -> None:
         """Remove a writer that has finished or disconnected."""
@@ -160,7 +169,11 @@ class LinkScheduler:
         return caller in admitted
 
     def _admit(self, now: float) -> set[Writer]:
-        """Admit and return the writers whose turn starts now."""
+        """Admit and return the writers whose turn starts now.
+
+        The first waiting writer is admitted if no writer is active, if the link is not saturated,
+        or if its wait or an active writer's turn has reached the time limit.
+        """
         self._sample(now)
         admitted: set[Writer] = set()
         while self._waiting:
@@ -177,20 +190,26 @@ class LinkScheduler:
         return admitted
 
     def _sample(self, now: float) -> None:
-        """Sample the throughput, including that of finished writers with data still in flight."""
+        """Add the bytes delivered since the last call to the throughput measurements.
+
+        A writer whose turn has ended still counts until all of its data has arrived.
+        """
         before = sum(self._arrived.values())
         self._arrived = {writer: writer.arrived for writer in self._arrived}
-        count, seconds = sum(self._arrived.values()) - before, now - self._sampled_at
-        ahead = {writer: writer.arrived for writer, _ in self._waiting}
+        new_bytes, seconds = sum(self._arrived.values()) - before, now - self._sampled_at
+        waiting_arrived = {writer: writer.arrived for writer, _ in self._waiting}
         if self._writing:
-            throughput = self._alone if len(self._arrived) == 1 else self._together
-            throughput.add(count, seconds)
-            buffered = sum(ahead[w] - self._ahead[w] for w in ahead.keys() & self._ahead.keys())
-            self._current.add(count + buffered, seconds)
+            throughput = self._single_writer if len(self._arrived) == 1 else self._several_writers
+            throughput.add(new_bytes, seconds)
+            # Bytes that reached waiting connections also used the link.
+            still_waiting = waiting_arrived.keys() & self._waiting_arrived.keys()
+            buffered = sum(waiting_arrived[w] - self._waiting_arrived[w] for w in still_waiting)
+            self._current.add(new_bytes + buffered, seconds)
         else:
             self._current = _Throughput(SHORT_SAMPLE_SECONDS, 1)
-        self._ahead = ahead
-        for writer in [w for w, count in self._arrived.items() if count >= w.written]:
+        self._waiting_arrived = waiting_arrived
+        delivered = [w for w, arrived in self._arrived.items() if arrived >= w.written]
+        for writer in delivered:
             if writer not in self._writing:
                 del self._arrived[writer]
         self._sampled_at = now
@@ -198,10 +217,12 @@ class LinkScheduler:
     def _is_saturated(self, now: float) -> bool:
         """Return whether the local link is saturated, so that another writer would not help."""
         if now - self._reset_at >= REMEASURE_SECONDS:
-            self._reset_at, self._alone, self._together = now, _Throughput(), _Throughput()
-        alone, together = self._alone.peak, self._together.peak
-        if together is None or alone is None:
-            return together is not None
-        if (rate := self._current.peak) is not None and rate < self._low_fraction * alone:
+            self._reset_at = now
+            self._single_writer, self._several_writers = _Throughput(), _Throughput()
+        single, several = self._single_writer.peak, self._several_writers.peak
+        if several is None or single is None:
+            # Take the missing measurement: first admit several writers, then allow only one.
+            return several is not None
+        if (rate := self._current.peak) is not None and rate < self._low_fraction * single:
             return False  # The remote end is busy with other peers, or disconnected.
-        return together < MIN_SPEEDUP * alone
+        return several < MIN_SPEEDUP * single

@@ -3,6 +3,9 @@
 Two concurrent frames share the local link, so neither is available until both are nearly complete.
 If the second is not read, its small receive buffer fills and its sender stalls. The first frame
 then arrives in half the time, and the second no later.
+
+Each remote `Peer` with a single TCP connection has an `Ingress`, and pauses reading whenever
+`may_continue` returns False. The turns are assigned by a `LinkScheduler` (see `egress.py`).
 """
 
 from __future__ import annotations
@@ -32,6 +35,10 @@ it to 0 restores automatic tuning."""
 class Ingress:
     """The ingress state of one connection. Acts as a `Writer` on behalf of the remote sender.
 
+    It keeps the receive buffer small, so that a pause stalls the sender quickly, and grows it only
+    when it limits the throughput. If the size was set explicitly or is left to the kernel's
+    automatic tuning, reading is never paused.
+
     Args:
         sock: a TCP socket.
         scheduler: the scheduler for all incoming frames of this process.
@@ -43,7 +50,8 @@ class Ingress:
     ) -> None:
         self._sock, self._scheduler, self.resume = sock, scheduler, on_turn
         self._requested = self._has_turn = False
-        self._left = self._steps = self._full = 0
+        """Whether a turn was requested for the current frame, and whether it was granted."""
+        self._bytes_left = self._reads = self._large_reads = 0
         """Bytes left to read, number of reads, and number of reads of over half the buffer."""
         self.written = 0
         """The value that `arrived` will have when the current frame is complete."""
@@ -58,22 +66,23 @@ class Ingress:
     def arrived(self) -> int:
         """Total bytes received. Equals `written` if the connection is closed."""
         try:
-            return _info(self._sock, _RECEIVED)
+            return _tcp_info(self._sock, _RECEIVED)
         except (OSError, struct.error):
             return self.written
 
     def may_continue(self, left: int) -> bool:
         """Return whether to continue reading now, with `left` bytes of the frame remaining."""
         if self._has_turn:
-            self._steps += 1
-            self._full += self._left - left > self._buffer_bytes / 2
-        self._left = left
+            self._reads += 1
+            self._large_reads += self._bytes_left - left > self._buffer_bytes / 2
+        self._bytes_left = left
         if left < MIN_SCHEDULED_BYTES:
             self.release()
             return True
         if not self._requested:
             self._requested = True
             self.written = self.arrived - _unread(self._sock) + left
+        # If the buffer is not under this class's control, request a turn once and read regardless.
         if not self._has_turn or self._buffer_bytes < math.inf:
             self._has_turn = self._scheduler.acquire(self) or self._buffer_bytes == math.inf
         return self._has_turn
@@ -83,15 +92,15 @@ class Ingress:
         if self._requested:
             self._requested = self._has_turn = False
             self._scheduler.release(self)
-            if self._full > self._steps / 2:  # Most reads found the buffer over half full.
+            if self._large_reads > self._reads / 2:  # Most reads found the buffer over half full.
                 self._set_buffer(2 * self._buffer_bytes)
-            self._steps = self._full = 0
+            self._reads = self._large_reads = 0
 
     def tick(self, now: float) -> None:
         """Grow the receive buffer to cover the delay between reads and the link's round trip."""
         if self._buffer_bytes == math.inf:
             return
-        received, trip = _info(self._sock, _RECEIVED), _info(self._sock, _MIN_RTT) / 1e6
+        received, trip = _tcp_info(self._sock, _RECEIVED), _tcp_info(self._sock, _MIN_RTT) / 1e6
         if now > self._sampled_at:
             rate = (received - self._received) / (now - self._sampled_at)
             if (needed := (BUFFERED_SECONDS + 2 * trip) * rate) > self._buffer_bytes:
@@ -110,7 +119,7 @@ class Ingress:
             self._buffer_bytes = math.inf
 
 
-def _info(sock: socket.socket, field: struct.Struct) -> int:
+def _tcp_info(sock: socket.socket, field: struct.Struct) -> int:
     (value,) = field.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, field.size))
     return value
 

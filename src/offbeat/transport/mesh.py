@@ -33,6 +33,10 @@ slow down child programs that close every possible descriptor."""
 class Mesh:
     """The state and event handlers behind `Transport`.
 
+    `adopt` turns an authenticated socket into a `Peer`. The reactor then calls `_serve` whenever
+    that socket is ready. `lose` stops reading from a peer, and `_end_if_done` closes its socket
+    once the send queue is empty. In this package, a "host" is the ID of a process.
+
     Args:
         host: the ID of this process.
         on_frame, on_lost, on_joined, on_error, on_tick, tick, terse: see `Transport`.
@@ -57,11 +61,11 @@ class Mesh:
         _raise_file_limit()
         self._host = host
         self._on_frame, self._on_lost, self._on_joined = on_frame, on_lost, on_joined
-        self._on_tick, self._tick = on_tick, tick
+        self._on_tick, self._tick_seconds = on_tick, tick
         self.timeout_of: Callable[[int], float] = lambda host: timeout
         self.silences: dict[int, float] = {}
         """The seconds of silence after which each peer was dropped, if that was the reason."""
-        self._pause = (0.0, 0.0)
+        self._last_stall = (0.0, 0.0)
         """The duration and the end of this thread's last long stall."""
         self._limit, self._terse = limit, terse
         self.pool = Pool()
@@ -83,13 +87,14 @@ class Mesh:
         self.max_timeout = math.inf
         """Upper bound on the liveness timeout in seconds, however slow the link."""
         self.leaving = self.ended = False
+        """Whether GOODBYE was queued for all peers, and whether the event loop has stopped."""
         self.changed = threading.Condition()
         """Guards the attributes above. Acquire it after a peer's lock, never before."""
         self._releasing: deque[Peer] = deque()
         """Peers that need a RELEASE frame, unless a DATA frame carries the releases first."""
         self._needs_cleanup: set[Peer] = set()
         """Peers with released mappings that have not been reset for reuse."""
-        self._ticked = time.monotonic()
+        self._ticked_at = time.monotonic()
         self._acceptor: Acceptor | None = None
         self.reactor = Reactor(
             f"offbeat-transport-{host}",
@@ -116,20 +121,21 @@ class Mesh:
     @property
     def stall(self) -> float:
         """The duration of this thread's current or just-ended stall, in seconds."""
-        (seconds, end), now = self._pause, time.monotonic()
-        return max(now - self._ticked, seconds if now - end < PAUSE_SECONDS else 0.0)
+        (seconds, end), now = self._last_stall, time.monotonic()
+        return max(now - self._ticked_at, seconds if now - end < PAUSE_SECONDS else 0.0)
 
     def concatenate(self, pieces: Sequence[Tensor], *, read_only: bool) -> Tensor | None:
         """Concatenate flat shared-memory tensors without copying, or return None if impossible."""
         places: list[Place] = []
         for piece in pieces:
-            found = self.pool.place(piece)
+            # The piece is either in this process's pool, or in a buffer borrowed from a peer.
+            place = self.pool.place(piece)
             peers = iter(list(self.peers.values()))
-            while found is None and (peer := next(peers, None)) is not None:
-                found = peer.mappings.place(piece)
-            if found is None:
+            while place is None and (peer := next(peers, None)) is not None:
+                place = peer.mappings.place(piece)
+            if place is None:
                 return None
-            places.append(found)
+            places.append(place)
         return self._mapper.concatenate(pieces, places, read_only=read_only)
 
     def close_descriptors(self) -> None:
@@ -153,6 +159,7 @@ class Mesh:
     # Called from the reactor's thread, although any thread may write to a peer
 
     def _serve(self, peer: Peer) -> None:
+        """Write a peer's queued data, then read its frames."""
         stream = peer.stream
         if stream.outbox.nbytes:
             with stream.lock:
@@ -164,15 +171,18 @@ class Mesh:
             self._end_if_done(peer)
 
     def _serve_pending(self, peer: Peer) -> None:
+        """Schedule another read if data is buffered where epoll cannot see it."""
         if peer.has_more:
             self.reactor.call_soon(lambda: self._serve(peer) if peer.stream.reading else None)
 
     def _run_tick(self, now: float) -> None:
-        pause, self._ticked = now - self._ticked - self._tick, now
-        if pause < PAUSE_SECONDS:
-            pause = 0.0
+        """Do the periodic work: check timeouts, retry stalled writes and report unused buffers."""
+        # A late tick means that this process stalled, which must not count as the peers' silence.
+        stall, self._ticked_at = now - self._ticked_at - self._tick_seconds, now
+        if stall < PAUSE_SECONDS:
+            stall = 0.0
         else:
-            self._pause = pause, now
+            self._last_stall = stall, now
         assert self._acceptor is not None
         self._acceptor.tick(now)
         self._egress.tick(now)
@@ -185,7 +195,7 @@ class Mesh:
                         peer.stream.drop()
                     self._end_if_done(peer)
             elif liveness is not None:
-                liveness.discount(pause)
+                liveness.discount(stall)
                 peer.tick(now)
                 if liveness.silence(now) > min(liveness.timeout, self.max_timeout):
                     self.silences[peer.host] = liveness.silence(now)
@@ -194,9 +204,9 @@ class Mesh:
                 self._serve(peer)
             if peer.released:
                 peer.release()
-        if gone := self.pool.retired():
+        if retired := self.pool.retired():
             for peer in self.open:
-                peer.retire(gone)
+                peer.retire(retired)
         self._reset_released()
         self.reactor.call(self._on_tick)
 
@@ -247,6 +257,7 @@ class Mesh:
             self._refuse(peer, error)
 
     def _receive(self, peer: Peer) -> None:
+        """Deliver a peer's frames until none is left, or other peers need to be served."""
         try:
             for _ in range(STEPS_PER_EVENT):
                 parts = peer.receive()
@@ -268,6 +279,7 @@ class Mesh:
             self.lose(peer, graceful=False)
 
     def _refuse(self, peer: Peer, error: Exception) -> None:
+        """Report a peer's protocol violation and drop its connection."""
         text = f"process {self._host} dropped the connection to process {peer.host}: {error}"
         self.reactor.report(ConnectionError(text))
         self.lose(peer, graceful=False)
@@ -304,6 +316,7 @@ class Mesh:
             self.reactor.call(self._on_lost, peer.host, graceful)
 
     def _end_if_done(self, peer: Peer) -> None:
+        """Close the connection of a peer that is no longer read, unless data is still queued."""
         with peer.stream.lock:
             if peer.stream.outbox:
                 return
@@ -337,6 +350,7 @@ class Mesh:
             peer.close()
 
     def _end(self) -> None:
+        """Close everything when the reactor stops. If it failed, report all peers as lost."""
         assert self._acceptor is not None
         # Use `call`, because the operation that failed may raise again.
         self.reactor.call(self._acceptor.close)

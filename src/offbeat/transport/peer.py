@@ -1,4 +1,10 @@
-"""The protocol spoken with a peer after the handshake."""
+"""The protocol spoken with a peer after the handshake. `Mesh` has one `Peer` per connection.
+
+A frame takes one of three routes. A small one to a local peer is copied through a shared-memory
+queue (`shm/queues.py`). A large tensor for a local peer is lent: it stays in a shared buffer, and
+the socket carries only a reference with a token (`shm/buffers.py`). The receiver sends the token
+back when it has released the tensor. Everything else is written to the socket.
+"""
 
 import contextlib
 import ctypes
@@ -127,6 +133,7 @@ class Peer:
         except (BlockingIOError, FrameError):
             raise
         except (EOFError, OSError):
+            # Deliver the frames that the peer left in the queue before reporting the failure.
             if (parts := self.queues.take()) is not None:
                 return parts
             raise
@@ -167,14 +174,15 @@ class Peer:
     def _borrow(
         self, where: Where, buffer: int, token: int, offset: int, length: int
     ) -> memoryview:
+        """Return a view of a part that is in the peer's buffer, or was sent back in ours."""
         if where is not Where.RETURNED:
             return self.mappings.view(
                 buffer, token, offset, length, transferred=where is Where.TRANSFERRED
             )
-        found = self._pool.returned(token, self.host, offset, length)
-        if found is None:
+        view = self._pool.returned(token, self.host, offset, length)
+        if view is None:
             raise FrameError(f"the peer does not own {length} bytes at {offset} of buffer {token}")
-        return found
+        return view
 
     @property
     def has_more(self) -> bool:
@@ -224,26 +232,27 @@ class Peer:
         stream = self.stream
         if not stream.sendable:
             return False
-        ready = [part if isinstance(part, bytes) else self._ready(part) for part in parts]
+        prepared = [part if isinstance(part, bytes) else self._prepare_part(part) for part in parts]
         with stream.lock:
             if stream.sendable:
-                content = compose(ready, self._pop_released())
+                content = compose(prepared, self._pop_released())
                 try:
-                    return self._send_in_order(ready, content)
+                    return self._send_in_order(prepared, content)
                 except BaseException:  # After an interrupt, the number of bytes sent is unknown.
                     stream.abort()
                     raise
-        for part in ready:
+        for part in prepared:
             if isinstance(part, Loan):
                 self._pool.release(part.token, self.host)
         return False
 
     def _send_in_order(
-        self, ready: Sequence[object], content: Sequence[bytes | memoryview]
+        self, prepared: Sequence[object], content: Sequence[bytes | memoryview]
     ) -> bool:
+        """Queue a DATA frame, preceded by the descriptors of buffers that are new to the peer."""
         outbox = self.stream.outbox
         idle = not outbox.nbytes
-        for part in ready:
+        for part in prepared:
             if isinstance(part, Loan) and part.buffer.number not in self._announced:
                 buffer = part.buffer
                 self._announced.add(buffer.number)
@@ -298,6 +307,7 @@ class Peer:
                 self.stream.push(Kind.RETIRED, [b"".join(map(_NUMBER.pack, announced))])
 
     def _release(self, token: int, length: int) -> None:
+        """Queue the token of a borrowed buffer that this process no longer references."""
         self.released.append(token)
         # A RELEASE frame costs as much as a DATA frame, so one small release waits for the next.
         self._on_release(
@@ -312,7 +322,7 @@ class Peer:
             return (self.released.popleft(),)
         return [self.released.popleft() for _ in range(count)]
 
-    def _ready(
+    def _prepare_part(
         self, part: bytearray | memoryview | Tensor
     ) -> bytes | memoryview | Loan | ReturnedRange:
         """Convert a part to bytes that will not change, or to a reference to shared memory."""
@@ -322,11 +332,12 @@ class Peer:
             return view.cast("B") if view.nbytes > 0 else memoryview(b"")
         if part.nbytes < MIN_SHARED_BYTES:
             return ctypes.string_at(part.data_ptr(), part.nbytes)
-        if (back := self.mappings.transferred(part)) is not None:
-            return back
+        if (returned := self.mappings.transferred(part)) is not None:
+            return returned
         return self._try_lend(part) or self._pool.readable(part, self.host)
 
     def _try_lend(self, part: Tensor) -> Loan | None:
+        """Lend a tensor in shared memory, or return None if it has to use the socket."""
         if not self._is_local:
             return None
         try:

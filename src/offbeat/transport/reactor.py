@@ -2,6 +2,9 @@
 
 The loop has its own thread. An idle thread can run it instead by calling `serve`, which avoids a
 thread switch when a frame arrives for that thread.
+
+Only the holder of `_loop_lock` runs the loop. After `serve` returns, the reactor thread waits for a
+grace period before it takes over, because a training loop usually calls `serve` again soon.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ class Reactor:
         on_end: Callable[[], None],
         daemon: bool | None = None,
     ) -> None:
-        self._tick, self._on_tick = tick, on_tick
+        self._tick_seconds, self._on_tick = tick, on_tick
         self._after_events, self._on_idle = after_events, on_idle
         self._on_error, self._on_end = on_error, on_end
         self.spins = False
@@ -107,7 +110,7 @@ class Reactor:
         """Whether an exception in a handler stopped the reactor."""
         self.waker = Waker()
         self.watch(self.waker.fd, self.waker.reset)
-        self._due = time.monotonic() + tick
+        self._next_tick_at = time.monotonic() + tick
         self._loop_lock = threading.Lock()
         """Held by the thread that is running the loop."""
         self._serving_thread: int | None = None
@@ -116,8 +119,8 @@ class Reactor:
         """The ID of the reactor thread."""
         self._serve_requested = self._polling = False
         """Whether a thread is in or entering `serve`, and whether the reactor thread is polling."""
-        self._left = self._announced_at = -GRACE_SECONDS
-        """When `serve` last returned, and when `stand_by` was last called."""
+        self._grace_began = self._stand_by_at = -GRACE_SECONDS
+        """The start of the grace period, and when `stand_by` was last called. Negative if unset."""
         self._polled_at = 0.0
         """When the descriptors were last polled."""
         self._asleep = self._after_events_due = False
@@ -189,7 +192,7 @@ class Reactor:
                     self._serve_once()
             finally:
                 self._serving_thread = None
-                self._left = time.monotonic()
+                self._grace_began = time.monotonic()
                 self._serve_requested = False
         return not self.stopping
 
@@ -198,12 +201,12 @@ class Reactor:
 
         The reactor thread then polls once every `GRACE_SECONDS` instead of blocking for events.
         """
-        self._announced_at = time.monotonic()
+        self._stand_by_at = time.monotonic()
 
     def hand_over(self) -> None:
         """Make the reactor thread resume immediately after `serve` or `stand_by`."""
-        if self._left > 0 or self._announced_at > 0:
-            self._left = self._announced_at = -GRACE_SECONDS
+        if self._grace_began > 0 or self._stand_by_at > 0:
+            self._grace_began = self._stand_by_at = -GRACE_SECONDS
             self._resume_thread()
 
     def _resume_thread(self) -> None:
@@ -261,17 +264,19 @@ class Reactor:
         self._epoll.close()
 
     def _run(self) -> None:
+        """Run the loop in the reactor thread whenever no other thread is serving it."""
         self._reactor_thread = threading.get_ident()
         while not self.stopping:
-            self._stand_by()
+            self._wait_while_others_serve()
             with self._loop_lock:
                 self._polling = True
-                # Set our flag before reading the other, so at least one thread sees both.
+                # `serve` sets `_serve_requested` and then reads `_polling`. Do the opposite here,
+                # so that either it wakes this thread or this thread does not poll.
                 if not self._serve_requested:
-                    standing_by = time.monotonic() - self._announced_at < GRACE_SECONDS
+                    standing_by = time.monotonic() - self._stand_by_at < GRACE_SECONDS
                     self._serve_once(waits=not standing_by)
-                    if standing_by and self._announced_at > 0:  # Unless `hand_over` reset it.
-                        self._left = time.monotonic()
+                    if standing_by and self._stand_by_at > 0:  # Unless `hand_over` reset it.
+                        self._grace_began = time.monotonic()  # Wait again before the next poll.
                 self._polling = False
         with self._loop_lock:
             with self._lock:
@@ -281,10 +286,10 @@ class Reactor:
             self._epoll.close()
             self.waker.close()
 
-    def _stand_by(self) -> None:
+    def _wait_while_others_serve(self) -> None:
         """Wait while another thread is in `serve` or may soon call it again."""
         while not self.stopping and (
-            self._serve_requested or time.monotonic() - self._left < GRACE_SECONDS
+            self._serve_requested or time.monotonic() - self._grace_began < GRACE_SECONDS
         ):
             self._resume.acquire(timeout=GRACE_SECONDS)
 
@@ -304,6 +309,11 @@ class Reactor:
         return self._wait(began, until)
 
     def _wait(self, began: float, until: float) -> list[tuple[int, int]]:
+        """Block until a descriptor or a shared-memory queue is ready, or until time `until`.
+
+        Return the ready descriptors. epoll cannot watch the queues, so ask their writers to wake
+        this process through the socket before blocking.
+        """
         if not self._queues:
             return self._epoll.poll(max(0.0, until - time.monotonic()))
         # The reactor thread never spins, since that would slow down a thread that is computing.
@@ -329,7 +339,7 @@ class Reactor:
             self._asleep = True
             # Set `_asleep` first, so that a concurrent `request_after_events` is not missed.
             waits = waits and not self._after_events_due
-            ready = self._poll(self._due if waits else 0.0)
+            ready = self._poll(self._next_tick_at if waits else 0.0)
             self._asleep = False
             for fd, _ in ready:
                 # An earlier handler in this batch may have removed the descriptor.
@@ -348,8 +358,8 @@ class Reactor:
                 self._after_events_due = False
                 self.call(self._after_events)
             now = time.monotonic()
-            if now >= self._due:
-                self._due = now + self._tick
+            if now >= self._next_tick_at:
+                self._next_tick_at = now + self._tick_seconds
                 self.call(self._on_tick, now)
         except Exception as error:
             self.report(error)

@@ -1,4 +1,4 @@
-"""The socket to a peer, with its send queue and shutdown sequence."""
+"""The socket to a peer, with its send queue and shutdown sequence. Each `Peer` has one."""
 
 from __future__ import annotations
 
@@ -30,8 +30,9 @@ class Stream:
     - `abort`, after a failed write, clears `sendable` and drops the outbox. Reading continues.
     - `end`, once the peer has left or is lost, clears both `sendable` and `reading`.
 
-    Independently, large remote frames take turns on the link. `paused` means that reading waits for
-    its turn. `_awaits_turn` and `_in_turn` track the turn to write.
+    Independently, large remote frames take turns on the link (see `egress.py` and `ingress.py`).
+    `paused` means that reading waits for its turn. `_awaits_turn` and `_in_turn` track the turn to
+    write.
 
     Args:
         sock: a connected socket. The stream takes ownership of it.
@@ -67,21 +68,24 @@ class Stream:
         """Whether reading is paused."""
         self.outbox = Outbox(own)
         self._on_queued = on_queued
-        self._queued = 0
+        self._reported_bytes = 0
         """The outbox size last reported through `on_queued`."""
         self.is_local = sock.family == socket.AF_UNIX
         self.liveness = None if self.is_local else Liveness(sock, time.monotonic(), timeout)
         for each in () if self.is_local else sockets_of(sock):
             outlast(each, timeout)
         self.scheduled_socket = None if self.is_local or isinstance(sock, Bundle) else sock
-        """The socket, if its large frames are scheduled. A bundle needs full buffers instead."""
+        """The socket, if its large frames take turns.
+
+        Local sockets do not. Nor does a bundle of connections, which needs its buffers kept full.
+        """
         self._scheduler = None if self.scheduled_socket is None else scheduler
         if self.scheduled_socket is not None:
             limit_unsent(self.scheduled_socket, 0.0)
         self._in_turn = self._awaits_turn = False
         """Whether this stream has the turn to write, and whether it is waiting for it."""
         self._timeout = timeout
-        self._left, self._changed_at = 0, time.monotonic()
+        self._last_outbox_bytes, self._changed_at = 0, time.monotonic()
         """The outbox size, and when it was last seen to change."""
         self._reactor, self._on_ready = reactor, on_ready
         self._interest = _IN
@@ -89,7 +93,9 @@ class Stream:
         reactor.watch(sock, self._on_event)
 
     def _on_event(self) -> None:
-        if not self._interest:  # epoll reports a hangup even with an empty mask, until it is read.
+        # With an empty mask, an event can only be a hangup. epoll repeats it until the socket is
+        # read, so stop writing and resume reading.
+        if not self._interest:
             with self.lock:
                 self.abort()
             self.pause_reading(False)
@@ -114,8 +120,8 @@ class Stream:
 
         Called on every tick after reading has ended, when silence no longer indicates a failure.
         """
-        if self._awaits_turn or self.outbox.nbytes != self._left:
-            self._left, self._changed_at = self.outbox.nbytes, now
+        if self._awaits_turn or self.outbox.nbytes != self._last_outbox_bytes:
+            self._last_outbox_bytes, self._changed_at = self.outbox.nbytes, now
         return now - self._changed_at > min(self._timeout, max_timeout)
 
     def pause_reading(self, paused: bool = True) -> None:
@@ -222,7 +228,7 @@ class Stream:
             self.liveness.wrote(sent, time.monotonic())
         if self._in_turn and not self.outbox.nbytes:
             self._end_turn()
-        if not (self.outbox.nbytes or self._queued or self.leaving):
+        if not (self.outbox.nbytes or self._reported_bytes or self.leaving):
             return True  # The common case: the outbox was empty and still is.
         self._report_queued()
         if self.leaving and not self.outbox:
@@ -245,8 +251,8 @@ class Stream:
             self._scheduler.release(self)
 
     def _report_queued(self) -> None:
-        if change := self.outbox.nbytes - self._queued:
-            self._queued += change
+        if change := self.outbox.nbytes - self._reported_bytes:
+            self._reported_bytes += change
             self._on_queued(change)
 
     def _watch(self) -> None:

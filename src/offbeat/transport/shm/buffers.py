@@ -50,6 +50,7 @@ class SharedBuffer:
         self.holders = 0
         """The number of local tensors and views that use this buffer."""
         self.loans = 0
+        """The number of loans that receivers have not released yet."""
         self.transferred = False
         """Whether the payload is transferred, so that its receiver may modify it."""
         self.retired = False
@@ -79,6 +80,7 @@ class Loan(NamedTuple):
     """A range of a buffer that was sent to a peer, which may still be reading it."""
 
     token: int
+    """The loan's unique number, which the peer sends back to release it."""
     buffer: SharedBuffer
     host: int
     offset: int
@@ -121,7 +123,9 @@ class Pool:
         """The positions of payloads that peers sent back, by address."""
         # Finalizers can run in a thread that holds the lock, so they only append to these queues.
         self._dropped: deque[SharedBuffer] = deque()
+        """One entry for each collected tensor or view whose buffer still counts it as a holder."""
         self._written: deque[int] = deque()
+        """The tokens of tensors that the socket has finished writing."""
         self._retired: deque[int] = deque()
         self._created = self._tokens = 0
         self._closed = False
@@ -180,7 +184,7 @@ class Pool:
             loan = Loan(token, buffer, host, offset, tensor.nbytes, buffer.transferred)
             self._loans[token] = loan
             buffer.loans += 1
-            if memory is None:
+            if memory is None:  # The tensor was not copied, so later writes would reach the peer.
                 self._track_version(token, tensor, host)
         return loan
 
@@ -218,9 +222,8 @@ class Pool:
             buffer, end = loan.buffer, loan.offset + loan.length
             if offset < loan.offset or offset + length > end:
                 return None
-            buffer.transferred = (
-                False  # The payload is now shared and must not be transferred again.
-            )
+            # The payload is now shared and must not be transferred again.
+            buffer.transferred = False
             memory = self._hold(buffer, length, offset)
             address = buffer.address + offset
             self._returned[address] = Place(buffer, buffer.fd, offset)
@@ -237,9 +240,9 @@ class Pool:
     def retired(self) -> set[int]:
         """Return the numbers of the retired buffers that have become unused since the last call."""
         with self._lock:
-            found = set(self._retired)
+            numbers = set(self._retired)
             self._retired.clear()
-        return found
+        return numbers
 
     def changed_after_send(self) -> str | None:
         """Return an error message if a tensor was modified after it was sent, else None.
@@ -264,8 +267,8 @@ class Pool:
             self._closed = True
             for buffer in self._by_address.values():
                 buffer.close()
-            for kept in (self._by_address, self._free, self._loans, self.originals):
-                kept.clear()
+            for table in (self._by_address, self._free, self._loans, self.originals):
+                table.clear()
             self._returned.clear()
             self._dropped.clear()
 
@@ -302,8 +305,8 @@ class Pool:
 
     def _buffer_of(self, tensor: Tensor) -> SharedBuffer | None:
         # Most tensors start at their buffer's address, and looking up the storage is slower.
-        found = self._by_address.get(tensor.data_ptr())
-        return found or self._by_address.get(tensor.untyped_storage().data_ptr())
+        buffer = self._by_address.get(tensor.data_ptr())
+        return buffer or self._by_address.get(tensor.untyped_storage().data_ptr())
 
     def _track_version(self, token: int, tensor: Tensor, host: int) -> None:
         if tensor.is_inference():  # Inference tensors have no version counter.
@@ -319,6 +322,7 @@ class Pool:
         self._recycle(loan.buffer)
 
     def _recycle(self, buffer: SharedBuffer) -> None:
+        """Make a buffer available again once it is unused, or discard it if it is retired."""
         if buffer.holders or buffer.loans:
             return
         if buffer.retired:

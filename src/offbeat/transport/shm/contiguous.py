@@ -2,6 +2,9 @@
 
 An address range is reserved and the pages of each piece are mapped into it in order. As with a
 received payload, the mapping is copy-on-write.
+
+An all-reduce uses this, through `Transport.concatenate`, to assemble its result from the chunks
+that it received.
 """
 
 from __future__ import annotations
@@ -64,8 +67,8 @@ class ContiguousMapper:
         starts = [0]
         for piece in pieces:
             starts.append(starts[-1] + piece.nbytes)
-        fitting = all(p.offset % PAGE == s % PAGE for p, s in zip(places, starts, strict=False))
-        if not fitting or starts[-1] < PAGE:
+        is_aligned = all(p.offset % PAGE == s % PAGE for p, s in zip(places, starts, strict=False))
+        if not is_aligned or starts[-1] < PAGE:
             return None
         key = tuple(
             (id(p.buffer), p.offset, piece.nbytes) for p, piece in zip(places, pieces, strict=True)
@@ -121,13 +124,14 @@ class _Region:
         self.memory = mmap.mmap(-1, -(-starts[-1] // PAGE) * PAGE, flags=flags)
         self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
         for place, start, end in zip(places, starts, starts[1:], strict=False):
+            # Round inward to the piece's whole pages.
             first, last = -(-start // PAGE) * PAGE, end // PAGE * PAGE
             if first < last:
                 self._map(place.fd, place.offset + first - start, first, last)
                 self.mapped.append((first, last))
 
     def _map(self, fd: int, offset: int, first: int, last: int) -> None:
-        found = _LIBC.mmap(
+        address = _LIBC.mmap(
             self.address + first,
             last - first,
             mmap.PROT_READ | mmap.PROT_WRITE,
@@ -135,14 +139,17 @@ class _Region:
             fd,
             offset,
         )
-        if found != self.address + first:
+        if address != self.address + first:
             raise OSError(ctypes.get_errno(), f"cannot map {last - first} bytes of shared memory")
 
     def lend(self, pieces: Sequence[Tensor], returned: deque[_Region]) -> Any:
-        """Return the region as a ctypes array. Once that is collected, append it to `returned`."""
+        """Copy the pieces' partial pages into the region, and return it as a ctypes array.
+
+        Once the array is garbage collected, the region is appended to `returned`.
+        """
         for piece, start, end in zip(pieces, self.starts, self.starts[1:], strict=False):
             first, last = -(-start // PAGE) * PAGE, end // PAGE * PAGE
-            if first >= last:
+            if first >= last:  # The piece covers no whole page, so copy all of it.
                 first = last = end
             for begin, stop in ((start, first), (last, end)):
                 if begin < stop:

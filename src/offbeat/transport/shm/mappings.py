@@ -3,6 +3,9 @@
 A borrowed buffer is mapped copy-on-write, so the receiver can modify a payload and pays only for
 the pages that it writes. A transferred payload is mapped shared, and its receiver writes directly
 to the sender's pages.
+
+This is the receiving side of `buffers.py`, which explains loans. Mappings are reused for later
+loans. Before that, `reset_released` discards any modified pages, which would hide the new data.
 """
 
 from __future__ import annotations
@@ -96,6 +99,7 @@ class _Mapped:
     idle: list[mmap.mmap] = field(default_factory=list[mmap.mmap])
     """Unused copy-on-write mappings."""
     idle_shared: list[mmap.mmap] = field(default_factory=list[mmap.mmap])
+    """Unused shared mappings, for transferred payloads."""
     is_retired: bool = False
     """Whether the peer has stopped using the buffer."""
 

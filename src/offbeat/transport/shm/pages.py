@@ -1,4 +1,9 @@
-"""Detect the modified pages of a copy-on-write mapping."""
+"""Detect the modified pages of a copy-on-write mapping.
+
+A mapping of a peer's buffer is reused for later payloads. Pages that this process wrote to have
+become private copies, which would hide the new data, so callers discard them first. This check lets
+them skip that, and the page faults that follow, if nothing was written.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,7 @@ from functools import lru_cache
 import numpy as np
 
 _IN_MEMORY_OR_SWAP, _OF_FILE = np.uint64(3 << 62), np.uint64(1 << 61)
+"""Flags of a pagemap entry. A page that exists but is not file-backed is a private copy."""
 _ENTRY_BYTES = 8
 
 # PAGEMAP_SCAN of <linux/fs.h>, since Linux 6.7: it stops at the first page found.
@@ -26,8 +32,9 @@ class Pagemap:
     def __init__(self) -> None:
         self._fd: int | None = None
         self._scans = True
-        self._found = ctypes.create_string_buffer(24)
-        # The same few mappings recur.
+        """Whether to use PAGEMAP_SCAN. False once it has failed, as on older kernels."""
+        self._scan_result = ctypes.create_string_buffer(24)
+        # Cache the ioctl's argument, because the same few mappings recur.
         self._argument = lru_cache(maxsize=64)(self._packed)
 
     def has_private(self, address: int, length: int) -> bool:
@@ -52,23 +59,25 @@ class Pagemap:
         return fcntl.ioctl(fd, _SCAN, self._argument(address, length)) > 0
 
     def _packed(self, address: int, length: int) -> bytearray:
+        """Return the `struct pm_scan_arg` that finds the first private page in a range."""
         packed = _SCAN_ARGUMENT.pack(
             _SCAN_ARGUMENT.size,
             0,  # flags
             address,
             address + length,
             0,  # where the walk ended
-            ctypes.addressof(self._found),
+            ctypes.addressof(self._scan_result),
             1,  # maximum regions to report
             1,  # maximum pages to report
             _IS_FILE,  # inverted categories
-            _IS_FILE,
+            _IS_FILE,  # required categories, after inversion: not file-backed
             _IS_PRESENT | _IS_SWAPPED,  # any of these categories
-            _IS_PRESENT,
+            _IS_PRESENT,  # categories to report
         )
         return bytearray(packed)
 
     def _read(self, fd: int, address: int, length: int) -> bool:
+        """Like `_scan`, but read the entry of every page. A short read counts as modified."""
         entries, first = -(-length // mmap.PAGESIZE), address // mmap.PAGESIZE
         content = os.pread(fd, entries * _ENTRY_BYTES, first * _ENTRY_BYTES)
         pages = np.frombuffer(content, dtype=np.uint64)

@@ -65,6 +65,9 @@ def receive_into(sock: Connection, buffer: memoryview) -> int:
 class FrameReader:
     """Assembles frames from a stream socket, one `recv` at a time.
 
+    Headers are read into a small staging buffer. A payload that arrived there in full is copied
+    out. Any other gets its own buffer, into which later calls receive directly.
+
     Args:
         limit: the maximum payload size, in bytes.
         allocate: returns a buffer for a payload of the given size.
@@ -84,7 +87,7 @@ class FrameReader:
         self.limit = limit
         self._allocate, self._receive = allocate, receive
         self._staged = memoryview(bytearray(max(ahead, HEADER.size)))
-        self._first = self._last = 0
+        self._staged_start = self._staged_end = 0
         """The range of unconsumed bytes in `_staged`."""
         self._header: tuple[Kind, int] | None = None
         self._payload = memoryview(b"")
@@ -95,7 +98,7 @@ class FrameReader:
     @property
     def has_staged(self) -> bool:
         """Whether the next step needs no `recv`."""
-        return self._header is None and self._last - self._first >= HEADER.size
+        return self._header is None and self._staged_end - self._staged_start >= HEADER.size
 
     @property
     def left(self) -> int:
@@ -111,11 +114,11 @@ class FrameReader:
             OSError: from `recv`, including `BlockingIOError` if no data is available.
         """
         if self._header is None:
-            if self._last - self._first < HEADER.size:
-                if self._first:
+            if self._staged_end - self._staged_start < HEADER.size:
+                if self._staged_start:
                     self._make_room()
-                self._last += self._receive_into(sock, self._staged[self._last :])
-                if self._last - self._first < HEADER.size:
+                self._staged_end += self._receive_into(sock, self._staged[self._staged_end :])
+                if self._staged_end - self._staged_start < HEADER.size:
                     return None
             return self._begin()
         self._filled += self._receive_into(sock, self._payload[self._filled :])
@@ -127,27 +130,29 @@ class FrameReader:
 
     def _make_room(self) -> None:
         """Move a partial header to the start of the staging buffer."""
-        if self._first < self._last:
-            left = bytes(self._staged[self._first : self._last])
+        if self._staged_start < self._staged_end:
+            left = bytes(self._staged[self._staged_start : self._staged_end])
             self._staged[: len(left)] = left
-        self._first, self._last = 0, self._last - self._first
+        self._staged_start, self._staged_end = 0, self._staged_end - self._staged_start
 
     def _begin(self) -> Frame | None:
         """Parse the staged header. Return the frame if its whole payload is staged too."""
-        magic, version, kind, source, length = HEADER.unpack_from(self._staged, self._first)
-        known = _KINDS.get(kind)
-        if magic != MAGIC or version != VERSION or known is None or length > self.limit:
+        magic, version, kind, source, length = HEADER.unpack_from(self._staged, self._staged_start)
+        known_kind = _KINDS.get(kind)
+        if magic != MAGIC or version != VERSION or known_kind is None or length > self.limit:
             raise self._header_error(magic, version, kind, length)
-        start = self._first + HEADER.size
+        start = self._staged_start + HEADER.size
         end = start + length
-        if end <= self._last:
-            self._first, self._last = (0, 0) if end == self._last else (end, self._last)
-            return Frame(known, source, memoryview(bytearray(self._staged[start:end])))
+        if end <= self._staged_end:
+            self._staged_start, self._staged_end = (
+                (0, 0) if end == self._staged_end else (end, self._staged_end)
+            )
+            return Frame(known_kind, source, memoryview(bytearray(self._staged[start:end])))
         self._payload = memoryview(self._allocate(length))
-        self._filled = self._last - start
-        self._first = self._last
-        self._payload[: self._filled] = self._staged[start : self._last]
-        self._header = known, source
+        self._filled = self._staged_end - start
+        self._staged_start = self._staged_end
+        self._payload[: self._filled] = self._staged[start : self._staged_end]
+        self._header = known_kind, source
         return None
 
     def _receive_into(self, sock: Connection, buffer: memoryview) -> int:
@@ -165,7 +170,7 @@ class FrameReader:
 
     def _header_error(self, magic: bytes, version: int, kind: int, length: int) -> FrameError:
         if magic != MAGIC:
-            got = bytes(self._staged[self._first : self._first + HEADER.size])
+            got = bytes(self._staged[self._staged_start : self._staged_start + HEADER.size])
             return FrameError(f"expected a frame, got the bytes {got!r}")
         if version != VERSION:
             return FrameError(f"unsupported protocol version {version}; expected {VERSION}")

@@ -6,7 +6,8 @@ The first three frames of a connection prove to both ends that the other knows t
     dialer   -> acceptor  ANSWER     nonce_d, HMAC-SHA256(secret, "dial", hosts, nonces, session)
     acceptor -> dialer    WELCOME    HMAC-SHA256(secret, "accept", hosts, nonces, session)
 
-The dialer's nonce ends with a `Label` if the connection is part of a bundle.
+The dialer is the end that connects. Its nonce ends with a `Label` if the connection is one of
+several to the same peer (see `streams.py`). `dial` runs its side, and `Acceptor` the other.
 
 The nonces prevent replay, and the roles and process IDs prevent reflection. An acceptor sends its
 proof only to an authenticated dialer. With TLS, proofs cannot be relayed either: an intermediary
@@ -131,7 +132,7 @@ def dial(
             process and the address.
     """
     deadline = time.monotonic() + timeout
-    listens = False
+    has_connected = False
     family, target = socket_address(address)
     sock = socket.socket(family, socket.SOCK_STREAM)
 
@@ -164,7 +165,7 @@ def dial(
                 break
             except BlockingIOError:  # The Unix listener's backlog is full.
                 time.sleep(0.005)
-        listens = True
+        has_connected = True
         nonce = secrets.token_bytes(NONCE_BYTES) + label(sock)
         if tls is not None and family != socket.AF_UNIX:
             set_timeout()
@@ -194,13 +195,13 @@ def dial(
         elif isinstance(error, TimeoutError):
             # The kernel gives up on an unanswered connection after about two minutes.
             reason = error.strerror or f"no response within {timeout:.3g} s"
-            if listens:
+            if has_connected:
                 reason += " (is another program listening at that address?)"
         elif isinstance(error, ssl.SSLError):
             kind = HandshakeError
             detail = getattr(error, "verify_message", None) or error.reason
-            is_dated = re.search("expired|not yet valid", str(detail), re.IGNORECASE)
-            hint = "valid today" if is_dated else "signed by the same CA"
+            is_date_error = re.search("expired|not yet valid", str(detail), re.IGNORECASE)
+            hint = "valid today" if is_date_error else "signed by the same CA"
             reason = f"TLS failed (are both certificates {hint}?): {detail}"
         elif isinstance(error, (EOFError, ConnectionResetError)):
             kind = HandshakeError

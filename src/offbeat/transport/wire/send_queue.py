@@ -123,17 +123,24 @@ class Outbox:
         self._descriptors.clear()
 
     def _write_once(self, sock: Connection) -> int:
+        """Call `sendmsg` once, and return the number of bytes written.
+
+        A descriptor arrives with the first byte of a write. So attach one only if its view is at
+        the front of the queue, and stop before the next view that has one.
+        """
         if not self._descriptors and len(self._views) == 1:
             return sock.sendmsg(self._views, (), _NO_SIGNAL)
         views: list[memoryview] = []
         ancillary: list[tuple[int, int, bytes]] = []
-        first = self._descriptors[0][0] if self._descriptors else None
+        next_with_descriptor = self._descriptors[0][0] if self._descriptors else None
         for view in islice(self._views, BUFFERS_PER_WRITE):
-            if view is first and not views:
+            if view is next_with_descriptor and not views:
                 descriptor = struct.pack("@i", self._descriptors[0][1].fd)
                 ancillary = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptor)]
-                first = self._descriptors[1][0] if len(self._descriptors) > 1 else None
-            elif view is first:
+                next_with_descriptor = (
+                    self._descriptors[1][0] if len(self._descriptors) > 1 else None
+                )
+            elif view is next_with_descriptor:
                 break
             views.append(view)
         sent = sock.sendmsg(views, ancillary, _NO_SIGNAL)

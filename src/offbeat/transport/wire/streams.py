@@ -71,6 +71,7 @@ class Bundle:
     def __init__(self, sockets: Sequence[socket.socket]) -> None:
         self.sockets, self.family = tuple(sockets), sockets[0].family
         self._room = select.poll()
+        """Finds the sockets that can be written to."""
         for sock in sockets:
             sock.setblocking(False)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT)
@@ -81,6 +82,7 @@ class Bundle:
         self._ready: deque[int] = deque()
         """The sockets that had room when last polled, and have not been written to since."""
         self.reading = self._writing = sockets[0]
+        """The sockets that carry the current incoming and outgoing stripes."""
         self._unread = self._unsent = STRIPE
         """Bytes left in the current stripe."""
         self._epoll, self._lock = select.epoll(), threading.Lock()
@@ -97,12 +99,14 @@ class Bundle:
         return self._epoll.fileno()
 
     def expect(self, events: int) -> None:
+        """Set the epoll events for which the bundle's descriptor becomes readable."""
         self._events = events
         self._watch()
 
     def sendmsg(
         self, buffers: Iterable[memoryview], ancillary: Sequence[Any] = (), flags: int = 0
     ) -> int:
+        """Like `sendmsg` on a non-blocking socket. Ignores ancillary data."""
         total = 0
         try:
             for buffer in buffers:
@@ -131,6 +135,7 @@ class Bundle:
         self._writing, self._unsent = self.sockets[self._ready.popleft()], STRIPE
 
     def recv_into(self, buffer: memoryview) -> int:
+        """Like `recv_into` on a non-blocking socket. Reads the stripes in their order."""
         total = 0
         try:
             while total < min(buffer.nbytes, BYTES_PER_CALL):
@@ -176,9 +181,9 @@ class Bundle:
                 return
             wanted: dict[socket.socket, int] = {}
             if self._events & select.EPOLLOUT:
-                is_chosen = self._unsent or self._ready
+                has_next_socket = self._unsent or self._ready
                 wanted = dict.fromkeys(
-                    [self._writing] if is_chosen else self.sockets, select.EPOLLOUT
+                    [self._writing] if has_next_socket else self.sockets, select.EPOLLOUT
                 )
             if self._events & select.EPOLLIN:
                 wanted[self.reading] = wanted.get(self.reading, 0) | select.EPOLLIN
@@ -206,22 +211,26 @@ def dial_bundle(
 ) -> Connection:
     """Open as many connections as the link needs, or `count`.
 
+    The count depends on the round trip, which is known once the first socket has connected. So that
+    socket's label callback starts the others in threads, and all handshakes overlap.
+
     Args:
         dial: opens one connection. It calls its argument with the socket to get the label.
     """
-    name, others = secrets.token_bytes(16), list[Future[socket.socket]]()
+    bundle_id, others = secrets.token_bytes(16), list[Future[socket.socket]]()
 
     def first_label(sock: socket.socket) -> bytes:
         size = 1 if sock.family == socket.AF_UNIX else count or _streams_needed(sock)
         for place in range(1, size):
-            others.append(pool.submit(dial, lambda _, at=place: LABEL.pack(name, at, size)))
-        return LABEL.pack(name, 0, size) if others else b""
+            others.append(pool.submit(dial, lambda _, at=place: LABEL.pack(bundle_id, at, size)))
+        return LABEL.pack(bundle_id, 0, size) if others else b""
 
     with contextlib.ExitStack() as cleanup:
         try:
             with ThreadPoolExecutor(LIMIT) as pool:
                 first = cleanup.enter_context(dial(first_label))
         finally:
+            # If any connection has failed, `cleanup` closes those that succeeded.
             for other in others:
                 if other.done() and other.exception() is None:
                     cleanup.enter_context(other.result())
