@@ -1,4 +1,8 @@
-"""The events that resume a suspended coroutine, as recorded in journals."""
+"""The events that resume a suspended coroutine, as recorded in journals.
+
+The scheduler passes a `Cause` to the executor whenever it resumes a task. A real run writes it to
+the node's journal (`recording/journal.py`), from which replay repeats the same events.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +20,17 @@ class Kind(IntEnum):
     MESSAGE = 2
     MESSAGE_NOW = 3
     LOST = 4
+    """A wait for a message ended with `PeerLost`."""
     LOST_NOW = 5
     CANCELLED = 6
+    """A message cancelled a gradient request."""
     CANCELLED_NOW = 7
     WOKEN = 8
+    """A sleep ended."""
     POLL = 9
     CLOCK = 10
     DEPARTURE = 11
+    """The node learned that a peer has failed or left."""
     PARKED = 12
     """The worker stopped permanently at the start of a round."""
     RETUNED = 13

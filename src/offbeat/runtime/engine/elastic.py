@@ -1,4 +1,9 @@
-"""Connects the elastic protocol to a scheduler's tasks and node states."""
+"""Connects the elastic protocol to a scheduler's tasks and node states.
+
+With `min_workers`, a worker that joins gets the training state from a peer. `Participant`
+(`collectives/elastic/worker.py`) implements that protocol. `ElasticWorker` supplies what it leaves
+abstract: serializing and loading a node, and listing and cancelling its tasks.
+"""
 
 from __future__ import annotations
 
@@ -59,16 +64,19 @@ class ElasticWorker(Participant):
 
     def export_state(self) -> tuple[bytes, list[Tensor]]:
         inline = self.slice_bytes or math.inf
-        extra, more = self.companion.export(inline) if self.companion else (None, list[Tensor]())
-        data, tensors = capture_apart(self.node, inline, extra)
-        return data, tensors + more
+        companion_data, companion_tensors = (
+            self.companion.export(inline) if self.companion else (None, list[Tensor]())
+        )
+        data, tensors = capture_apart(self.node, inline, companion_data)
+        return data, tensors + companion_tensors
 
     def allocate_state(self, data: bytes) -> tuple[tuple[NodeState, Any], list[Tensor]]:
         state, tensors = decode_apart(data, self.node.parameters.device)
         if self.companion is None:
             return (state, None), tensors
-        extra, more = decode_apart(state[1], "cpu")
-        return (state[0], extra), tensors + more
+        # With a companion, `state` is the pair (node state, serialized companion state).
+        companion_state, companion_tensors = decode_apart(state[1], "cpu")
+        return (state[0], companion_state), tensors + companion_tensors
 
     def import_state(self, data: tuple[NodeState, Any]) -> None:
         restore_training(self.node, data[0])

@@ -1,4 +1,9 @@
-"""The interface between the scheduler and a runtime."""
+"""The interface between the scheduler and a runtime.
+
+A method's coroutine suspends with a request, such as for a gradient. The scheduler passes the
+request to an executor, which resumes the task later. The simulator, real processes and replay each
+have their own executor.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +38,12 @@ class TaskExecutor(ABC):
         """
 
     @abstractmethod
-    def sleep(self, task: Task, seconds: float) -> None: ...
+    def sleep(self, task: Task, seconds: float) -> None:
+        """Resume the task after `seconds`."""
 
     @abstractmethod
-    def meet(self, task: Task, meet: Meet) -> None: ...
+    def meet(self, task: Task, meet: Meet) -> None:
+        """Carry out a collective without messages between nodes, and resume the task after it."""
 
     @abstractmethod
     def next_round(self, task: Task) -> bool:
@@ -86,7 +93,7 @@ class Executor(TaskExecutor):
 
         Args:
             size: the length of a flat tensor, or None for the shape of `like`.
-            at: the tensor's element offset in the vector that `join` will build.
+            at: the tensor's element offset in the vector that `concatenate` will build.
             given: whether it will be sent to a single node and not accessed here again.
         """
         return torch.empty_like(like) if size is None else like.new_empty(size)

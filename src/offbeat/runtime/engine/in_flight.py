@@ -1,5 +1,8 @@
 """Include in-flight messages that carry model state in a snapshot.
 
+In gossip methods such as SGP, a message carries part of the model, so evaluating only the nodes
+would miss it. `Method.absorb` adds such a message to a copy of its receiver.
+
 Only snapshots change. Nodes keep their mailboxes, so a run that continues or resumes follows the
 same trajectory as one that was never evaluated.
 """

@@ -1,4 +1,10 @@
-"""Capture and restore the complete state of a node between two rounds."""
+"""Capture and restore the complete state of a node between two rounds.
+
+A coroutine cannot be serialized. So a node is captured only where its roles can start afresh, and a
+restored node runs them from the top. Checkpoints use `capture` and `restore`. A worker that joins a
+running job gets only the training state (`capture_apart` and `restore_training`). The simulator's
+checkpoints use `capture_round`, and verify a resumed node with `checksum`.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +39,7 @@ class NodeState:
     versions: tuple[int, ...]
     round: int
     requests: int
+    """The number of gradients requested so far."""
     samples: int
     mixes: int
     mixes_at_snapshot: int
@@ -69,13 +76,18 @@ def capture(scheduler: Scheduler, rank: int) -> bytes:
         CaptureError: If a role is in the middle of a round.
         EncodingError: If the method's state cannot be serialized.
     """
-    return encode(state_of(scheduler, rank), replace=_result)
+    return encode(state_of(scheduler, rank), replace=_task_result)
 
 
 def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) -> NodeState:
     """Return the state that `capture` serializes, without copying tensors."""
     node, mailbox = scheduler.nodes[rank], scheduler.mailboxes[rank]
-    unread = [(s, n, message) for q in mailbox.by_type.values() for s, message, n in q]
+    unread = [
+        (source, number, message)
+        for queue in mailbox.by_type.values()
+        for source, message, number in queue
+    ]
+    # Do not count pending gradient requests, which the restored node makes again.
     repeated = sum(
         _repeats_gradient(scheduler, t, unread=bool(unread)) for t in scheduler.tasks[rank]
     )
@@ -92,7 +104,7 @@ def state_of(scheduler: Scheduler, rank: int, *, with_optimizer: bool = True) ->
 
 def capture_for_peer(node: Node) -> bytes:
     """Serialize the part of a worker's state that `restore_training` loads."""
-    return encode(_training_state(node), replace=_result)
+    return encode(_training_state(node), replace=_task_result)
 
 
 def capture_apart(node: Node, inline: float, extra: bytes | None) -> tuple[bytes, list[Tensor]]:
@@ -101,7 +113,7 @@ def capture_apart(node: Node, inline: float, extra: bytes | None) -> tuple[bytes
     If `extra` is given, the serialized value is the pair (state, extra).
     """
     state = _training_state(node)
-    return encode_apart(state if extra is None else (state, extra), inline, _result)
+    return encode_apart(state if extra is None else (state, extra), inline, _task_result)
 
 
 def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
@@ -112,14 +124,14 @@ def capture_round(node: Node, *, with_optimizer: bool = True) -> Content:
 
     def result(value: Any) -> Any:
         is_running = isinstance(value, Task) and value.outcome is None
-        return Finished(None) if is_running else _result(value)
+        return Finished(None) if is_running else _task_result(value)
 
-    return encode_spooled(_own_state(node, with_optimizer=with_optimizer), replace=result)
+    return encode_spooled(_state_with_rng(node, with_optimizer=with_optimizer), replace=result)
 
 
 def checksum(node: Node, *, with_optimizer: bool = True) -> int:
     """Return the CRC-32 of a node's state at any time. Values that cannot be saved are ignored."""
-    state = _own_state(node, with_optimizer=with_optimizer)
+    state = _state_with_rng(node, with_optimizer=with_optimizer)
     state = replace(state, outer=dict(sorted(state.outer.items())))
     # An optimizer may also count in attributes that its `state_dict` omits.
     attributes = vars(node._optimizer.inner) if with_optimizer and node._optimizer else {}
@@ -133,10 +145,11 @@ def method_checksum(node: Node) -> int:
 
 
 def _crc(value: Any) -> int:
-    return crc32(encode_spooled(value, replace=_pending))
+    return crc32(encode_spooled(value, replace=_task_result_or_none))
 
 
-def _own_state(node: Node, *, with_optimizer: bool) -> NodeState:
+def _state_with_rng(node: Node, *, with_optimizer: bool) -> NodeState:
+    """Return the training state and the random state, without changing the node."""
     counters = list(node.versions), node.samples
     state = _training_state(node, with_optimizer=with_optimizer)
     node.versions[:], node.samples = counters  # Undo `recount`, which the method could observe.
@@ -144,6 +157,7 @@ def _own_state(node: Node, *, with_optimizer: bool) -> NodeState:
 
 
 def _training_state(node: Node, *, with_optimizer: bool = True) -> NodeState:
+    """Return the state that any rank can load: no random state, mailbox or view of the peers."""
     rank, optimizer = node.rank, node._optimizer if with_optimizer else None
     for kind, held in node.states.items():
         if type(held) is not kind:
@@ -249,6 +263,7 @@ def restore_training(node: Node, state: NodeState) -> None:
 def _widened(state: NodeState, node: Node) -> NodeState:
     """Convert a state from a release that kept all vectors in the model's 16-bit dtype."""
     saved, dtype = {tensor.dtype for tensor in state.parameters.values()}, node.parameters.dtype
+    # Convert only if the state has the model's single dtype, and the node uses a wider one.
     if len(saved) != 1 or saved != set(node.dtypes) or dtype in saved:
         return state
     widened = converted(replace(state, optimizer=None), saved.pop(), dtype)
@@ -258,14 +273,17 @@ def _widened(state: NodeState, node: Node) -> NodeState:
 def _repeats_gradient(scheduler: Scheduler, task: Task, *, unread: bool) -> bool:
     """Return whether the task's pending gradient must be requested again on resume.
 
+    `unread` tells whether the node's mailbox has messages. A task is `fresh` if it has had no
+    effect in its current round, so that the round can simply start again.
+
     Raises:
         CaptureError: if the role cannot be restarted from its current position.
     """
     waiting, node = task.waiting, task.node
     if task.is_role and isinstance(waiting, NextRound):
         return False
-    serves = task.is_role and (node.is_server or task.id > 0)
-    if serves and isinstance(waiting, Receive) and task.fresh:
+    is_server_or_background = task.is_role and (node.is_server or task.id > 0)
+    if is_server_or_background and isinstance(waiting, Receive) and task.fresh:
         return False
     if task.is_role and isinstance(waiting, GradientRequest):
         # An asynchronous method can abandon a round, provided that no reply to a message from that
@@ -278,14 +296,15 @@ def _repeats_gradient(scheduler: Scheduler, task: Task, *, unread: bool) -> bool
     )
 
 
-def _result(value: Any) -> Any:
+def _task_result(value: Any) -> Any:
     """Replace a successfully completed task with its result, for serialization."""
     ended = isinstance(value, Task) and value.outcome is not None and value.outcome[1] is None
     return Finished(value.outcome[0]) if ended and value.outcome is not None else value
 
 
-def _pending(value: Any) -> Any:
-    result = _result(value)
+def _task_result_or_none(value: Any) -> Any:
+    """Like `_task_result`, but replace any other value that cannot be serialized with None."""
+    result = _task_result(value)
     return None if result is value else result
 
 

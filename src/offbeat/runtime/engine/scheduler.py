@@ -2,6 +2,10 @@
 
 `TaskExecutor` hides the differences between runtimes: time, the network and where gradients are
 computed. The scheduler itself never blocks.
+
+A role is one of a method's long-running coroutines, such as a worker's loop over `step`. Each await
+on a node operation yields a request. `_advance` answers it at once if it can. Otherwise the task
+waits until the runtime calls `resume`, `deliver` or `lose`, and then `drain`.
 """
 
 from __future__ import annotations
@@ -42,7 +46,9 @@ class Scheduler:
         self.tasks: dict[int, list[Task]] = {}
         self.mailboxes: dict[int, Mailbox] = {}
         self._receivers: dict[int, list[Task]] = {}
+        """Each node's tasks that are waiting for a message, oldest first."""
         self._ready: deque[tuple[Task, Any, BaseException | None, Cause | None]] = deque()
+        """The tasks to step next, each with the value or error to resume it with, and the cause."""
         self._current: Task | None = None
         self._draining = False
         self._next_id: dict[int, int] = {}
@@ -142,7 +148,10 @@ class Scheduler:
             self._current.fresh = False
 
     def deliver(self, to: int, source: int, message: Any) -> None:
-        """Deliver a message to a task that is waiting for it, or else to the mailbox."""
+        """Deliver a message to a task that is waiting for it, or else to the mailbox.
+
+        The message also cancels any gradient request whose `cancel_on` is its type.
+        """
         node = self.nodes.get(to)
         if node is None:
             return
@@ -212,6 +221,11 @@ class Scheduler:
     def _advance(
         self, task: Task, value: Any, error: BaseException | None, cause: Cause | None
     ) -> None:
+        """Resume a task with `value` or `error`, and run it until it has to wait or it ends.
+
+        In the loop, `continue` answers a request immediately. Any other path leaves the task
+        waiting for the executor, a message or another task.
+        """
         if task.outcome is not None:
             return
         if self.executor.observes_tasks:
@@ -246,11 +260,12 @@ class Scheduler:
                 return
             if kind is Receive:
                 rank = task.node.rank
-                found = self.take(task, request)
-                if found is not None:
+                entry = self.take(task, request)
+                if entry is not None:
                     task.fresh = False
-                    self.executor.resumed(task, Cause(_MESSAGE_NOW, found[0], found[2]))
-                    value, spins, found = [(found[0], found[1])], 0, None
+                    self.executor.resumed(task, Cause(_MESSAGE_NOW, entry[0], entry[2]))
+                    # Clear `entry`, so that only the role keeps the message's memory alive.
+                    value, spins, entry = [(entry[0], entry[1])], 0, None
                     continue
                 if request.source is not None and request.source in task.node.departed:
                     task.fresh = False
@@ -307,16 +322,17 @@ class Scheduler:
             self.resume(watcher, value, error)
 
     def _failed(self, task: Task, raised: BaseException) -> None:
+        """Pass a task's exception to the tasks that await it, or else raise it as `RoleError`."""
         if task.watchers or (isinstance(raised, PeerLost) and not task.is_role):
-            # Pass the exception to the tasks that await this one.
+            # A background task that lost a peer may be awaited later, so keep its exception too.
             self._finish(task, None, raised)
             return
         method = type(self.method).__name__
         where = f"{method} on node {task.node.rank} ({task.name})"
         if isinstance(raised, PeerLost):
-            lost = "server" if raised.peer in task.node.servers else "worker"
+            peer_kind = "server" if raised.peer in task.node.servers else "worker"
             raise RoleError(
-                f"{where} cannot continue: {lost} {raised.peer} "
+                f"{where} cannot continue: {peer_kind} {raised.peer} "
                 f"{self.executor.absence(raised.peer)}"
                 + (
                     ""
@@ -325,17 +341,19 @@ class Scheduler:
                 )
                 + (_RECOVERY_HINT if supports_min_workers(self.method) else "")
             ) from raised
-        last = self._culprit(raised)
+        frame = self._culprit(raised)
         raise RoleError(
             f"{where} raised {type(raised).__name__}: {raised} "
-            f"({last.filename.rsplit('/', 1)[-1]}:{last.lineno})"
+            f"({frame.filename.rsplit('/', 1)[-1]}:{frame.lineno})"
         ) from raised
 
     def _culprit(self, raised: BaseException) -> traceback.FrameSummary:
         """Return the innermost frame in the method's file, or else the innermost frame."""
         frames = traceback.extract_tb(raised.__traceback__)
-        own = getattr(sys.modules.get(type(self.method).__module__), "__file__", None)
-        return next((frame for frame in reversed(frames) if frame.filename == own), frames[-1])
+        method_file = getattr(sys.modules.get(type(self.method).__module__), "__file__", None)
+        return next(
+            (frame for frame in reversed(frames) if frame.filename == method_file), frames[-1]
+        )
 
     def _refuse(self, task: Task, request: Any) -> None:
         method = type(self.method).__name__

@@ -37,7 +37,11 @@ class Snapshot:
 
 @dataclass(kw_only=True)
 class Status:
-    """The status that a running process reports."""
+    """The status that a running process reports.
+
+    From the statuses of all processes, the coordinator of a run detects that it has finished,
+    paused or deadlocked: all are idle, and every message that was sent has been received.
+    """
 
     idle: bool
     """Whether no gradient or backend reduction is pending, and no sleeping task will wake."""
@@ -46,8 +50,10 @@ class Status:
     stuck: bool
     """Whether a worker is waiting for anything else."""
     waiting: list[str]
+    """A description of each waiting task, for the error message of a deadlock."""
     sent: dict[tuple[int, int], int]
     received: dict[tuple[int, int], int]
+    """Message counts, by sender and receiver."""
     rounds: dict[int, int]
     """The current or next round of each local worker."""
     pausing: int | None
@@ -55,6 +61,7 @@ class Status:
     paused: set[int]
     """The ranks of the paused workers."""
     computed: int
+    """The number of gradients computed."""
     latest: int = 0
     """When the last gradient was computed, in nanoseconds since the run began."""
     steps: int

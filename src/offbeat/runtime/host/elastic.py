@@ -68,6 +68,7 @@ class ElasticHost:
         host.elastic = self
 
     def identify(self, incarnation: int) -> None:
+        """Set this process's incarnation."""
         self.incarnations[self._rank] = self._host.records.incarnation = incarnation
 
     def add(
@@ -87,14 +88,15 @@ class ElasticHost:
             host.add(node, saved)
             journal = host.records.journal_path(node.rank)
             # A replay has no companion, so the number of messages must not depend on its size.
-            size = None if journal and companion else worker.SLICE_BYTES
+            # A recorded job that has one therefore sends the state in a single message.
+            slice_bytes = None if journal and companion else worker.SLICE_BYTES
             node.elastic = ElasticWorker(
-                host.scheduler, node, self.send_request, joining, None, size
+                host.scheduler, node, self.send_request, joining, None, slice_bytes
             )
             node.elastic.companion = companion
             if journal is not None:
                 header = Header(
-                    host.records.incarnation, joining, self.incarnations, machines, size
+                    host.records.incarnation, joining, self.incarnations, machines, slice_bytes
                 )
                 self._log = VerdictLog(journal, header)
 
@@ -109,6 +111,7 @@ class ElasticHost:
         self._send(request)
 
     def deliver(self, verdict: Verdict) -> None:
+        """Pass a verdict to the worker. Answer a probe here, by listing the unreachable peers."""
         host = self._host
         with host.lock:
             if host.host_lock.has_ended():
@@ -158,7 +161,11 @@ class ElasticHost:
                         host.changed.wait(RETRY_INTERVAL)
 
     def handle(self, peer: int, message: Any) -> None:
-        """Accept a new connection if a control message announces one. Requires the lock."""
+        """Accept a restarted or new peer if the message is its `Hello`. Requires the lock.
+
+        Messages are numbered per connection, so this resets the counts for the peer and discards
+        the unread messages of its predecessor.
+        """
         if not isinstance(message, Hello):
             return
         host, rank = self._host, self._rank
@@ -190,12 +197,15 @@ class ElasticHost:
 def abandon_round(scheduler: Scheduler, node: Node) -> None:
     """Stop a worker permanently and skip its uncommitted reductions, so that it can be captured."""
     tasks: list[Task] = list(scheduler.tasks[node.rank])
+    # The first task is the worker's main role. If it waits for a gradient, it repeats the round on
+    # resume. If it waits inside the round, as for a reduction, it skips to the next one.
     if isinstance(tasks[0].waiting, GradientRequest):
         node.requests -= 1
     elif not isinstance(tasks[0].waiting, NextRound):
         node.round += 1
     for task in tasks:
         scheduler.cancel(task)
+    # Remove the cancelled tasks from any dict in the method's state, such as pending reductions.
     for state in node.states.values():
         for pending in getattr(state, "__dict__", {}).values():
             if isinstance(pending, dict):

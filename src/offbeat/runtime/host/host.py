@@ -1,5 +1,9 @@
 """The nodes of one process in a real run.
 
+The host's owner (a worker process of `run`, or a rank of `distribute`) calls `add`, `connect` and
+`begin`. It then loops: `serve_request` waits until a role asks for a gradient, the owner computes
+it, and `fulfil` hands it back. Meanwhile, messages from other processes resume roles too.
+
 A `Host` is built from parts that each own their state:
 
     HostLock      the lock, and whether the process is running, finished or failed
@@ -65,7 +69,11 @@ class ElasticHooks(Protocol):
 
 
 class ExclusiveDrain:
-    """A context in which only the thread that entered it steps roles, in `serve_request`."""
+    """A context in which only the thread that entered it steps roles, in `serve_request`.
+
+    `distribute` uses it to keep the user's optimizer on the training thread. Other threads still
+    deliver messages, but they wake that thread instead of running the roles themselves.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -189,9 +197,9 @@ class Host:
         """Set the machine ID of each host. The IDs are arbitrary."""
         self.machines = machines
         self.reductions.locate(machines)
-        here = len({h for h in self.placement if machines[h] == machines[self.index]})
+        local_processes = len({h for h in self.placement if machines[h] == machines[self.index]})
         # Busy-wait only if every local process has a core, to avoid taking CPU time from others.
-        self.transport.spins = here <= available_cores()
+        self.transport.spins = local_processes <= available_cores()
 
     def _process_groups(self, backend: str) -> ProcessGroups:
         # Import lazily, because torch.distributed is slow to load.
@@ -401,7 +409,10 @@ class Host:
 
     @property
     def is_consistent(self) -> bool:
-        """Whether no other process can be updating the parameters of a local node."""
+        """Whether no other process can be updating the parameters of a local node.
+
+        That happens only during `sharded_step`, when workers share one copy of the parameters.
+        """
         nodes = self.scheduler.nodes.values()
         return not any(node.in_step and node.part is not None for node in nodes)
 
@@ -433,6 +444,7 @@ class Host:
     # Gradients
 
     def _is_full(self) -> bool:
+        """Return whether so much data is waiting to be sent that the next gradient must wait."""
         return self.transport.outbox_bytes > OUTBOX_LIMIT and self.limits_outbox
 
     def _take_request(self, timeout: float | None) -> tuple[Task, GradientRequest] | None:
@@ -460,7 +472,7 @@ class Host:
         began = time.monotonic()
         deadline = math.inf if timeout is None else began + timeout
 
-        def over() -> object:
+        def is_wait_over() -> object:
             self.exclusive.catch_up()
             if self.requests and not self._is_full():
                 return True
@@ -470,19 +482,20 @@ class Host:
             return now > deadline or (self.requests and now >= began + OUTBOX_TIMEOUT)
 
         while True:
-            left: float | None = 0.0
-            waits = not self.requests or self._is_full()
-            if waits and not self.transport.serve(over) and not until():
-                left = None if timeout is None else max(0.0, deadline - time.monotonic())
-            asked = self._take_request(left)
+            seconds_left: float | None = 0.0
+            must_wait = not self.requests or self._is_full()
+            if must_wait and not self.transport.serve(is_wait_over) and not until():
+                # The transport has stopped, so wait on the condition variable instead.
+                seconds_left = None if timeout is None else max(0.0, deadline - time.monotonic())
+            pending = self._take_request(seconds_left)
             # The request that ended the wait may have been parked since, if the budget ran out.
-            if asked or self.host_lock.has_ended() or until() or time.monotonic() > deadline:
+            if pending or self.host_lock.has_ended() or until() or time.monotonic() > deadline:
                 break
-        if asked is not None and self._can_defer_polling(*asked):
+        if pending is not None and self._can_defer_polling(*pending):
             self.transport.stand_by()
         else:
             self.transport.hand_over()
-        return asked
+        return pending
 
     def _has_request_or_ended(self) -> bool:
         return bool(self.requests) or self.host_lock.has_ended()
@@ -551,6 +564,7 @@ class Host:
         *,
         read_only: bool = False,
     ) -> Awaitable[Tensor]:
+        # Copy the input if another task of the node could modify it during the reduction.
         if not self._is_alone(node):
             values = joined(values).detach().clone()
         return self.reductions.all_reduce(node, values, group, tag, read_only=read_only)
@@ -562,6 +576,7 @@ class Host:
     async def apply_mean(
         self, node: Node, gradient: Gradient, group: Group, tag: tuple[int, int]
     ) -> None:
+        """Step with the group's mean gradient. With shared parameters, update only one shard."""
         if node.part is None:
             read_only = node.optimizer.only_reads
             mean = await self.all_reduce(node, gradient.dense, group, tag, read_only=read_only)
@@ -572,11 +587,13 @@ class Host:
     def buffer(
         self, like: Tensor, size: int | None = None, at: int = 0, given: bool = False
     ) -> Tensor:
+        """See `Executor.buffer`. A large CPU tensor is allocated in shared memory."""
         shape = like.shape if size is None else torch.Size([size])
-        count, width = shape.numel(), like.itemsize
-        if not like.is_cpu or count * width < (COPIED if AVAILABLE else MIN_SHARED_BYTES):
+        count, itemsize = shape.numel(), like.itemsize
+        if not like.is_cpu or count * itemsize < (COPIED if AVAILABLE else MIN_SHARED_BYTES):
             return like.new_empty(shape)
-        lead = padding(at * width) // width
+        # Start at the page offset that the tensor will have in the result of `concatenate`.
+        lead = padding(at * itemsize) // itemsize
         memory = self.transport.pool.tensor(lead + count, like.dtype, given=given)
         return memory if lead == 0 and len(shape) == 1 else memory[lead:].view(shape)
 

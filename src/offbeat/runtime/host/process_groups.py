@@ -4,6 +4,10 @@ A backend blocks forever if a member fails. Members therefore exchange ordinary 
 after each reduction. Waiting for those detects a failure, and the backend only starts once all
 members have arrived. The number and order of these messages, and the order of summation, match
 `shared_all_reduce`. The journals are therefore the same, and replay is bitwise identical.
+
+The messages of one reduction are: an exchange among all members, which shows that all have arrived;
+then the backend's reduction, in a separate thread; then an exchange of empty "done" messages. The
+first of those also wakes the next member's role, since a backend cannot.
 """
 
 from __future__ import annotations
@@ -134,15 +138,15 @@ class ProcessGroup:
         n, here = self._size, self._index
         bounds = chunk_bounds(len(x), n)
         sizes = [stop - start for start, stop in pairwise(bounds)]
-        own = [sizes[here]] * n
+        own_sizes = [sizes[here]] * n
         terms = x.new_empty(n, sizes[here])
-        self._all_to_all(terms.view(-1), x, own, sizes)
+        self._all_to_all(terms.view(-1), x, own_sizes, sizes)
         # Sum in the same order as the ring algorithm, starting at the chunk's owner.
         mean = mean_of([*terms[here:], *terms[:here]])
-        whole = torch.empty_like(x)
-        self._all_to_all(whole, mean.repeat(n), sizes, own)
+        result = torch.empty_like(x)
+        self._all_to_all(result, mean.repeat(n), sizes, own_sizes)
         synchronize(x.device)
-        return whole
+        return result
 
     def _all_to_all(self, to: Tensor, x: Tensor, received: list[int], sent: list[int]) -> None:
         self._backend.alltoall_base(to, x, received, sent).wait()
@@ -196,12 +200,12 @@ class ProcessGroups:
         self._reset = threading.Event()
         self._epoch = secrets.randbits(62)
         """A random ID that changes at each reset. A group uses the ID of its first member."""
-        self._open: set[_Call] = set()
+        self._in_progress: set[_Call] = set()
 
     @property
     def busy(self) -> bool:
         """Whether a collective is in progress."""
-        return bool(self._open)
+        return bool(self._in_progress)
 
     def can_run(self, group: Group, tag: Tag) -> bool:
         """Return whether the backend can run this collective.
@@ -217,12 +221,14 @@ class ProcessGroups:
             PeerLost: If a member has departed.
         """
         arrivals = await exchange(node, Chunk(torch.tensor([self._epoch]), *tag), group, tag)
-        members = self._group(node, group, tag[0], int(arrivals[0].values))
+        process_group = self._group(node, group, tag[0], int(arrivals[0].values))
         call = _Call(node, x.detach().reshape(-1), group, tag)
-        self._open.add(call)
+        self._in_progress.add(call)
         synchronize(x.device)  # The runner reads `call.x` on another stream.
-        members.runner.jobs.put(functools.partial(self._run, members, call))
+        process_group.runner.jobs.put(functools.partial(self._run, process_group, call))
         n, here = len(group), group.index(node.rank)
+        # Once the previous member is done, this member's result is at most a transfer away, so
+        # `result` can block for it.
         await node.recv(Chunk, source=group[here - 1], tag=tag)
         try:
             mean = call.mean.result()
@@ -230,7 +236,9 @@ class ProcessGroups:
             for member in group:
                 if member in node.departed:
                     raise PeerLost(member) from None
-            while True:  # Other members may have completed before the peer failed.
+            # Wait until the transport detects the failure, which raises `PeerLost`. Discard the
+            # messages of members that completed before it.
+            while True:
                 await node.recv(Chunk, tag=tag, departures=True)
         self._send_done(call)  # This must precede any other message to the next member.
         for step in range(2, n):
@@ -238,25 +246,27 @@ class ProcessGroups:
             await node.recv(Chunk, source=group[(here - step) % n], tag=tag)
         return mean.view(x.shape)
 
-    def _run(self, members: ProcessGroup, call: _Call) -> None:
+    def _run(self, process_group: ProcessGroup, call: _Call) -> None:
         """Run one reduction. Called in the group's runner thread."""
         reset = self._reset
         try:
-            mean = members.mean(call.x)
+            mean = process_group.mean(call.x)
         except Exception as error:
-            self._open.discard(call)
+            self._in_progress.discard(call)
             call.mean.set_exception(BackendFailed())
+            # If a peer has failed, recovery resets the groups. Otherwise report the error.
             if not reset.wait(FAILURE_TIMEOUT):
                 self._on_failure(f"{self._backend}: {' '.join(str(error).split())}")
             return
-        # Set it before locking: the lock's holder may be waiting for it.
+        # Set the result before taking the lock, whose holder may be waiting for the result.
         call.mean.set_result(mean)
         with self._send_lock:
             self._send_done(call)
 
     def _send_done(self, call: _Call) -> None:
-        if call in self._open:
-            self._open.remove(call)
+        """Tell the next member that the reduction is done, unless the other thread already has."""
+        if call in self._in_progress:
+            self._in_progress.remove(call)
             following = (call.group.index(call.node.rank) + 1) % len(call.group)
             call.node.send(call.group[following], call.done)
 
@@ -276,28 +286,30 @@ class ProcessGroups:
             group.end()
         self._groups.clear()
         self._stores.clear()
-        self._open.clear()
+        self._in_progress.clear()
         self._epoch = secrets.randbits(62)
 
     def _group(self, node: Node, group: Group, key: int, epoch: int) -> ProcessGroup:
-        number = hash_of((tuple(group), key, epoch))
-        if number not in self._groups:
-            others = [self._placement[rank] for rank in group if rank != node.rank]
+        """Return the process group for these members and key, creating it on first use."""
+        group_id = hash_of((tuple(group), key, epoch))
+        if group_id not in self._groups:
+            other_hosts = [self._placement[rank] for rank in group if rank != node.rank]
 
             def publish(key: str, value: bytes) -> None:
-                update = StoreUpdate(number, _as_tensor(key.encode()), _as_tensor(value))
-                for host in others:
+                update = StoreUpdate(group_id, _as_tensor(key.encode()), _as_tensor(value))
+                for host in other_hosts:
                     self._send_control(host, update)
 
-            store = self._stores.setdefault(number, Store())
+            store = self._stores.setdefault(group_id, Store())
             store.publish = publish
             index, size = group.index(node.rank), len(group)
             factory, device = BACKEND_FACTORIES[self._backend], node.parameters.device
             make = functools.partial(factory, store, index, size, self._ip, device)
-            shared = None if self._backend == "gloo" else next(iter(self._groups.values()), None)
-            runner = Runner() if shared is None else shared.runner
-            self._groups[number] = ProcessGroup(make, index, size, runner)
-        return self._groups[number]
+            # NCCL groups share one thread, so that all ranks issue their operations in one order.
+            existing = None if self._backend == "gloo" else next(iter(self._groups.values()), None)
+            runner = Runner() if existing is None else existing.runner
+            self._groups[group_id] = ProcessGroup(make, index, size, runner)
+        return self._groups[group_id]
 
 
 def ip_of(address: str) -> str:
@@ -314,11 +326,13 @@ def _gloo(
     device: torch.device | None = None,
     timeout: timedelta | None = None,
 ) -> Any:
-    made = distributed.ProcessGroupGloo
-    is_adjustable = hasattr(made, "set_timeout")  # Not in torch 2.6.
-    initial = timeout or (CONNECT_TIMEOUT if is_adjustable else TRANSFER_TIMEOUT)
-    backend = made(store, index, size, gloo_options([made.create_device(hostname=ip)], initial))
-    if is_adjustable:
+    gloo_class = distributed.ProcessGroupGloo
+    has_set_timeout = hasattr(gloo_class, "set_timeout")  # Not in torch 2.6.
+    connect_timeout = timeout or (CONNECT_TIMEOUT if has_set_timeout else TRANSFER_TIMEOUT)
+    backend = gloo_class(
+        store, index, size, gloo_options([gloo_class.create_device(hostname=ip)], connect_timeout)
+    )
+    if has_set_timeout:
         backend.set_timeout(timeout or TRANSFER_TIMEOUT)
     return backend
 

@@ -1,4 +1,8 @@
-"""The task executor of a real process: gradient requests, timers and pauses."""
+"""The task executor of a real process: gradient requests, timers and pauses.
+
+`Host` takes gradient requests from `requests`. A worker can also be *paused* between two rounds
+until `proceed`, as for a checkpoint, or *parked*, which means that it gets no more gradients.
+"""
 
 from __future__ import annotations
 
@@ -174,28 +178,28 @@ class RealExecutor(TaskExecutor):
     def pause(self, at_round: int | dict[int, int], request_id: int) -> None:
         """Set the round before which workers pause, and resume those paused earlier."""
         self._pause_at, self._request_id = at_round, request_id
-        self._release()
+        self._resume_paused()
 
     def proceed(self) -> None:
         self._pause_at = None
-        self._release()
+        self._resume_paused()
 
     @property
     def pausing(self) -> int | None:
         """The number of the pause command in effect, if any."""
         return None if self._pause_at is None else self._request_id
 
-    def _release(self) -> None:
+    def _resume_paused(self) -> None:
         for task in [task for task in self.paused if not self._must_pause(task.node)]:
             self.paused.remove(task)
             self.scheduler.proceed(task)
 
     def _must_pause(self, node: Node) -> bool:
         """Return whether the worker must pause before its current round."""
-        first = self._pause_at
-        return first is not None and node.round >= (
-            first if isinstance(first, int) else first.get(node.rank, 0)
-        )
+        pause_at = self._pause_at
+        if pause_at is None:
+            return False
+        return node.round >= (pause_at if isinstance(pause_at, int) else pause_at.get(node.rank, 0))
 
     # Other scheduler events
 

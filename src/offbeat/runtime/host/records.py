@@ -1,4 +1,8 @@
-"""The trace, journals and counters of one process."""
+"""The trace, journals and counters of one process.
+
+The trace has the timings from which reports are made. A journal has the events that replay needs
+(see `recording/journal.py`). The counters go into the process's `Status`.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ class Records:
         """The trace ID and codec of each message type."""
         self.folder = folder
         self.incarnation = 0
+        """The number of earlier processes with the same rank, which each had their own journal."""
         self.journals: dict[int, Journal] = {}
         self.waiting_since: dict[int, int] = {}
         """When each worker began a wait other than for a gradient, in nanoseconds. Tracing only."""
@@ -60,10 +65,10 @@ class Records:
         if (path := self.journal_path(rank)) is None:
             return
         self.journals[rank] = Journal(path, machine)
-        beside = path.with_suffix(".safetensors")
-        beside.unlink(missing_ok=True)
+        state_path = path.with_suffix(".safetensors")
+        state_path.unlink(missing_ok=True)
         if saved is not None:
-            beside.write_bytes(saved)
+            state_path.write_bytes(saved)
 
     def close(self) -> None:
         """Close the journals."""
@@ -91,12 +96,14 @@ class Records:
             self.traces, self.trace.until = False, self.elapsed
 
     def gradient(self, rank: int, began: int, loss: float) -> None:
+        """Count a computed gradient. `began` is in nanoseconds since the run began."""
         self.computed += 1
         self.latest = monotonic_ns() - self.began
         if self.traces:
             self.trace.rows["gradients"].append((rank, began, self.latest, loss))
 
     def step(self, node: Node, staleness: int, mixes: int) -> None:
+        """Count an optimizer step."""
         self.steps += 1
         self.staleness[node.rank] = staleness
         if self.traces:
@@ -116,6 +123,7 @@ class Records:
             self.trace.rows["faults"].append((rank, self.elapsed, kind, 1.0))
 
     def message(self, source: int, to: int, message: Any, sent: int, outcome: int) -> None:
+        """Trace a message. `sent` is the time of sending, and `outcome` is DELIVERED or LOST."""
         if self.traces:
             cls = type(message)
             kind, codec = self._kinds.get(cls) or self._kind_of(cls)
@@ -132,5 +140,5 @@ class Records:
             self.trace.rows["messages"].append(row)
 
     def _kind_of(self, cls: type) -> tuple[int, Codec]:
-        self._kinds[cls] = found = self.trace.kind(cls.__name__), codec_of(cls)
-        return found
+        self._kinds[cls] = entry = self.trace.kind(cls.__name__), codec_of(cls)
+        return entry

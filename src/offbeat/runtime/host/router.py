@@ -63,6 +63,7 @@ class Router:
         self._scheduler, self._host_lock, self._records = scheduler, host_lock, records
         self._drain, self._on_control_message = drain, on_control_message
         self._early: list[tuple[int, int, Any, int]] = []
+        """Messages that arrived before the roles began, as (source, destination, message, time)."""
         self.transport = Transport(
             index,
             listen,
@@ -89,6 +90,7 @@ class Router:
         self._early.clear()
 
     def send(self, node: Node, to: int, message: Any) -> None:
+        """Deliver a copy of a message locally, or send it to the process of node `to`."""
         self._scheduler.acted()
         if not 0 <= to < len(self._placement):
             raise ValueError(f"there is no node {to}; nodes are 0 to {len(self._placement) - 1}")
@@ -119,6 +121,7 @@ class Router:
     # Events from the transport thread
 
     def _on_frame(self, host: int, parts: list[memoryview]) -> None:
+        """Decode a frame, and pass it on as a command, a control message or a node's message."""
         if host == COORDINATOR:
             self.on_command(parts[0])
             return
@@ -172,8 +175,8 @@ class Router:
                     self.on_departure(rank)
                 self.departed.add(rank)
                 self._records.fault(rank, kind)
-                for own in list(self._scheduler.nodes):
-                    self._scheduler.lose(own, rank)
+                for local_node in list(self._scheduler.nodes):
+                    self._scheduler.lose(local_node, rank)
                 if self._host_lock.running:
                     self._drain()
             self._host_lock.changed.notify_all()

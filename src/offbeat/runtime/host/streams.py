@@ -89,6 +89,7 @@ class StreamLock:
         return self._lock._is_owned()  # pyright: ignore[reportAttributeAccessIssue]
 
     def _acquire_restore(self, depth: int) -> None:
+        """Take the lock. A background thread also switches to its stream and records its uses."""
         if is_background := threading.current_thread().name.startswith(BACKGROUND):
             torch.accelerator.set_stream(self._uses.stream)
         elif self.training_waits:
@@ -100,11 +101,14 @@ class StreamLock:
             self._uses.__enter__()
 
     def _release_save(self) -> int:
+        """Wait for this thread's kernels if necessary, release the lock and return its depth."""
         depth = self._depth
         try:
             if self._is_background:
                 self._uses.__exit__(None, None, None)
-            if self._uses.has_any if self._is_background else self.training_waits:
+            # A background thread waits only if it has used the device under the lock.
+            must_wait = self._uses.has_any if self._is_background else self.training_waits
+            if must_wait:
                 self._synchronize()
         finally:
             self._lock.release()

@@ -1,4 +1,9 @@
-"""Replay of a run with `min_workers`, in which several processes may hold a rank in turn."""
+"""Replay of a run with `min_workers`, in which several processes may hold a rank in turn.
+
+Each such process is an *incarnation* of the rank, with its own journal. When one journal ends, the
+node is rebuilt and follows the next. The quorum is not replayed: its decisions, called verdicts,
+are read from the files that `verdicts.py` describes.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ class ElasticReplayExecutor(ReplayExecutor):
         self._peers: dict[int, list[int]] = {}
         """For each node, the incarnation of every rank that it currently knows."""
         self._connections = defaultdict[tuple[int, int, int, int], list[Any]](list)
+        """Messages by (source, its incarnation, destination, its incarnation)."""
         for rank, remaining in self._remaining.items():
             if remaining:
                 self._replace(rank, remaining.pop(0))
@@ -40,6 +46,7 @@ class ElasticReplayExecutor(ReplayExecutor):
                 self._survived[rank] = has_survived(self._missing[rank])
 
     def _replace(self, rank: int, recording: Incarnation) -> None:
+        """Rebuild a rank's node for its next incarnation, and start on that journal."""
         self.scheduler.remove(rank)
         self._ended.pop(rank, None)
         self.failures.pop(rank, None)
@@ -56,6 +63,7 @@ class ElasticReplayExecutor(ReplayExecutor):
         self._peers[rank] = header.peers
         self.messages[COORDINATOR, rank] += recording.verdicts
         for peer in node.workers:
+            # Messages from the node's saved state precede those that the peer sends in the replay.
             restored = self.messages[peer, rank]
             self._connect(rank, peer)[:0] = restored
         reader = self.readers[rank]
@@ -68,6 +76,7 @@ class ElasticReplayExecutor(ReplayExecutor):
         return self._connections[source, known[source], to, known[to]]
 
     def _connect(self, rank: int, peer: int) -> list[Any]:
+        """Make `rank` read from the incarnation of `peer` that it knows. Return those messages."""
         self.messages[peer, rank] = messages = self._connection(rank, peer, rank)
         return messages
 

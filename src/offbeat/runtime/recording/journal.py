@@ -3,6 +3,9 @@
 A journal records every nondeterministic event of one node: which message answered each await, poll
 results, clock readings and departures. A role is a deterministic function of its gradients and its
 journal. Entries survive if the process is killed.
+
+The file has `MAGIC`, the number of entries, the machine's ID and then entries of a fixed size.
+`Journal` writes it, `JournalReader` serves replay, and `Journals` manages a run's directory.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ LEGACY_MAGIC = MAGIC.replace(b"3", b"2")
 _COUNT = struct.Struct("<Q")
 _MACHINE = struct.Struct("<q")
 _ENTRY = struct.Struct("<B3xIiIqq")
+"""The kind, task, source, an unused field, the sequence number and the time."""
 _START = len(MAGIC) + _COUNT.size + _MACHINE.size
 _GROWTH = 1 << 20
 INSIDE_A_STEP = {
@@ -132,7 +136,8 @@ def read_machine(path: Path) -> int:
 
 def are_legacy(folder: Path) -> bool:
     """Return whether the journals in `folder` have the earlier format version."""
-    return any(_contents(p).startswith(LEGACY_MAGIC) for p in sorted(folder.glob("*.journal"))[:1])
+    paths = sorted(folder.glob("*.journal"))
+    return bool(paths) and _contents(paths[0]).startswith(LEGACY_MAGIC)
 
 
 def _contents(path: Path) -> bytes:
@@ -140,8 +145,8 @@ def _contents(path: Path) -> bytes:
         data = path.read_bytes()
     except OSError as error:
         raise JournalError(f"journal {path} cannot be read: {error.strerror}") from error
-    if (found := re.match(rb"offbeat journal (\d{1,6})\0", data)) and int(found[1]) > FORMAT:
-        raise JournalError(newer_format(path, int(found[1]), FORMAT))
+    if (version := re.match(rb"offbeat journal (\d{1,6})\0", data)) and int(version[1]) > FORMAT:
+        raise JournalError(newer_format(path, int(version[1]), FORMAT))
     if len(data) < _START or not data.startswith((MAGIC, LEGACY_MAGIC)):
         raise JournalError(f"{path} is not a journal file")
     return data
@@ -171,12 +176,16 @@ class JournalReader:
         return self.entries[self.position] if self.position < len(self.entries) else None
 
     def needs(self) -> list[Cause]:
-        """Return the messages that must be available before the role can complete its next step."""
+        """Return the messages that must be available before the role can complete its next step.
+
+        A step is the entry that resumes the role, and the `INSIDE_A_STEP` entries after it. The
+        node's first step has no resuming entry.
+        """
         causes: list[Cause] = []
         for position in range(self.position, len(self.entries)):
             cause = self.entries[position].cause
-            first = position == self.position and self.begun
-            if not first and cause.kind not in INSIDE_A_STEP:
+            resumes_role = position == self.position and self.begun
+            if not resumes_role and cause.kind not in INSIDE_A_STEP:
                 break
             is_message = cause.kind not in (Kind.DEPARTURE, Kind.RECONNECTED)
             if is_message and cause.source >= 0 and cause.sequence >= 0:

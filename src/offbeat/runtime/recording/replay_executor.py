@@ -1,4 +1,9 @@
-"""The executor that steps nodes in the order recorded in their journals."""
+"""The executor that steps nodes in the order recorded in their journals.
+
+All nodes run in one process. Sent messages are kept in one list per pair of nodes, and a journal
+entry names the one to read by its sender and sequence number. `run` advances each node until it
+needs a message that has not been sent yet, and then moves on to the next node.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +83,7 @@ class ReplayExecutor(Executor):
     ) -> None:
         self.trace = Trace()
         self.messages: dict[tuple[int, int], list[Any]] = {}
+        """The messages by (source, destination), in order. A message that was read becomes None."""
         self.readers: dict[int, JournalReader] = {}
         self.paths: dict[int, Path] = {}
         """The journal that each node follows."""
@@ -92,6 +98,7 @@ class ReplayExecutor(Executor):
         self._ended: dict[int, JournalTruncated] = {}
         """Nodes whose journal ends in the middle of a step."""
         self._missing: dict[int, Path] = {}
+        """The expected path of each journal that does not exist."""
         self._survived: dict[int, bool | None] = {}
         """Whether each node survived to the end. None if this must be inferred from departures."""
         self._unread: dict[int, set[Cause]] = {}
@@ -177,6 +184,7 @@ class ReplayExecutor(Executor):
         return absorb_unread(self.scheduler.method, Snapshot.of(node), unread)
 
     def _is_gone(self, rank: int) -> bool:
+        """Return whether a node was absent at the end of the run."""
         if (survived := self._survived[rank]) is not None:
             return not survived
         return any(
@@ -194,6 +202,7 @@ class ReplayExecutor(Executor):
             return True
 
     def _replay_available(self, reader: JournalReader) -> bool:
+        """Replay steps while their messages have been sent. Return whether any step ran."""
         moved = False
         if not reader.begun and self._available(reader):
             reader.begun = moved = True
@@ -220,12 +229,14 @@ class ReplayExecutor(Executor):
         )
 
     def _available(self, reader: JournalReader) -> bool:
+        """Return whether all messages that the node's next step reads have been sent."""
         return all(
             len(self.messages.get((cause.source, reader.rank), ())) > cause.sequence
             for cause in reader.needs()
         )
 
     def _apply(self, reader: JournalReader, entry: Entry) -> None:
+        """Consume the journal's next entry, and run the task that it resumes, if any."""
         rank, cause = reader.rank, entry.cause
         self._time[rank] = entry.time
         node = self.scheduler.nodes[rank]
@@ -282,6 +293,7 @@ class ReplayExecutor(Executor):
         self.messages.setdefault((source, to), []).append(message)
 
     def message_of(self, rank: int, cause: Cause) -> tuple[int, Any, int]:
+        """Take the message that `cause` names. Return (source, message, sequence number)."""
         messages = self.messages[cause.source, rank]
         message, messages[cause.sequence] = messages[cause.sequence], None
         size, kind = codec_of(type(message)).size(message), self.trace.kind(type(message).__name__)

@@ -1,6 +1,8 @@
 """The quorum's verdicts that a worker with `min_workers` received, stored next to its journal.
 
-The file has one JSON value per line: a header, then the verdicts in order.
+A verdict is a decision on a reduction or on the membership (`collectives/elastic/quorum.py`).
+Replay has no quorum, so it reads them from this file. The file has one JSON value per line: a
+header, then the verdicts in order.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ def files_of(folder: Path, rank: int) -> Iterator[Path]:
 
 def incarnations(folder: Path, rank: int) -> list[Incarnation]:
     """Return the recordings of a rank, oldest first. Raises JournalError if one is corrupt."""
-    found: list[Incarnation] = []
+    recordings: list[Incarnation] = []
     for path in files_of(folder, rank):
         if path.suffix != SUFFIX:
             continue
@@ -70,7 +72,9 @@ def incarnations(folder: Path, rank: int) -> list[Incarnation]:
                 for tag, accepted, epoch, members, joiners in rows[1:]
             ]
             if rows:
-                found.append(Incarnation(path.with_suffix(".journal"), Header(*rows[0]), verdicts))
+                recordings.append(
+                    Incarnation(path.with_suffix(".journal"), Header(*rows[0]), verdicts)
+                )
         except (OSError, ValueError, TypeError) as error:
             raise JournalError(f"{path} is corrupt: {error}") from error
-    return sorted(found, key=lambda recording: recording.header.incarnation)
+    return sorted(recordings, key=lambda recording: recording.header.incarnation)

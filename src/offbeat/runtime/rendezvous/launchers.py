@@ -35,6 +35,7 @@ def current_launcher() -> Launcher:
         return TORCHRUN
     launcher = OPEN_MPI if OPEN_MPI.rank in variables else SLURM
     size = variables.get(launcher.size, "1")
+    # Ignore a launcher that started one task, or whose size WORLD_SIZE overrides.
     if size == "1" or variables.get("WORLD_SIZE", size) != size:
         return TORCHRUN
     # In the shell of `srun --pty`, only task 0 runs the user's commands.
@@ -46,11 +47,11 @@ def current_launcher() -> Launcher:
 
 def local_rank() -> int:
     """Return this process's rank on its machine, falling back to its global rank, then to 0."""
-    own = current_launcher()
-    rank = os.environ.get(own.rank, "")
+    launcher = current_launcher()
+    rank = os.environ.get(launcher.rank, "")
     # A wrapper script may have copied only the global rank from another launcher.
-    same = [other for other in (OPEN_MPI, SLURM) if os.environ.get(other.rank) == rank]
-    values = [*(os.environ.get(each.local_rank, "") for each in (own, *same)), rank]
+    matching = [other for other in (OPEN_MPI, SLURM) if os.environ.get(other.rank) == rank]
+    values = [*(os.environ.get(each.local_rank, "") for each in (launcher, *matching)), rank]
     return next((int(value) for value in values if value.isdecimal()), 0)
 
 
@@ -59,15 +60,18 @@ def torchrun_variables() -> dict[str, str]:
     launcher, variables = current_launcher(), os.environ
     if launcher is TORCHRUN:
         return {}
-    found = {ours: variables.get(its) for ours, its in zip(TORCHRUN, launcher, strict=True)}
+    values = {
+        torchrun_name: variables.get(launcher_name)
+        for torchrun_name, launcher_name in zip(TORCHRUN, launcher, strict=True)
+    }
     if launcher is OPEN_MPI:
-        found["LOCAL_WORLD_SIZE"] = variables.get("OMPI_COMM_WORLD_LOCAL_SIZE")
+        values["LOCAL_WORLD_SIZE"] = variables.get("OMPI_COMM_WORLD_LOCAL_SIZE")
     else:  # "4(x2),1" means 4 tasks on each of two nodes and 1 on the third.
         runs = re.findall(r"(\d+)(?:\(x(\d+)\))?", variables.get("SLURM_STEP_TASKS_PER_NODE", ""))
         counts = [count for count, nodes in runs for _ in range(int(nodes or 1))]
         by_node = {str(node): count for node, count in enumerate(counts)}
-        found["LOCAL_WORLD_SIZE"] = by_node.get(variables.get("SLURM_NODEID", ""))
-    return {name: value for name, value in found.items() if value is not None}
+        values["LOCAL_WORLD_SIZE"] = by_node.get(variables.get("SLURM_NODEID", ""))
+    return {name: value for name, value in values.items() if value is not None}
 
 
 @contextlib.contextmanager

@@ -60,27 +60,30 @@ class _Table:
         return len(self._values)
 
     def wait(self, keys: list[str], seconds: float) -> bool | None:
+        """Return True once all keys exist, or None after `seconds`."""
         return self.changed.wait_for(lambda: all(k in self._values for k in keys), seconds) or None
 
     def get(self, keys: list[str], seconds: float) -> list[bytes] | None:
         return [self._values[key] for key in keys] if self.wait(keys, seconds) else None
 
     def claim(self, name: str, start: int, value: bytes) -> list[bytes]:
-        before = self._run(name, start)
+        """Append `value` to the log `name`. Return its entries from index `start` on."""
+        before = self._entries_from(name, start)
         self.set(f"{name}/{start + len(before)}", value)
         return [*before, value]
 
     def follow(self, name: str, start: int, key: str, seconds: float) -> list[bytes] | None:
+        """Wait for entry `start` of the log `name`. Return it, all later ones and `key`'s value."""
         if not self.wait([f"{name}/{start}", key], seconds):
             return None
-        return [*self._run(name, start), self._values[key]]
+        return [*self._entries_from(name, start), self._values[key]]
 
-    def _run(self, name: str, start: int) -> list[bytes]:
+    def _entries_from(self, name: str, start: int) -> list[bytes]:
         """Return the values of the consecutive keys `name/start`, `name/start+1`, and so on."""
-        found: list[bytes] = []
-        while (value := self._values.get(f"{name}/{start + len(found)}")) is not None:
-            found.append(value)
-        return found
+        entries: list[bytes] = []
+        while (value := self._values.get(f"{name}/{start + len(entries)}")) is not None:
+            entries.append(value)
+        return entries
 
 
 class StoreServer:
@@ -228,16 +231,20 @@ class PrivateStore(Store):
         return [self._prefix + key for key in keys]
 
     def _await(self, keys: Sequence[str], timeout: timedelta | None, *request: Any) -> Any:
+        """Make a request that waits for `keys`. Raise DistStoreError if it times out."""
         seconds = (self.timeout if timeout is None else timeout).total_seconds()
         if (reply := self._request(*request, seconds)) is None:
             raise DistStoreError(f"wait timeout after {seconds:g} s, keys: {', '.join(keys)}")
         return reply
 
     def _request(self, *request: Any) -> Any:
-        waits = request[-1] if isinstance(request[-1], float) else 0.0
+        """Send a request and return its reply. A final float is how long the server may wait."""
+        wait_seconds = request[-1] if isinstance(request[-1], float) else 0.0
         with self._lock:
             try:
-                self._sock.settimeout(waits + max(self.timeout.total_seconds(), LIVENESS_TIMEOUT))
+                self._sock.settimeout(
+                    wait_seconds + max(self.timeout.total_seconds(), LIVENESS_TIMEOUT)
+                )
                 _send(self._sock, CLIENT, request)
                 return None if request[0] == "set" else _receive(self._sock)
             except BaseException as error:

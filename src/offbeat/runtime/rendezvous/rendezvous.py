@@ -1,4 +1,9 @@
-"""Address and metadata exchange between the ranks of a `distribute` job."""
+"""Address and metadata exchange between the ranks of a `distribute` job.
+
+Before the ranks can connect to each other, they publish their machines and listening addresses in a
+c10d store with `Rendezvous.exchange`. `listening` and `reachable` then choose between Unix sockets
+and TCP for each pair.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,7 @@ from .torchrun import Rank, awaited, from_process_group, join_job
 _JOINED: list[Rank] = []
 """The cached result of the first rendezvous. As under torchrun, a process has one store."""
 _USES = itertools.count()
+"""Numbers the calls of `Rendezvous.of_job`, so that each gets its own key prefix."""
 _REFUSAL = "refused: "
 """Prefix of the value that a rank publishes when it cannot join, followed by the reason."""
 
@@ -108,13 +114,15 @@ def numbered(machines: Mapping[int, str]) -> list[int]:
 
 def listening(job: Rank, machines: Mapping[int, str], unix: str, access: Access) -> list[str]:
     """Return this rank's listening addresses: Unix for local peers and TCP for remote ones."""
-    others = [machines[other] == machines[job.rank] for other in machines if other != job.rank]
-    found: list[str] = []
-    if any(others) or not others:
-        found.append(unix)
-    if not all(others):
-        found.append(access.listen(job.interface()))
-    return found
+    peer_is_local = [
+        machines[other] == machines[job.rank] for other in machines if other != job.rank
+    ]
+    addresses: list[str] = []
+    if any(peer_is_local) or not peer_is_local:  # A rank without peers also needs an address.
+        addresses.append(unix)
+    if not all(peer_is_local):
+        addresses.append(access.listen(job.interface()))
+    return addresses
 
 
 def reachable(
@@ -131,6 +139,7 @@ def reachable(
             continue
         is_local = machines[other] == machines[rank]
         chosen[other] = peer_address(text.split(), same_machine=is_local)
+        # Compare only the boot IDs, without the network namespaces; see `machine`.
         boots = {machines[r].partition("/")[0] for r in (rank, other)}
         if len(boots) > 1 and chosen[other].startswith(("tcp:127.", "tcp:[::1]")):
             raise RunError(

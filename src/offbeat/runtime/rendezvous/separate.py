@@ -1,4 +1,8 @@
-"""Jobs in which every worker has a launcher, and thus a process group, of its own."""
+"""Jobs in which every worker has a launcher, and thus a process group, of its own.
+
+For example, each site runs its own torchrun, whose ranks form one worker. OFFBEAT_WORKER is that
+worker's index, OFFBEAT_WORKERS is their number, and OFFBEAT_STORE is where they all meet.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Serve and find a job's store: PyTorch's `TCPStore`, or a private store if there is a secret."""
+"""Serve and find a job's store: PyTorch's `TCPStore`, or a private store if there is a secret.
+
+`claim`, `set_once`, `follow` and `discard` work on either kind. A job with `min_workers` uses them
+to keep its membership log, whose entries are the keys `name/0`, `name/1` and so on.
+"""
 
 from __future__ import annotations
 
@@ -94,19 +98,20 @@ def claim(store: Store, name: str, start: int, value: bytes) -> list[bytes]:
     """
     if isinstance(store, PrivateStore):
         return store.claim(name, start, value)
-    found: list[bytes] = []
-    while found[-1:] != [value]:
-        found.append(set_once(store, f"{name}/{start + len(found)}", value))
-    return found
+    values: list[bytes] = []
+    while values[-1:] != [value]:
+        values.append(set_once(store, f"{name}/{start + len(values)}", value))
+    return values
 
 
 def set_once(store: Any, key: str, value: bytes) -> bytes:
     """Set a key unless it is set already, and return its value."""
-    found = store.compare_set(key, "", value)
-    # The store of torch 2.6 runs without libuv, where `compare_set` wakes no waiting client.
-    if torch.__version__ < "2.7" and found == value:
+    stored = store.compare_set(key, "", value)
+    # The store of torch 2.6 runs without libuv, where `compare_set` wakes no waiting client. Set
+    # the key again to wake them.
+    if torch.__version__ < "2.7" and stored == value:
         store.set(key, value)
-    return found
+    return stored
 
 
 def follow(store: Store, name: str, start: int, key: str) -> list[bytes]:
@@ -140,6 +145,10 @@ class _NoReply(ConnectionError):
 def _wait_for(
     host: str, port: int, timeout: float, access: Access, problem: str
 ) -> Callable[[str], Store]:
+    """Retry until the store answers, and return a function that connects with a key prefix.
+
+    `problem` is printed while waiting, and is the error message after `timeout` seconds.
+    """
     deadline, has_hinted = time.monotonic() + timeout, False
     with noticed(problem):
         while True:
@@ -158,7 +167,10 @@ def _wait_for(
 
 
 def _require_same_security(probe: socket.socket, access: Access, store: str) -> None:
-    """Check that the store's security settings match ours, from its reply to an empty request."""
+    """Check that the store's security settings match ours, from its reply to an empty request.
+
+    A `TCPStore` sends nothing. A private store sends a challenge, or another frame if it uses TLS.
+    """
     probe.shutdown(socket.SHUT_WR)
     challenge = header(Kind.CHALLENGE, SERVER, NONCE_BYTES)
     try:

@@ -55,17 +55,17 @@ class Rank:
         """
         master = os.environ.get("MASTER_ADDR") or _host_of(self.store)
         try:
-            own = address_towards(master)
+            own_ip = address_towards(master)
         except OSError as error:
             raise RunError(f"MASTER_ADDR {master} cannot be reached: {error}") from error
         with awaited(self.rank, "the interface of all ranks"):
-            self.store.set(f"{_INTERFACE}/{self.rank}", own)
-            if ip_address(own).is_loopback:
+            self.store.set(f"{_INTERFACE}/{self.rank}", own_ip)
+            if ip_address(own_ip).is_loopback:
                 ranks = range(self.size)
-                theirs = (self.store.get(f"{_INTERFACE}/{rank}").decode() for rank in ranks)
-                remote = next((ip for ip in theirs if not ip_address(ip).is_loopback), own)
-                own = address_towards(remote)
-        return f"[{own}]" if ":" in own else own
+                all_ips = (self.store.get(f"{_INTERFACE}/{rank}").decode() for rank in ranks)
+                remote = next((ip for ip in all_ips if not ip_address(ip).is_loopback), own_ip)
+                own_ip = address_towards(remote)
+        return f"[{own_ip}]" if ":" in own_ip else own_ip
 
     def share(self, key: str, value: bytes) -> bytes:
         """Broadcast rank 0's value to all ranks. Each key can be used only once.
@@ -149,10 +149,10 @@ def is_of_this_job(other: str) -> bool:
     the parent changes on restart. A nonzero restart count is then accepted instead, although
     torchrun counts only on the failed rank's machine.
     """
-    own = job()
-    if own is None or own.rpartition(" ")[0] != other.rpartition(" ")[0]:
+    current = job()
+    if current is None or current.rpartition(" ")[0] != other.rpartition(" ")[0]:
         return False
-    return own == other or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    return current == other or os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
 
 
 def require_alone() -> None:
@@ -161,7 +161,7 @@ def require_alone() -> None:
     if os.environ.get(launcher.rank, "0") == "0" and os.environ.get(launcher.size, "1") == "1":
         return
     names = launcher.required
-    has = ", ".join(f"{name}={os.environ[name]}" for name in names if name in os.environ)
+    defined = ", ".join(f"{name}={os.environ[name]}" for name in names if name in os.environ)
     missing = ", ".join(name for name in names if name not in os.environ)
     advice = "set all four variables, as torchrun does, or none"
     if launcher is not TORCHRUN:
@@ -169,7 +169,7 @@ def require_alone() -> None:
             "export rank 0's hostname and a free port to all ranks, or set WORLD_SIZE=1 to run "
             "each process independently"
         )
-    raise RunError(f"the environment has {has}, but {missing} is not set: {advice}")
+    raise RunError(f"the environment has {defined}, but {missing} is not set: {advice}")
 
 
 def number(name: str, least: int, below: float = math.inf) -> int:
@@ -183,6 +183,7 @@ def number(name: str, least: int, below: float = math.inf) -> int:
 
 
 def _resolved(name: str, timeout: float = 0.0) -> str:
+    """Return the IP address of MASTER_ADDR `name`, retrying for up to `timeout` seconds."""
     deadline = time.monotonic() + timeout
     while True:
         try:
@@ -287,27 +288,28 @@ def store_of_start(store: Store, rank: int, size: int, timeout: float) -> Store:
         DistError: a rank did not join within `timeout` seconds.
     """
     if rank > 0:
-        own = secrets.token_hex(8)
-        store.set(_request_key(rank), own)
-        name = store.get(_reply_key(own)).decode()
-        store.set(_joined_key(name, rank), "")
-        return PrefixStore(name, store)
-    name = f"offbeat/{secrets.token_hex(8)}"
+        token = secrets.token_hex(8)
+        store.set(_request_key(rank), token)
+        prefix = store.get(_reply_key(token)).decode()
+        store.set(_joined_key(prefix, rank), "")
+        return PrefixStore(prefix, store)
+    prefix = f"offbeat/{secrets.token_hex(8)}"
     answered: dict[int, str] = {}
     absent = set(range(1, size))
     deadline = time.monotonic() + timeout
-    while absent := {other for other in absent if not store.check([_joined_key(name, other)])}:
+    while absent := {other for other in absent if not store.check([_joined_key(prefix, other)])}:
         for other in absent:
             # The key may be from an earlier attempt, so answer again whenever it changes.
             if store.check([_request_key(other)]):
                 request = store.get(_request_key(other)).decode()
                 if answered.get(other) != request:
-                    store.set(_reply_key(request), name)
+                    store.set(_reply_key(request), prefix)
                     answered[other] = request
         if time.monotonic() > deadline:
-            store.wait([_joined_key(name, other) for other in absent], timedelta(milliseconds=1))
+            # Wait briefly, so that the store raises its own error with the missing keys.
+            store.wait([_joined_key(prefix, other) for other in absent], timedelta(milliseconds=1))
         time.sleep(_POLL_SECONDS)
-    return PrefixStore(name, store)
+    return PrefixStore(prefix, store)
 
 
 def _request_key(rank: int) -> str:
