@@ -1,4 +1,8 @@
-"""The interface of an all-reduce algorithm and its cost model."""
+"""The interface of an all-reduce algorithm and its cost model.
+
+Real runs execute an algorithm's messages (`run`). The simulator can instead compute the same result
+directly (`mean`) and take its timing from the cost model (`price`).
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,8 @@ Tag = tuple[int, int]
 
 @message
 class Chunk:
+    """The message of an all-reduce. Its tag tells concurrent collectives apart."""
+
     values: Tensor  # about (d / n,), or (d,) where whole vectors are passed
     key: int
     sequence: int
@@ -31,11 +37,15 @@ class Chunk:
 class Lines(Protocol):
     """A network of identical links, as seen by a cost model. Times are in nanoseconds."""
 
-    def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]: ...
+    def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]:
+        """Schedule a message of `size` bytes, and return its start and arrival times."""
+        ...
 
     def ring(
         self, hosts: Sequence[int], entered: Sequence[int], sizes: Sequence[int], rounds: int
-    ) -> NDArray[np.int64]: ...
+    ) -> NDArray[np.int64]:
+        """Forward chunks of `sizes` bytes `rounds` times, and return when each member finishes."""
+        ...
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,8 @@
-"""Bucket sizes for all-reduce under `distribute`. `plan` times the same buckets."""
+"""Split an all-reduce into smaller ones, called buckets, under `distribute`.
+
+Gradient buckets let communication overlap with the backward pass, as in DDP. `reduce_in_buckets`
+instead limits the temporary memory for a large model. `offbeat plan` times the same buckets.
+"""
 
 from __future__ import annotations
 
@@ -58,6 +62,7 @@ async def reduce_in_buckets(
     """
     size = math.prod(x.shape)
     chunks = list(pairwise(chunk_bounds(size, members)))
+    # The first chunk is the longest. Each bucket takes `width` elements from every chunk.
     width = max(1, math.ceil(chunks[0][1] / bucket_count(x.nbytes, members, streams)))
     for offset in range(0, chunks[0][1], width):
         parts = [

@@ -1,4 +1,8 @@
-"""Averaging of compressed vectors."""
+"""Averaging of compressed vectors.
+
+Q(x) is x after compression and decompression. The residual x - Q(x) is what compression lost,
+which a method with error feedback adds to its next vector.
+"""
 
 from __future__ import annotations
 
@@ -70,26 +74,29 @@ async def scattered_mean(
     n, here = len(group), group.index(node.rank)
     spans = [slice(*ends) for ends in pairwise(chunk_bounds(len(x), n))]
     layouts = _chunk_layouts(layout, n)
-    unsent = CompressedVector(x[:0], x[:0], *tag)
+    unsent = CompressedVector(x[:0], x[:0], *tag)  # A placeholder for this member's own chunk.
     outgoing = [
         unsent if i == here else _encoded(node, compressor, x[span], layouts[i], tag)
         for i, span in enumerate(spans)
     ]
     received = await exchange_each(node, outgoing, group, tag)
-    own = mean_in_order(
+    chunk_mean = mean_in_order(
         [
             x[spans[here]] if each is unsent else _decoded(node, compressor, each, layouts[here])
             for each in received
         ]
     )
-    means = await exchange(node, _encoded(node, compressor, own, layouts[here], tag), group, tag)
+    means = await exchange(
+        node, _encoded(node, compressor, chunk_mean, layouts[here], tag), group, tag
+    )
     mean = torch.cat(
         [_decoded(node, compressor, *pair) for pair in zip(means, layouts, strict=True)]
     )
     if residual is not None:
         for i, span in enumerate(spans):
             if i == here:
-                residual[span] = n * (own - mean[span])
+                # Only this member keeps the error of compressing the mean, so scale it by n.
+                residual[span] = n * (chunk_mean - mean[span])
             else:
                 residual[span] = x[span] - _decoded(node, compressor, outgoing[i], layouts[i])
     return mean

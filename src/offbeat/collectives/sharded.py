@@ -1,4 +1,8 @@
-"""Sharded optimizer step: each member reduces and updates one shard of shared parameters."""
+"""Sharded optimizer step: each member reduces and updates one shard of shared parameters.
+
+In a single-machine `run` of a large model, the workers can keep one copy of the parameters in
+shared memory. `Host.apply_mean` then calls this instead of an all-reduce and a full step.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,20 @@ async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -
     x is consistent again when all members have confirmed their updates. The result is bitwise
     identical to the ring. The number and order of messages match `shared_all_reduce`.
     """
-    parts = node.layout.even_spans(len(group))
+    spans = node.layout.even_spans(len(group))
     index = group.index(node.rank)
-    shards = [parts_of(gradient.dense, part.start, part.stop) for part in parts]
-    own = shards[index]
-    outgoing = [own[0] if pieces is own else joined_to_send(node, pieces) for pieces in shards]
+    shards = [parts_of(gradient.dense, part.start, part.stop) for part in spans]
+    own_pieces = shards[index]
+    # This member's own entry is never sent, so any tensor serves as its placeholder.
+    outgoing = [
+        own_pieces[0] if pieces is own_pieces else joined_to_send(node, pieces) for pieces in shards
+    ]
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
     others = [chunk.values for chunk in received[index + 1 :] + received[:index]]
-    given = len(group) == 2 and node.runtime.is_given(others[0])
-    mean = others[0] if given else torch.empty_like(others[0])
-    _reduce_shard(own, others, mean, index, parts[index], node.layout.size)
+    # If the peer has transferred ownership of its buffer, reduce into it in place.
+    in_place = len(group) == 2 and node.runtime.is_given(others[0])
+    mean = others[0] if in_place else torch.empty_like(others[0])
+    _reduce_shard(own_pieces, others, mean, index, spans[index], node.layout.size)
     node._step(mean, (gradient.version,))
     empty = mean.new_empty(0)
     del received, others, mean  # Release the buffers borrowed from the peers.
@@ -42,7 +50,17 @@ async def sharded_step(node: Node, gradient: Gradient, group: Group, tag: Tag) -
 def _reduce_shard(
     own: list[Tensor], others: list[Tensor], mean: Tensor, index: int, part: slice, size: int
 ) -> None:
-    """Write the mean of one shard, adding each element's terms in the same order as the ring."""
+    """Write the mean of one shard, adding each element's terms in the same order as the ring.
+
+    The ring cuts the vector into n chunks, and starts the sum of chunk c at member c. Shards have
+    other boundaries, so each overlap of a piece with a chunk is summed separately.
+
+    Args:
+        own: This member's gradient for the shard, in consecutive pieces.
+        others: The other members' gradients for it, in ring order after this member.
+        index: This member's position in the group.
+        part: The shard's range in the whole vector of `size` elements.
+    """
     n = len(others) + 1
     start = part.start
     for piece in own:

@@ -1,4 +1,8 @@
-"""Shared-memory all-reduce for members on one machine."""
+"""Shared-memory all-reduce for members on one machine.
+
+It uses ordinary messages. It is fast on one machine because the transport passes their buffers by
+reference, and `node.runtime.concatenate` maps the received chunks as one tensor.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +47,7 @@ async def shared_all_reduce(
 
 
 async def _reduce_whole(node: Node, x: Dense, group: Group, tag: Tag) -> Tensor:
+    """All-gather the vectors, and sum each chunk locally in the order of the ring."""
     n, values = len(group), joined(x)
     if values.dim() != 1 or values.requires_grad:
         values = values.detach().reshape(-1)
@@ -63,22 +68,23 @@ async def _reduce_by_chunks(
     n, here = len(group), group.index(node.rank)
     bounds = chunk_bounds(math.prod(x.shape), n)
     chunks = [parts_of(x, start, stop) for start, stop in pairwise(bounds)]
-    own = chunks[here]
+    own_parts = chunks[here]
+    # This member's own entry is never sent, so any tensor serves as its placeholder.
     outgoing = [
-        joined_to_send(node, parts, at=start) if parts is not own else own[0]
+        joined_to_send(node, parts, at=start) if parts is not own_parts else own_parts[0]
         for parts, start in zip(chunks, bounds, strict=False)
     ]
     received = await exchange_each(node, [Chunk(part, *tag) for part in outgoing], group, tag)
     others = [chunk.values for chunk in received[here + 1 :] + received[:here]]
     start, stop = bounds[here : here + 2]
     # Reducing in place into a received buffer is faster than writing to a separate one.
-    given = n == 2 and node.runtime.is_given(others[0])
-    mean = others[0] if given else node.runtime.buffer(own[0], stop - start, at=start)
-    done = 0
-    for part in own:
-        span = slice(done, done + len(part))
+    in_place = n == 2 and node.runtime.is_given(others[0])
+    mean = others[0] if in_place else node.runtime.buffer(own_parts[0], stop - start, at=start)
+    offset = 0
+    for part in own_parts:
+        span = slice(offset, offset + len(part))
         mean_of([part, *(other[span] for other in others)], out=mean[span])
-        done = span.stop
+        offset = span.stop
     means = await exchange(node, Chunk(mean, *tag), group, tag)
     return node.runtime.concatenate([chunk.values for chunk in means], read_only)
 

@@ -63,6 +63,7 @@ def tree_mean(values: Sequence[Tensor]) -> Tensor:
 
 
 def tree_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor) -> Price:
+    """Model the timing of `tree_all_reduce`: first up the tree, then down."""
     n, size = len(hosts), message_size(values)
     ready = list(entered)
     for here in reversed(range(n)):
@@ -75,7 +76,9 @@ def tree_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], value
         for child in reversed(children(here, n)):
             _, finished[child] = lines.transfer(hosts[here], hosts[child], size, finished[here])
     sent = [size * (len(children(i, n)) + (i > 0)) for i in range(n)]
-    first_to = [parent(i) if i else children(0, n)[-1] if n > 1 else 0 for i in range(n)]
+    # The root first sends to its farthest child, and every other member to its parent.
+    root_first_to = children(0, n)[-1] if n > 1 else 0
+    first_to = [parent(i) if i else root_first_to for i in range(n)]
     return Price(finished=finished, sent=sent, first_to=first_to)
 
 

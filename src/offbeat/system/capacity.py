@@ -21,8 +21,9 @@ def memory_available() -> float:
     used = [0, 0, 0]
     with suppress(OSError):
         pages = (_PROCESS / "statm").read_bytes().split()
+        # These columns are the resident, total and data pages, in the order of `_limits`.
         used = [int(pages[column]) * mmap.PAGESIZE for column in (1, 0, 5)]
-    return max(0, min(limit - own for limit, own in zip(_limits(), used, strict=True)))
+    return max(0, min(limit - usage for limit, usage in zip(_limits(), used, strict=True)))
 
 
 def _limits() -> list[float]:
@@ -35,8 +36,8 @@ def _limits() -> list[float]:
     for path in _cgroup_files():
         with suppress(OSError, ValueError):
             resident.append(int(path.read_bytes()))
-    own = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
-    return [limit if limit > 0 else math.inf for limit in (min(resident), *own)]
+    rlimits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+    return [limit if limit > 0 else math.inf for limit in (min(resident), *rlimits)]
 
 
 def _cgroup_files() -> Iterator[Path]:

@@ -1,8 +1,9 @@
 """Setup code that only the fork server imports, before any other module.
 
-The server ignores SIGTERM and SIGHUP. A cluster scheduler or `timeout` may signal the whole process
+The fork server is the process from which `multiprocessing` forks workers (see `forks.py`). It
+ignores SIGTERM and SIGHUP, because a cluster scheduler or `timeout` may signal the whole process
 group, and the main process decides how to respond. The server also disables garbage collection,
-since imports create almost no garbage.
+since imports create almost no garbage. Each forked child undoes these changes.
 """
 
 import atexit
@@ -18,12 +19,13 @@ from multiprocessing import forkserver, reduction
 
 from ..util.patches import wrap
 
+# Ignore both signals, and list those that were not ignored already.
 _SIGNALS_TO_RESTORE = [
     number
     for number in (signal.SIGTERM, signal.SIGHUP)
     if signal.signal(number, signal.SIG_IGN) != signal.SIG_IGN
 ]
-# These signals were blocked at startup, and forked children would inherit that mask.
+# Unblock them: they were blocked at startup, and forked children would inherit that mask.
 signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM, signal.SIGHUP})
 
 ORPHANED_SECONDS = 0.2
@@ -48,6 +50,7 @@ def _freeze() -> None:
 
 
 def _restore_defaults() -> None:
+    """Undo the server's setup in a newly forked child."""
     gc.enable()
     if _PATCHES:  # A child's own forks call this again.
         _PATCHES.pop().remove()

@@ -65,19 +65,19 @@ def start_fork_server(imports: Iterable[str] = ()) -> ForkServerContext:
     # exception raised by a handler during a fork would be lost. Start the resource tracker first,
     # because starting it unblocks the signals.
     resource_tracker.ensure_running()
-    masked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-    safe = os.environ.get(_SAFE_PATH)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    previous_safe_path = os.environ.get(_SAFE_PATH)
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
         # Otherwise the user's modules in the current directory could shadow installed ones.
-        os.environ[_SAFE_PATH] = safe or _FOR_SERVER
+        os.environ[_SAFE_PATH] = previous_safe_path or _FOR_SERVER
         forkserver.ensure_running()
     finally:
-        if safe is None:
+        if previous_safe_path is None:
             os.environ.pop(_SAFE_PATH, None)
         else:
-            os.environ[_SAFE_PATH] = safe
-        signal.pthread_sigmask(signal.SIG_SETMASK, masked)
+            os.environ[_SAFE_PATH] = previous_safe_path
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
     return context
 
 
@@ -137,8 +137,9 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
     and cannot use a GPU that the parent has initialized. So this does nothing for a GPU, or if the
     thread or file count is unknown or has changed since the imports.
     """
-    here = count_threads(), count_open_files()
-    if is_linux() and all(here) and here == _IMPORTED and torch.device(device).type == "cpu":
+    counts = count_threads(), count_open_files()
+    is_unchanged = all(counts) and counts == _IMPORTED  # A count of 0 means that it is unknown.
+    if is_linux() and is_unchanged and torch.device(device).type == "cpu":
         importlib.import_module(_COMPILER)  # Once, for this process and the server.
         # Start the tracker normally, since it needs none of the imported modules.
         resource_tracker.ensure_running()
@@ -148,7 +149,11 @@ def start_fork_server_early(device: str, imports: Iterable[str] = ()) -> None:
 
 
 def _fork(path: str, arguments: Sequence[str], passed: Sequence[int]) -> int:
-    """Replace `multiprocessing.util.spawnv_passfds` for `python -c CODE ARGUMENT...`."""
+    """Replace `multiprocessing.util.spawnv_passfds` for `python -c CODE ARGUMENT...`.
+
+    Instead of starting an interpreter, fork, close all descriptors but `passed` and the standard
+    streams, and execute CODE in the child. Return the child's PID.
+    """
     for stream in (sys.stdout, sys.stderr):
         # Otherwise every fork would write the buffered output again.
         with contextlib.suppress(AttributeError, OSError, ValueError):

@@ -93,7 +93,7 @@ def set_sigterm_callback(call: Callable[[], object]) -> None:
 
 
 class Deferral:
-    """Holds back a signal until `deliver` is called."""
+    """Holds back a signal until `deliver` is called. Deferring starts after `after` seconds."""
 
     def __init__(self, after: float) -> None:
         self.is_pending = False
@@ -130,12 +130,12 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
     Ctrl-C is delivered at once.
     """
     deferral = Deferral(after)
-    before = {
+    previous_handlers = {
         number: signal.getsignal(number) for number in (signal.SIGINT, *_termination_signals())
     }
 
     def resend(number: signal.Signals) -> None:
-        signal.signal(number, before.pop(number))
+        signal.signal(number, previous_handlers.pop(number))
         signal.raise_signal(number)
 
     def handle(number: int, frame: FrameType | None) -> None:
@@ -145,12 +145,18 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
             deferral.defer(lambda: resend(signal.Signals(number)))
 
     if threading.current_thread() is not threading.main_thread():
-        before.clear()
-    # None means a handler that was not installed from Python and cannot be restored.
-    before = {n: handler for n, handler in before.items() if handler not in (None, signal.SIG_IGN)}
+        # Only the main thread can install handlers.
+        previous_handlers.clear()
+    # Skip ignored signals, and handlers that were not installed from Python (None), which cannot be
+    # restored.
+    previous_handlers = {
+        n: handler
+        for n, handler in previous_handlers.items()
+        if handler not in (None, signal.SIG_IGN)
+    }
     _deferrals.append(deferral)
     try:
-        for number in before:
+        for number in previous_handlers:
             signal.signal(number, handle)
         yield deferral
     finally:
@@ -158,15 +164,15 @@ def deferred_signals(after: float = 0.0) -> Generator[Deferral]:
         try:
             deferral.deliver()
         finally:
-            for number, handler in before.items():
+            for number, handler in previous_handlers.items():
                 if signal.getsignal(number) is handle:
                     signal.signal(number, handler)
 
 
 def when_not_deferred(action: Callable[[], object]) -> None:
     """Call `action` now, or at the next delivery if signals are deferred. Works in any thread."""
-    if active := _deferrals[-1:]:
-        active[0].defer(action)
+    if innermost := _deferrals[-1:]:  # Slice, since another thread may empty the list meanwhile.
+        innermost[0].defer(action)
     else:
         action()
 

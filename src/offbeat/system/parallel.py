@@ -68,24 +68,26 @@ def parallel_map(
         context = multiprocessing.get_context("spawn")
     if sys.platform == "win32":
         jobs = min(jobs, 61)  # The limit of ProcessPoolExecutor.
+    # Start a process that does nothing, to detect a script that lacks a `__main__` guard.
     with _signals_blocked():
-        first = context.Process(target=int)
-        first.start()
-        first.join()
-    if first.exitcode == MISSING_GUARD_CODE:
+        probe = context.Process(target=int)
+        probe.start()
+        probe.join()
+    if probe.exitcode == MISSING_GUARD_CODE:
         raise WorkerKilled(MISSING_GUARD_MESSAGE)
-    # These pipes carry no data. Children detect when the last write end is closed.
-    watched, lifeline = context.Pipe(duplex=False)
-    stopping, running = context.Pipe(duplex=False)
-    started = context.Value("i", 0) if environments else None
+    # These pipes carry no data. Workers detect when the write end is closed: that of the first pipe
+    # when this process exits, and that of the second when the block raises.
+    alive_reader, alive_writer = context.Pipe(duplex=False)
+    stop_reader, stop_writer = context.Pipe(duplex=False)
+    started_count = context.Value("i", 0) if environments else None
     pool = ProcessPoolExecutor(
-        jobs, context, _init_worker, (watched, stopping, environments, started)
+        jobs, context, _init_worker, (alive_reader, stop_reader, environments, started_count)
     )
-    with watched, lifeline, stopping, running:
+    with alive_reader, alive_writer, stop_reader, stop_writer:
         try:
             yield functools.partial(_in_order, pool)
         except BaseException:
-            running.close()
+            stop_writer.close()
             raise
         finally:
             pool.shutdown(cancel_futures=True)
@@ -126,24 +128,33 @@ def _killed() -> WorkerKilled:
 
 
 def _init_worker(
-    watched: Any, stopping: Any, environments: Sequence[Mapping[str, str]], started: Any
+    alive_reader: Any,
+    stop_reader: Any,
+    environments: Sequence[Mapping[str, str]],
+    started_count: Any,
 ) -> None:
     if environments:
-        with started.get_lock():
-            os.environ.update(environments[started.value % len(environments)])
-            started.value += 1
+        with started_count.get_lock():
+            os.environ.update(environments[started_count.value % len(environments)])
+            started_count.value += 1
     # The parent handles these signals and then ends its workers.
     for name in ("SIGINT", "SIGTERM", "SIGHUP"):
         if hasattr(signal, name):
             signal.signal(getattr(signal, name), signal.SIG_IGN)
     clear_server_environment()
-    threading.Thread(target=_exit_with_parent, args=(watched, stopping), daemon=True).start()
+    threading.Thread(
+        target=_exit_with_parent, args=(alive_reader, stop_reader), daemon=True
+    ).start()
 
 
-def _exit_with_parent(watched: Any, stopping: Any) -> None:
+def _exit_with_parent(alive_reader: Any, stop_reader: Any) -> None:
+    """Wait for the parent to stop the map, then exit as soon as signals are not deferred.
+
+    If the parent itself has exited, exit immediately.
+    """
     with suppress(BrokenPipeError):  # How Windows reports a closed pipe.
-        stopping.poll(None)
+        stop_reader.poll(None)
     with suppress(BrokenPipeError):
-        while not watched.poll(0.05):
+        while not alive_reader.poll(0.05):
             when_not_deferred(functools.partial(os._exit, 1))
     os._exit(1)

@@ -52,10 +52,12 @@ class Pickler(cloudpickle.Pickler):
         self.imports_main = _children_import_main()
 
     def dump(self, obj: Any) -> None:
-        # The list fills up while `obj` is pickled, and is pickled after it.
+        # Unpickling calls `_restore_names(obj, definitions)`. The list is still empty here, but it
+        # fills up while `obj` is pickled, and is pickled after it.
         super().dump(_Reduced(_restore_names, obj, self.definitions))
 
     def reducer_override(self, obj: Any) -> Any:
+        """Choose between pickling by name and by value, and record definitions sent by value."""
         if obj is dataclasses.MISSING:  # Compared by identity.
             return getattr, (dataclasses, "MISSING")
         if type(obj) is functools.cached_property:  # Holds a lock in Python 3.11.
@@ -67,7 +69,7 @@ class Pickler(cloudpickle.Pickler):
             return reduced
         is_current = _lookup(obj) is obj
         if is_current and obj.__module__ == "__main__" and self.imports_main:
-            return NotImplemented
+            return NotImplemented  # Pickle it by name, since the child imports the script.
         self.definitions.append(_Definition(obj, obj.__qualname__, is_current))
         return reduced
 
@@ -77,6 +79,7 @@ def _cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
 
 
 def _lookup(definition: type | FunctionType) -> object:
+    """Return the object that a definition's qualified name refers to now, or None."""
     found: object = sys.modules.get(definition.__module__)
     for name in definition.__qualname__.split("."):
         found = getattr(found, name, None)
@@ -92,6 +95,7 @@ def _children_import_main() -> bool:
 
 
 def _restore_names(value: Any, definitions: Sequence[_Definition]) -> Any:
+    """In the child, restore the names of definitions and bind them in `__main__`."""
     namespace = vars(sys.modules["__main__"])
     for definition, qualname, is_current in definitions:
         definition.__qualname__ = qualname
@@ -147,6 +151,7 @@ class Call:
 
 
 def _execute(request: bytes, tensors: Sequence[torch.Tensor]) -> Any:
+    """Run a `Call` in the worker. Pickle the result here if it may refer to sent definitions."""
     call, definitions = _Unpickler(request, tensors).load()
     if not definitions:
         return call()
@@ -185,6 +190,8 @@ class RemoteCall:
 
 
 class _RequestPickler(Pickler):
+    """Collects tensors in `tensors`, and pickles only their indices."""
+
     def __init__(self, file: IO[bytes]) -> None:
         super().__init__(file)
         self.tensors: list[torch.Tensor] = []
@@ -197,6 +204,8 @@ class _RequestPickler(Pickler):
 
 
 class _ReplyPickler(cloudpickle.Pickler):
+    """Pickles the objects that the caller already has as indices, instead of copying them."""
+
     def __init__(
         self,
         file: IO[bytes],
@@ -212,6 +221,8 @@ class _ReplyPickler(cloudpickle.Pickler):
 
 
 class _Unpickler(pickle.Unpickler):
+    """Replaces the indices from `_RequestPickler` or `_ReplyPickler` with `objects`."""
+
     def __init__(self, data: bytes, objects: Sequence[Any]) -> None:
         super().__init__(io.BytesIO(data))
         self._objects = objects

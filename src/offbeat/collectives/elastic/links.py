@@ -1,4 +1,8 @@
-"""Decides which end of a broken connection has to leave."""
+"""Decides which end of a broken connection has to leave.
+
+`Quorum` calls `cut` when a worker reports a lost peer, polls the workers that `to_ask` returns,
+passes their replies to `answer`, and removes the worker that `culprit` names.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,10 @@ class Links:
 
     def cut(self, rank: int, peer: int) -> None:
         """Note that `rank` has lost `peer`, and ask again if the answers may not reflect that."""
-        is_expected = peer in self.unheard.get(rank, {r for link in self.broken for r in link})
+        # The loss is no news if `rank` listed `peer` in its answer or, before it has answered, if
+        # `peer` already has a broken connection.
+        suspects = {end for link in self.broken for end in link}
+        is_expected = peer in self.unheard.get(rank, suspects)
         if not is_expected:
             self.poll += 1
             self.asked, self.unheard = set(), {}
@@ -58,17 +65,22 @@ class Links:
         down = self.broken | {
             _link(rank, peer) for rank in answered for peer in self.asked & {*self.unheard[rank]}
         }
-        # A failed worker never answers. Its answer cannot matter if at least half of the workers
-        # can reach each other, and none of them can reach it.
+        # A failed worker never answers, so decide without the silent ones if they cannot matter.
         if silent and not (
-            len(answered) >= len(silent)
-            and answered & holders
-            and not any(map(answered.issuperset, down))
+            len(answered) >= len(silent)  # At least half of the workers have answered,
+            and answered & holders  # one of those has the training state,
+            and not any(map(answered.issuperset, down))  # they can all reach each other,
+            # and none of them can reach a silent worker.
             and all(_link(rank, peer) in down for rank in answered for peer in silent)
         ):
             return None
 
         def blame(rank: int) -> tuple[int, ...]:
+            """Return a sort key that is greatest for the worker to remove.
+
+            Spare the last holder of the state. Then prefer a silent worker, the one with the most
+            broken connections, one without the state, and the highest rank, in that order.
+            """
             losses = sum(rank in link for link in down)
             return holders != {rank}, rank in silent, losses, rank not in holders, rank
 

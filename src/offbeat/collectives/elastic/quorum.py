@@ -1,4 +1,10 @@
-"""The coordinator's side of elastic training: tracks members and commits reductions."""
+"""The coordinator's side of elastic training: tracks members and commits reductions.
+
+With `min_workers`, workers may fail and join during training. The *members* are the workers that
+take part in reductions. Each sends `Request`s to the quorum and acts on the `Verdict`s that it gets
+back (see `worker.py`). A worker that joins waits until a member, its *donor*, admits it between two
+rounds and sends it the training state.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +16,7 @@ from .links import Links
 
 COORDINATOR = -1
 """The source rank of verdicts in a worker's mailbox."""
+# These tags mark the verdicts that answer "join", "admit" and "serve" instead of a reduction.
 JOIN: Tag = (-1, 0)
 ADMIT: Tag = (-1, 1)
 SERVE: Tag = (-1, 2)
@@ -54,6 +61,8 @@ Replies = list[tuple[int, Verdict]]
 
 @dataclass
 class _Attempt:
+    """The members that have started a reduction in this epoch, and those that have its result."""
+
     entered: list[int] = field(default_factory=list[int])
     done: set[int] = field(default_factory=set[int])
 
@@ -77,6 +86,7 @@ class Quorum:
     members: tuple[int, ...]
     epoch: int = 0
     waiting: set[int] = field(default_factory=set[int])
+    """Workers that have asked to join and have not been admitted yet."""
     loading: dict[int, tuple[int, int]] = field(default_factory=dict[int, tuple[int, int]])
     """The donor and admission epoch of each member that has not received its state yet."""
     expelled: list[int] = field(default_factory=list[int])
@@ -87,6 +97,7 @@ class Quorum:
     """Whether the state was `lost` because its last holder had non-finite values."""
     _attempts: dict[Tag, _Attempt] = field(default_factory=dict[Tag, _Attempt])
     _serving: set[int] = field(default_factory=set[int])
+    """Donors that are waiting for their state transfers to end."""
     _links: Links = field(default_factory=Links)
 
     def __post_init__(self) -> None:
@@ -157,6 +168,8 @@ class Quorum:
                 self.waiting.add(rank)
             return replies + self._commit()
         if kind == "suspect":
+            # Ignore a report from an earlier epoch, unless it concerns a state transfer between
+            # these two workers that is still in progress.
             transfers = self.loading.get(rank), self.loading.get(peer)
             if (
                 epoch == self.epoch
@@ -183,7 +196,7 @@ class Quorum:
         if kind == "enter":
             self._attempts.setdefault(tag, _Attempt()).entered.append(rank)
             return []
-        self._attempts[tag].done.add(rank)
+        self._attempts[tag].done.add(rank)  # The only remaining kind is "done".
         return self._commit()
 
     def _follow_up(self) -> Replies:
@@ -192,7 +205,8 @@ class Quorum:
         while self._links.broken:
             probe = Verdict(PROBE, False, self._links.poll, self.members)
             replies += [(rank, probe) for rank in self._links.to_ask(self.ranks)]
-            if (culprit := self._links.culprit({*self.members} - self.loading.keys())) is None:
+            holders = {*self.members} - self.loading.keys()
+            if (culprit := self._links.culprit(holders)) is None:
                 break
             self.expelled.append(culprit)
             replies += self._remove(culprit)
@@ -203,6 +217,7 @@ class Quorum:
         return replies
 
     def _drop(self, rank: int) -> Replies:
+        """Remove a member that had non-finite values, and count that in `dropped`."""
         self.dropped[rank] = self.dropped.get(rank, 0) + 1
         if rank not in self.members:
             return []
@@ -211,6 +226,7 @@ class Quorum:
         return replies
 
     def _remove(self, rank: int) -> Replies:
+        """Remove a worker. If it was a donor, the workers that it was serving must join again."""
         if rank in self.waiting:
             self.waiting.remove(rank)
             return [(rank, self._verdict(JOIN, accepted=False))]
@@ -221,21 +237,23 @@ class Quorum:
         ]
         for joiner in unserved:
             del self.loading[joiner]
-        replies = self._change(set(self.members) - {rank, *unserved})
+        replies = self._start_epoch(set(self.members) - {rank, *unserved})
         return replies + [(joiner, self._verdict(JOIN, accepted=False)) for joiner in unserved]
 
     def _admit(self, donor: int) -> Replies:
+        """Make all waiting workers members, and tell `donor` to send them its state."""
         # The donor has finished all reductions that it started, and none commits without it. Its
         # state therefore reflects exactly the committed reductions.
         if donor not in self.members or not self.waiting:
             return [(donor, self._verdict(ADMIT, accepted=False))]
         joiners = tuple(sorted(self.waiting))
         self.waiting.clear()
-        replies = self._change({*self.members, *joiners})
+        replies = self._start_epoch({*self.members, *joiners})
         self.loading.update(dict.fromkeys(joiners, (donor, self.epoch)))
         return [*replies, (donor, self._verdict(ADMIT, accepted=True)._replace(joiners=joiners))]
 
-    def _change(self, members: set[int]) -> Replies:
+    def _start_epoch(self, members: set[int]) -> Replies:
+        """Start a new epoch with these members, and reject all attempts in progress."""
         self.members = tuple(sorted(members))
         self.epoch += 1
         attempts, self._attempts = self._attempts, {}
@@ -246,6 +264,10 @@ class Quorum:
         ]
 
     def _commit(self) -> Replies:
+        """Accept the reductions that all members have finished, if enough workers are available.
+
+        The first member's verdict lists any waiting workers, which asks it to become their donor.
+        """
         replies: Replies = []
         for tag, attempt in list(self._attempts.items()):
             if len(attempt.done) == len(self.members) and not self.blocked:

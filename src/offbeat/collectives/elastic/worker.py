@@ -1,4 +1,12 @@
-"""The worker's side of elastic training: retries reductions and transfers state to new workers."""
+"""The worker's side of elastic training: retries reductions and transfers state to new workers.
+
+`quorum.py` defines the requests, verdicts, members and epochs. A state transfer has these steps:
+
+1. The new worker, or joiner, sends "join" (`_join`).
+2. The next accepted reduction makes one member the donor. After its round, it sends "admit", and
+   then sends a `PeerState` to each joiner, followed by large tensors in slices (`_donate`).
+3. The joiner sends "ready", and loads the state once the quorum accepts that.
+"""
 
 from __future__ import annotations
 
@@ -182,6 +190,7 @@ class Participant(ABC):
         return result
 
     async def _verdict(self, tag: Tag) -> Verdict:
+        """Wait for the verdict with this tag, and adopt its membership if that is newer."""
         _, verdict = await self.node.recv(Verdict, COORDINATOR, tag)
         if verdict.epoch > self.epoch:
             everyone = len(verdict.members) == len(self.node.workers)
@@ -194,6 +203,7 @@ class Participant(ABC):
             raise Evicted(self.node.rank)
 
     async def _donate(self) -> None:
+        """Admit the waiting workers and send them the training state, between two rounds."""
         while tasks := self.tasks():
             await tasks[0]
         self._is_donor = False
@@ -217,6 +227,7 @@ class Participant(ABC):
             self._require_membership()
 
     async def _join(self, request: Request) -> None:
+        """Ask to join until a peer's state has arrived and is accepted, and then load it."""
         latest: dict[int, Any] = {}
         self.node.start(self._receive_states(latest))
         self.tell(request)
@@ -228,12 +239,13 @@ class Participant(ABC):
         self.joining = self._is_donor = False
 
     async def _receive_states(self, latest: dict[int, Any]) -> None:
+        """Receive states from donors, and keep only the newest in `latest`, keyed by its epoch."""
         # A donor that has been removed may still deliver its state; the coordinator ignores that.
         while True:
             donor, state = await self.node.recv(PeerState)
             if state.epoch < max(latest, default=0):
                 continue
-            self._cancel_tasks(keep=1)
+            self._cancel_tasks(keep=1)  # Stop any earlier transfer, but not this task.
             latest.clear()
             latest[state.epoch], tensors = self.allocate_state(state.data.cpu().numpy().tobytes())
             if tensors:
@@ -246,6 +258,7 @@ class Participant(ABC):
         return slices(tensors, self.slice_bytes) if self.slice_bytes else []
 
     async def _send_slices(self, joiner: int, parts: Sequence[Slice], epoch: int) -> None:
+        """Send the slices. After the first `WINDOW`, each waits for a request from the joiner."""
         for index, part in enumerate(parts):
             if index >= WINDOW and await self._next_slice(joiner, epoch) is None:
                 return
@@ -272,6 +285,7 @@ class Participant(ABC):
             self.cancel(task)
 
     def _drop_stale(self) -> None:
+        """Discard unread messages of finished state transfers and of earlier epochs."""
         if self.epoch:
             self._drop(Receive(PeerState, None, None))
             if self.slice_bytes:
