@@ -1,4 +1,8 @@
-"""Helpers shared by the integrations."""
+"""Helpers shared by the integrations.
+
+Checkpoints work alike in all of them. The framework saves only rank 0's optimizer state. For an
+exact resume, each other rank writes its own state, its *part*, to a file next to the checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ LIGHTNING_CANNOT_SHARE = (
 
 
 def require(package: str, extra: str) -> None:
+    """Raise ModuleNotFoundError, naming the extra to install, if `package` is missing."""
     if importlib.util.find_spec(package) is None:
         raise ModuleNotFoundError(
             f"{package} is not installed: pip install 'offbeat[{extra}]'", name=package
@@ -58,7 +63,7 @@ def exactness(method: Method) -> bool | None:
 
 def rank_part(state: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the state that this rank must save, in addition to rank 0's, for an exact resume."""
-    if "nodes" not in state or state["rank"] == 0:
+    if "nodes" not in state or state["rank"] == 0:  # Only an exact state dict has "nodes".
         return None
     return {key: value for key, value in state.items() if key != "parameters"} | {"state": {}}
 

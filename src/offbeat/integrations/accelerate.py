@@ -89,15 +89,17 @@ def distribute(
         reason = "Make the prepared optimizer step and save through the method"
         enter(replace(optimizer, "optimizer", distributed, reason))
         if scaler is not None:
+            # With a scaler, Accelerate detects a skipped step by whether `step` was called at all.
             step = distributed.step
 
             def scaled_step(closure: Any = None) -> Any:
-                # Accelerate counts every call as a step, but this also runs after an overflow,
-                # which the other ranks must learn of.
+                # This also runs after an overflow, which the other ranks must learn of. So set
+                # Accelerate's flag explicitly.
                 loss = step(closure)
-                # In a shared loop, only this rank has overflowed, and its schedule must keep pace.
-                counts = not distributed.step_was_skipped or current_loop() is not None
-                setattr(optimizer, _STEP_CALLED.name, counts)
+                # When batches are shared, count a skipped step too. Only this rank has overflowed,
+                # and its learning rate schedule must keep pace with the others.
+                counts_as_step = not distributed.step_was_skipped or current_loop() is not None
+                setattr(optimizer, _STEP_CALLED.name, counts_as_step)
                 return loss
 
             enter(replace(optimizer, _PLAIN_STEP.name, step, reason))
@@ -131,6 +133,7 @@ class RankFiles:
         return self._optimizer.state_dict(exact=self._exact)
 
     def write(self, directory: str | Path) -> None:
+        """Save this rank's state in `directory`, unless rank 0's file suffices."""
         if self._optimizer.rank == 0 or self._exact is False:
             return
         if (part := rank_part(self.state_dict())) is not None:

@@ -1,4 +1,8 @@
-"""A Lightning strategy that uses an offbeat method instead of DDP."""
+"""A Lightning strategy that uses an offbeat method instead of DDP.
+
+`setup` wraps each optimizer with `distribute` for the duration of `fit`. The ranks' models differ
+during training, so validation and checkpoints temporarily load the consensus, which combines them.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,8 @@ class OffbeatStrategy(DDPStrategy):
             )
         self.method = method
         self._distribute_options = dict(distribute_options or {})
-        self._block = ExitStack()
+        self._fit_contexts = ExitStack()
+        """Holds the `distribute` contexts and all patches. Closing it loads the final consensus."""
         self._distributed: list[DistributedOptimizer] = []
         self._in_consensus = False
         self._initial_parameters = set[Tensor]()
@@ -101,27 +106,33 @@ class OffbeatStrategy(DDPStrategy):
         super().setup(trainer)
         if trainer.state.fn != TrainerFn.FITTING:
             return
-        enter, module = self._block.enter_context, trainer.lightning_module
+        enter, module = self._fit_contexts.enter_context, trainer.lightning_module
         scaler = getattr(self.precision_plugin, "scaler", None)
         options: dict[str, Any] = {"method": self.method, "scaler": scaler}
         options["sync_gradients"] = not self._distribute_options.keys() & {"clip_norm", "record"}
         if self._timeout is not None:
             options["timeout"] = self._timeout.total_seconds()
         options |= self._distribute_options
-        # Lightning's own launchers do not set these.
+        # Set these for `distribute`, because Lightning's own launchers do not.
         with temporary_variables({"RANK": self.global_rank, "WORLD_SIZE": self.world_size}):
             distributed = [enter(distribute(module, own, **options)) for own in self.optimizers]
         enter(overridden(self, "_distributed", distributed))
         enter(overridden(self, "_initial_parameters", self._optimized_parameters()))
-        self._block.callback(setattr, self, "optimizers", self.optimizers)
+        self._fit_contexts.callback(setattr, self, "optimizers", self.optimizers)
         self.optimizers = [*distributed]
         self._allow_clipping(scaler)
         self._wrap_loops(trainer)
 
     def _allow_clipping(self, scaler: Any) -> None:
+        """Let Lightning clip gradients under mixed precision.
+
+        A distributed optimizer declares that it handles gradient scaling itself, so that the scaler
+        calls its `step` even after an overflow. Lightning refuses to clip for such an optimizer, so
+        the flag is hidden except during `scaler.step`.
+        """
         reason = "Let Lightning unscale and clip, and still tell other ranks about an overflow"
         for optimizer in (*self._distributed, *self._lightning_optimizers):
-            self._block.enter_context(replace(optimizer, UNSCALES.name, False, reason))
+            self._fit_contexts.enter_context(replace(optimizer, UNSCALES.name, False, reason))
         if scaler is None:
             return
         scaler_step = scaler.step
@@ -130,11 +141,12 @@ class OffbeatStrategy(DDPStrategy):
             with replace(optimizer, UNSCALES.name, True, reason):
                 return scaler_step(optimizer, *args, **kwargs)
 
-        self._block.enter_context(replace(scaler, "step", step, reason))
+        self._fit_contexts.enter_context(replace(scaler, "step", step, reason))
 
     def _wrap_loops(self, trainer: Trainer) -> None:
+        """Use the consensus for validation and checkpoints, and load it when training ends."""
         reason = "Load the consensus before callbacks run, which precede the strategy's hooks"
-        enter, fit_loop = self._block.enter_context, trainer.fit_loop
+        enter, fit_loop = self._fit_contexts.enter_context, trainer.fit_loop
         for target, name in (
             (fit_loop.epoch_loop.val_loop, "run"),
             (trainer._checkpoint_connector, "dump_checkpoint"),
@@ -153,10 +165,11 @@ class OffbeatStrategy(DDPStrategy):
                 running.pop()
 
         def end() -> None:
-            # The learning rate finder also runs the loop, before or inside the real run.
+            # Finish only at the end of the real run. The learning rate finder also runs the loop,
+            # either before the stage or nested in the real loop.
             if running == ["stage", "loop"]:
                 self._merge_weight_averages()
-                self._block.close()
+                self._fit_contexts.close()
             on_run_end()
 
         enter(replace(trainer, "_run_stage", inside("stage")(run_stage), reason))
@@ -176,6 +189,7 @@ class OffbeatStrategy(DDPStrategy):
 
     @contextmanager
     def _consensus(self) -> Generator[None]:
+        """Temporarily load the consensus model. Nested uses have no further effect."""
         with ExitStack() as stack:
             if not self._in_consensus:
                 stack.enter_context(overridden(self, "_in_consensus", True))
@@ -206,6 +220,7 @@ class OffbeatStrategy(DDPStrategy):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         # Fine-tuning callbacks restore the groups that they had added, but leave them frozen.
+        # Unfreeze those while loading, so that they are distributed as in the checkpoint.
         with unfrozen(self._optimized_parameters() - self._initial_parameters):
             super().load_optimizer_state_dict(checkpoint)
 
@@ -240,8 +255,8 @@ class OffbeatStrategy(DDPStrategy):
         return f"{checkpoint}.rank{self.global_rank}"
 
     def on_exception(self, exception: BaseException) -> None:
-        self._block.__exit__(type(exception), exception, exception.__traceback__)
+        self._fit_contexts.__exit__(type(exception), exception, exception.__traceback__)
 
     def teardown(self) -> None:
-        self._block.close()
+        self._fit_contexts.close()
         super().teardown()

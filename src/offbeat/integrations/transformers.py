@@ -1,4 +1,9 @@
-"""A Hugging Face `Trainer` that uses an offbeat method instead of DDP."""
+"""A Hugging Face `Trainer` that uses an offbeat method instead of DDP.
+
+The ranks' models differ during training. The overrides below enter `distribute` once the model and
+optimizer are prepared, and load the consensus, which combines the models, for every evaluation and
+save. `accelerate.py` does the wrapping and stores each rank's optimizer state.
+"""
 
 from __future__ import annotations
 
@@ -75,27 +80,28 @@ class OffbeatTrainer(Trainer):
         require_data_parallel(self.accelerator)
         self.method, self.share_batches = method, share_batches
         self._distribute_options = dict(distribute_options or {})
-        self._block = ExitStack()
+        self._training_contexts = ExitStack()
+        """Holds the `distribute` context during training. Closing it loads the final consensus."""
         self._distributed: DistributedOptimizer | None = None
         self._in_consensus = False
-        self._saves: _Calls | None = None
+        self._saves: _CallAgreement | None = None
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
-        with self._block:
+        with self._training_contexts:
             return super()._inner_training_loop(*args, **kwargs)
 
     def _distribute(self) -> DistributedOptimizer:
         """Enter `distribute` if necessary, and return the distributed optimizer."""
         if self._distributed is not None:
             return self._distributed
-        enter = self._block.enter_context
+        enter = self._training_contexts.enter_context
         options = {"timeout": self.args.ddp_timeout} | self._distribute_options
         model: Any = self.model_wrapped
         optimizer: Any = self.optimizer
         block = distribute(self.accelerator, model, optimizer, method=self.method, **options)
         distributed = enter(block)
         enter(overridden(self, "_distributed", distributed))
-        enter(overridden(self, "_saves", _Calls(Rendezvous.of_job(options["timeout"]))))
+        enter(overridden(self, "_saves", _CallAgreement(Rendezvous.of_job(options["timeout"]))))
         self._averages_tokens = self.args.average_tokens_across_devices
         if self.method.family != "all-reduce":
             enter(self._averaging_tokens(False))
@@ -124,7 +130,8 @@ class OffbeatTrainer(Trainer):
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         if self.share_batches and self.args.world_size > 1:
             average_unlogged_loss(self)  # The Trainer divides it by DDP's number of steps.
-        self._block.close()  # Before the best model is loaded and callbacks see the result.
+        # Load the consensus now, before the best model is loaded and callbacks see the result.
+        self._training_contexts.close()
         return super()._finalize_training(*args, **kwargs)
 
     @contextmanager
@@ -147,15 +154,15 @@ class OffbeatTrainer(Trainer):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save the consensus model. During training, that requires all ranks to call this."""
-        is_shared = False
+        all_ranks_save = False
         if self._saves is not None and not (self._in_consensus or self.method.replicated):
-            is_shared = self._saves.on_all_ranks(self.state.global_step)
-            if not is_shared and self.args.should_save:
+            all_ranks_save = self._saves.on_all_ranks(self.state.global_step)
+            if not all_ranks_save and self.args.should_save:
                 say(
                     "save_model() saves this worker's model because not all ranks called it in "
                     "time; call it on all ranks to save the consensus"
                 )
-        with self._consensus() if is_shared else nullcontext():
+        with self._consensus() if all_ranks_save else nullcontext():
             super().save_model(*args, **kwargs)
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -181,7 +188,7 @@ class OffbeatTrainer(Trainer):
                 super()._load_optimizer_and_scheduler(checkpoint)
 
 
-class _Calls:
+class _CallAgreement:
     """Decides whether all ranks make a call that DDP also allows on one rank alone."""
 
     def __init__(self, job: Rendezvous) -> None:
@@ -190,7 +197,12 @@ class _Calls:
         self._previous: str | None = None
 
     def on_all_ranks(self, step: int) -> bool:
-        """Return the same answer on every rank that calls this at `step`."""
+        """Return the same answer on every rank that calls this at `step`.
+
+        Each caller increments a counter in the store, and waits for it to reach the number of
+        ranks. The first to stop waiting stores the answer for all. If some rank never made the
+        previous call, the script probably saves on one rank only, so this call does not wait.
+        """
         self._counts[step] += 1
         store, key = self._store, f"{step}/{self._counts[step]}"
         was_alone = self._previous is not None and store.add(self._previous, 0) < self._size

@@ -1,4 +1,9 @@
-"""Run `SCRIPT ARGS` or `-m MODULE ARGS` as Python would, and fail if it never used DDP."""
+"""Run `SCRIPT ARGS` or `-m MODULE ARGS` as Python would, and fail if it never used DDP.
+
+`offbeat launch` starts each rank through this module. It ends the training session when the script
+returns. Without a DDP wrapper, the method would be ignored silently, so the hooks record each
+wrapper in a marker file, which also works from processes that the script spawns.
+"""
 
 from __future__ import annotations
 
@@ -30,22 +35,24 @@ def _run(arguments: list[str]) -> None:
         run_module(arguments[1])
         return
     sys.argv, path = arguments, os.path.join(os.getcwd(), arguments[0])
-    entries = 0 if sys.flags.safe_path else 1  # `python -m` put one entry at the front.
+    implicit_entries = 0 if sys.flags.safe_path else 1  # `python -m` put one entry at the front.
     if pkgutil.get_importer(path) is not None:  # A directory or a zip file.
-        sys.path[:entries] = [path]
+        sys.path[:implicit_entries] = [path]
         run_module("__main__", alter_argv=False)
         return
-    sys.path[:entries] = [os.path.dirname(os.path.realpath(path))] * entries
-    kind = SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader
-    loader: Any = kind("__main__", path)
+    # Replace that entry, if there is one, with the script's directory.
+    sys.path[:implicit_entries] = [os.path.dirname(os.path.realpath(path))] * implicit_entries
+    loader_class = SourcelessFileLoader if path.endswith(".pyc") else SourceFileLoader
+    loader: Any = loader_class("__main__", path)
     vars(main).update(__file__=path, __cached__=None, __loader__=loader)
-    if kind is SourceFileLoader:  # `get_code` would also write bytecode.
+    if loader_class is SourceFileLoader:  # `get_code` would also write bytecode.
         exec(loader.source_to_code(loader.get_data(path), path), vars(main))
     else:
         exec(loader.get_code("__main__"), vars(main))
 
 
 def _finish(*, succeeded: bool) -> None:
+    """End the training session, if the script has imported torch and thus installed the hooks."""
     if (hooks := sys.modules.get(f"{__package__}.hooks")) is not None:
         hooks.finish(succeeded=succeeded)
 
@@ -60,7 +67,8 @@ def main(arguments: list[str]) -> int:
                 _finish(succeeded=False)
                 raise
         _finish(succeeded=True)
-        if marker.read(1) or {"-h", "--help"} & {*arguments}:
+        has_used_ddp = bool(marker.read(1))
+        if has_used_ddp or {"-h", "--help"} & {*arguments}:
             return 0
     if os.environ.get(KEEPS_DDP):
         say("the script used no DistributedDataParallel, so there is no summary or consensus file")
@@ -73,6 +81,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _report_interrupt() -> int:
+    """Print one message per machine, unless the launcher does, and return the exit code."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # A second Ctrl-C would print a traceback.
     if not (os.environ.get(HAS_LAUNCHER) or os.environ.get("LOCAL_RANK", "0") != "0"):
         say(INTERRUPTED)

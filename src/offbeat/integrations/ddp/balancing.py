@@ -1,4 +1,9 @@
-"""`--balance-batches`: balance whichever loader feeds the script's DDP wrappers."""
+"""`--balance-batches`: balance whichever loader feeds the script's DDP wrappers.
+
+Balancing gives fast ranks more of each step's samples and slow ranks fewer. `Balancer` does that.
+This subclass, which `hooks` creates, adapts it to an unchanged script, including one that uses
+DDP's `Join` or the Hugging Face `Trainer`.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ class ScriptBalancer(Balancer):
         self.cleanup.enter_context(wrap(Join, "__exit__", self._exit_join, reason))
 
     def add_model(self, model: nn.Module) -> None:
+        """Register a wrapped model. If its setup rules out balancing, decline with the reason."""
         super().add_model(model)
         if (module := sys.modules.get("transformers.trainer")) is not None:
             self._follow_trainers(module.Trainer)
@@ -52,6 +58,7 @@ class ScriptBalancer(Balancer):
         original(*args)
 
     def _follow_trainers(self, kind: type) -> None:
+        """Patch the Hugging Face `Trainer` class `kind` to handle batches of unequal size."""
         if not (FINALIZE.exists() and UNLOGGED_LOSS.exists()):
             self.agreement.decline(str(FINALIZE.error()))
             return
@@ -68,13 +75,20 @@ class ScriptBalancer(Balancer):
         inputs: Any,
         num_items_in_batch: Any = None,
     ) -> Tensor:
+        """Wrap `Trainer.training_step` to detect how its loss is normalized.
+
+        If the `Trainer` divides a sum by the token count of all ranks, the loss already reflects
+        this rank's batch size. Otherwise it is a mean, so the value for the logs is weighted by
+        `share`, the batch's size relative to the mean size.
+        """
         takes_count = trainer.model_accepts_loss_kwargs or trainer.compute_loss_func is not None
         has_count = num_items_in_batch is not None and trainer.args.average_tokens_across_devices
         self.is_summed = self.settings.loss == "sum" or (takes_count and has_count)
         loss = original(trainer, model, inputs, num_items_in_batch)
-        return loss if self.is_summed else loss * self.share  # Logs average over the ranks.
+        return loss if self.is_summed else loss * self.share
 
     def _finalize(self, original: Any, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Average the remaining loss over the ranks if their batches have differed in size."""
         if self.agreement.has_divided:
             average_unlogged_loss(trainer)
         return original(trainer, *args, **kwargs)

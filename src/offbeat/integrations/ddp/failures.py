@@ -1,4 +1,9 @@
-"""Stop a job whose ranks resume differently, and tell the user what to do after a lost rank."""
+"""Stop a job whose ranks resume differently, and tell the user what to do after a lost rank.
+
+`Session` and `PlainSession` use `ResumeCheck` to catch a script in which only some ranks loaded a
+checkpoint, or they loaded different ones. The other functions replace the traceback that follows
+the loss of a rank with a short explanation.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +39,9 @@ _LOST = re.compile(
     r"(rank|worker|node) \d+ (is gone|has failed|(has )?disconnected)"
     r"|gloo.*Connection (closed|reset) by peer"
 )
+"""Matches the messages of offbeat and Gloo that mean that another rank was lost."""
 _loaded = WeakSet[Optimizer]()
+"""The optimizers into which the script has loaded a state dict."""
 _checks = itertools.count()
 
 
@@ -50,6 +57,7 @@ def was_loaded(optimizer: Optimizer) -> bool:
 
 def _origin(optimizer: Optimizer) -> tuple[str | None, int | None]:
     """Return the rank and shard that saved the loaded state, and its step count, if known."""
+    # A state dict that offbeat saved carries its own metadata in the first parameter group.
     header = optimizer.param_groups[0].get(EMBEDDED, {})
     states = (state for state in optimizer.state.values() if isinstance(state, dict))
     steps = [int(torch.as_tensor(s["step"]).max()) for s in states if s.get("step") is not None]
@@ -66,11 +74,11 @@ class ResumeCheck:
 
     def announce(self, optimizers: Sequence[Optimizer]) -> None:
         """Publish the origin of this rank's loaded state, or that its optimizers are fresh."""
-        # A script may also have copied rank 0's state by hand.
         states = (state for optimizer in optimizers for state in optimizer.state.values())
         if origins := [_origin(optimizer) for optimizer in optimizers if optimizer in _loaded]:
-            own = max(origins, key=lambda origin: origin[1] or 0)
-            self._store.append("loaded", f"{json.dumps([dist.get_rank(), own])}\n")
+            latest = max(origins, key=lambda origin: origin[1] or 0)
+            self._store.append("loaded", f"{json.dumps([dist.get_rank(), latest])}\n")
+        # State that has taken steps is not fresh: the script may have copied rank 0's by hand.
         elif optimizers and not any(state and state.get("step", 1) for state in states):
             self._store.append("fresh", f"{dist.get_rank()}\n")
 
@@ -100,10 +108,14 @@ class ResumeCheck:
 
 def describe_loss(error: BaseException | None) -> str | None:
     """Return a message for the user if the error means that another rank was lost, else None."""
-    if not (isinstance(error, RunError | RuntimeError) and _LOST.search(text := str(error))):
+    if not isinstance(error, RunError | RuntimeError):
+        return None
+    text = str(error)
+    if not _LOST.search(text):
         return None
     if not isinstance(error, RunError):
         return "another rank has disconnected"
+    # Remove advice that does not apply to `launch`, and say "rank" unless workers have several.
     text = re.sub(r"; set min_workers.*", "", text)
     unit = "worker " if os.environ.get(RANKS) else "rank "
     return re.sub(r"\bworker (?=\d)|\bnode (?=\d+ has failed)", unit, text)
@@ -141,6 +153,7 @@ def leave_process_group() -> None:
 
 
 def explain_lost_ranks() -> None:
+    """Install an exception hook that prints expected errors without a traceback."""
     wrap(sys, "excepthook", _print_error, "Print a few lines instead of offbeat's tracebacks")
 
 

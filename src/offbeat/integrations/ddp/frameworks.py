@@ -1,4 +1,8 @@
-"""Notice when the Hugging Face `Trainer` or Lightning has finished training."""
+"""Notice when the Hugging Face `Trainer` or Lightning has finished training.
+
+`Session` then loads the consensus, the model that combines all ranks, so that the script evaluates
+and saves it instead of one rank's model.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from ...util.patches import wrap
 from .._trainer_private import FINALIZE
 
 _ENDS = (
-    # It runs before the best checkpoint is loaded, and before callbacks see the model.
+    # This method runs before the best checkpoint is loaded, and before callbacks see the model.
     ("transformers.trainer", "Trainer", FINALIZE.name),
     ("lightning.pytorch.strategies.strategy", "Strategy", "on_train_end"),
     ("pytorch_lightning.strategies.strategy", "Strategy", "on_train_end"),
@@ -20,7 +24,8 @@ _ENDS = (
 
 def watch_end_of_training(hook: Callable[..., Any], patches: contextlib.ExitStack) -> None:
     """Wrap the method that follows the last step, in each framework that has been imported."""
-    for module, kind, name in _ENDS:
-        if hasattr(owner := getattr(sys.modules.get(module), kind, None), name):
+    for module, class_name, method_name in _ENDS:
+        owner = getattr(sys.modules.get(module), class_name, None)
+        if hasattr(owner, method_name):
             reason = "Load the consensus when a framework has finished training"
-            patches.enter_context(wrap(owner, name, hook, reason))
+            patches.enter_context(wrap(owner, method_name, hook, reason))

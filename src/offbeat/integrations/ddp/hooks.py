@@ -1,5 +1,8 @@
 """Report the script's DDP wrappers, optimizers and process group to its `Session`.
 
+`install` wraps functions of torch, so that each call runs `hook(original, *args, **kwargs)` with
+one of the private functions below. Most of them call the original and notify the session.
+
 This is imported together with torch, possibly by a module of offbeat, so it imports the rest of
 offbeat only when a hook first runs.
 """
@@ -41,6 +44,7 @@ _SHUTDOWN = 5.0
 
 @functools.cache
 def _session() -> Any:
+    """Return this process's session, creating it on first use."""
     from .plain import PlainSession
     from .session import Session
 
@@ -92,7 +96,7 @@ def finish(*, succeeded: bool) -> None:
     try:
         for balancer in _BALANCERS:
             balancer.leave()
-        if _session.cache_info().currsize:
+        if _session.cache_info().currsize:  # The session has been created.
             _session().finish(succeeded=succeeded)
     finally:
         _close_balancer(succeeded)
@@ -125,9 +129,10 @@ def _close_balancer(succeeded: bool) -> None:
         from ...distributed import at_exit
         from .failures import has_known_cause
 
-        is_innocent = succeeded or has_known_cause()  # Otherwise it blames the batch size.
+        # After an unexplained error, the balancer names the changed batch sizes as a likely cause.
+        is_explained = succeeded or has_known_cause()
         at_exit.unregister(_close_balancer)
-        _BALANCERS.pop().close(succeeded=is_innocent)
+        _BALANCERS.pop().close(succeeded=is_explained)
 
 
 def _rendezvous(original: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -160,6 +165,7 @@ def _create_wrapper(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -
 
 
 def _fully_shard(original: Any, module: Any, *, mesh: Any = None, **kwargs: Any) -> Any:
+    """Shard a module among the ranks of its worker only, and report it like a DDP wrapper."""
     sharded = original(module, mesh=_confined(mesh, int(os.environ[RANKS])), **kwargs)
     for each in module if isinstance(module, list) else [module]:
         _add_to_balancer(each)
@@ -171,7 +177,7 @@ def _confined(mesh: DeviceMesh | None, ranks: int) -> DeviceMesh | None:
     """Return the mesh that replaces the one passed to `fully_shard`, for workers of `ranks`."""
     world = dist.get_world_size() if dist.is_initialized() else 1
     if world % ranks or (mesh is not None and mesh.size() != world):
-        return mesh  # `distribute` checks the result.
+        return mesh  # Leave an unusual layout as it is, for `distribute` to check.
     if mesh is not None:
         return _worker_mesh(mesh.device_type, ranks, dist.group.WORLD)
     device = torch.accelerator.current_accelerator() if torch.accelerator.is_available() else None
@@ -180,6 +186,7 @@ def _confined(mesh: DeviceMesh | None, ranks: int) -> DeviceMesh | None:
 
 @functools.lru_cache(1)
 def _worker_mesh(device_type: str, ranks: int, world: object) -> DeviceMesh:
+    """Return the mesh of this rank's worker. `world` only ties the cache to a process group."""
     from torch.distributed.device_mesh import init_device_mesh
 
     shape = (dist.get_world_size() // ranks, ranks)
@@ -200,6 +207,7 @@ def _forward(original: Any, wrapper: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 @disable_dynamo
 def _sync_buffers(original: Any, wrapper: DistributedDataParallel, /) -> None:
+    """Count DDP's broadcast of buffers as time spent waiting for other ranks."""
     from ...distributed.monitoring.counters import WAITING
 
     with WAITING:
@@ -231,17 +239,20 @@ def _scaler_step(
 
 
 def _exit_join(original: Any, join: Join, kind: Any, *error: Any) -> None:
+    """Let the session wait for the other ranks at the end of `Join`, or else let DDP do it."""
     if kind is not None or not JOIN_ENABLED.of(join) or not _session().join(join):
         original(join, kind, *error)
 
 
 def _destroy_process_group(original: Any, group: Any = None) -> None:
+    """Finish training before the default process group is destroyed."""
     if group is None or group is dist.group.WORLD:
         # After an error, as in a `finally` clause, the other ranks may never get here.
         succeeded = not is_failure(sys.exception())
         finish(succeeded=succeeded)
         if not succeeded and dist.is_initialized() and dist.get_backend() != "gloo":
-            # NCCL's shutdown waits for them, and the traceback is printed only afterwards.
+            # NCCL's shutdown waits for the other ranks, and the traceback is printed only after
+            # it. So run it in a thread, and wait only briefly.
             thread = threading.Thread(target=original, args=(group,), daemon=True)
             thread.start()
             thread.join(_SHUTDOWN)

@@ -1,4 +1,8 @@
-"""One of the script's optimizers, while `distribute` manages it."""
+"""One of the script's optimizers, while `distribute` manages it.
+
+`Session` creates a `ManagedOptimizer` when training begins, and redirects the script's calls of
+`step`, `state_dict` and so on to it (see `routing.py`).
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,8 @@ class ManagedOptimizer:
         """The optimizer that `distribute` steps. It does not keep the script's object alive."""
         self.is_sharded = not all(isinstance(each, DistributedDataParallel) for each in wrappers)
         self._is_like_ddp = applies_mean_gradient(settings.method) and not self.is_sharded
-        # The ranks are those of the process group, whatever the launcher's variables say.
+        """Whether the method only applies the mean gradient, so its results must match DDP's."""
+        # Hide the launcher's variables, so that `distribute` uses the ranks of the process group.
         with patch.dict(os.environ):
             for name in ("WORLD_SIZE", "MASTER_PORT"):
                 os.environ.pop(name, None)
@@ -83,9 +88,10 @@ class ManagedOptimizer:
 
     def lost_workers(self) -> list[int]:
         """Return the workers that have disconnected. Only a worker's first rank knows them."""
-        own = self.distributed
-        gone = [*own.host.router.departed] if own.local_rank == 0 else []
-        return sorted(worker for worker in gone if worker < own.world_size)
+        distributed = self.distributed
+        departed = [*distributed.host.router.departed] if distributed.local_rank == 0 else []
+        # Higher node numbers are parameter servers.
+        return sorted(worker for worker in departed if worker < distributed.world_size)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         if self._has_stepped:
@@ -102,6 +108,10 @@ class ManagedOptimizer:
     def scaled_step(self, scaler: GradScaler, optimizer: Optimizer, step: Callable[[], Any]) -> Any:
         """Replace `GradScaler.step`, which would not tell the other ranks about an overflow.
 
+        The method steps even after an overflow, with `found_inf` set, and decides whether to skip
+        the update. The script's own `step` is then called without effect, so that wrappers around
+        it, such as a learning rate scheduler's, see that a step was taken.
+
         Args:
             optimizer: The optimizer passed to the scaler: the managed one or a wrapper of it.
             step: Calls its `step`, which the script may have patched to learn of skipped steps.
@@ -109,23 +119,27 @@ class ManagedOptimizer:
         state = SCALER_STATES.of(scaler)[id(optimizer)]
         if state["stage"] is not OptState.UNSCALED:
             scaler.unscale_(optimizer)
-        state["stage"], flags = OptState.STEPPED, state["found_inf_per_device"].values()
-        is_own = optimizer is self.owner()
-        vars(self.distributed)["found_inf"] = sum(flags)  # As the scaler would.
+        state["stage"], overflow_flags = OptState.STEPPED, state["found_inf_per_device"].values()
+        is_managed_optimizer = optimizer is self.owner()
+        vars(self.distributed)["found_inf"] = sum(overflow_flags)  # As the scaler would.
         try:
-            result = self.step() if is_own else step()
+            result = self.step() if is_managed_optimizer else step()
         finally:
             del vars(self.distributed)["found_inf"]
         if self.distributed.step_was_skipped:
-            for flag in flags:
+            for flag in overflow_flags:
                 flag.fill_(1.0)  # All ranks that skip the step lower their scales.
-        # In a shared loop, only this rank has overflowed, and its schedule must keep pace.
-        if is_own and (current_loop() is not None or not self.distributed.step_was_skipped):
+        # When batches are shared, report a skipped step as taken too. Only this rank has
+        # overflowed, and its learning rate schedule must keep pace with the others.
+        if is_managed_optimizer and (
+            current_loop() is not None or not self.distributed.step_was_skipped
+        ):
             with overridden(self, "_has_stepped", True):
                 step()
         return result
 
     def state_dict(self) -> dict[str, Any]:
+        """Return a state that any rank can load. For a method like DDP, it is PyTorch's format."""
         saved = self.distributed.state_dict(exact=False)  # All ranks load one rank's file.
         if not (self._is_like_ddp and "parameters" in saved):
             return saved
@@ -147,6 +161,7 @@ def unwrapped(wrapper: nn.Module) -> nn.Module:
 
 
 def _require_replaceable(wrapper: DistributedDataParallel, ranks_per_worker: int | None) -> None:
+    """Raise RunError if the wrapper uses a feature of DDP that a method cannot replace."""
     size, world = dist.get_world_size(wrapper.process_group), dist.get_world_size()
     if size not in (world, ranks_per_worker):
         raise RunError(

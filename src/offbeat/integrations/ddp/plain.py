@@ -1,4 +1,9 @@
-"""Monitor a script that trains with plain DDP, which is how `offbeat launch` runs AllReduceSGD."""
+"""Monitor a script that trains with plain DDP, which is how `offbeat launch` runs AllReduceSGD.
+
+`hooks` calls `PlainSession` as it would call `Session`, but training is left untouched. The session
+only counts steps, traffic and waiting time for the progress report, checks that the ranks resumed
+from the same checkpoint, and saves the final model if asked to.
+"""
 
 from __future__ import annotations
 
@@ -50,8 +55,11 @@ class _Model:
         self.wrapper, self.resume = weakref.ref(wrapper), ResumeCheck(wrapper.process_group)
         self._parameters, self._optimizers = set(map(id, trained)), optimizers
         self.to_save: list[nn.Module] = []
+        """The wrapped module if it must be saved at the end, which keeps it alive. Else empty."""
         self.reductions = self._counted = 0
+        """The number of DDP's all-reduces so far, and at the last call of `take_bytes`."""
         self.has_run = self.has_stepped = False
+        """Whether a forward pass has run since the last step, and whether any step was taken."""
         ranks = dist.get_world_size(wrapper.process_group)
         self._ring_bytes = 2 * (ranks - 1) / ranks * sum(p.nbytes for p in trained)
         with unfrozen(trained[-1:]):
@@ -61,6 +69,7 @@ class _Model:
         return not self._parameters.isdisjoint(map(id, parameters_of(optimizer)))
 
     def _on_gradient(self, parameter: Tensor) -> None:
+        """Count a backward pass in which DDP reduces gradients. This hooks one parameter."""
         wrapper = None if torch.compiler.is_compiling() else self.wrapper()
         if wrapper is not None and wrapper.require_backward_grad_sync:
             if not self.reductions:  # All ranks pass this before any takes a step.
@@ -110,6 +119,7 @@ class PlainSession:
         model = next((m for m in self._models if m.wrapper() is wrapper), None)
         if model := model or self._open(wrapper):
             model.has_run = True
+            # The first all-reduce is complete, so every rank has announced what it loaded.
             if model.reductions == 1:
                 model.resume.require_agreement(self._reporter.say_once)
 
@@ -118,9 +128,13 @@ class PlainSession:
 
         A frozen model still trains if an optimizer holds it, since GANs freeze theirs temporarily.
         """
-        held = {p for optimizer in self._optimizers for p in parameters_of(optimizer)}
-        own = [p for p in wrapper.parameters() if p.is_floating_point() or p.is_complex()]
-        trained = [p for p in own if p.requires_grad] or [p for p in own if p in held]
+        optimized = {p for optimizer in self._optimizers for p in parameters_of(optimizer)}
+        differentiable = [
+            p for p in wrapper.parameters() if p.is_floating_point() or p.is_complex()
+        ]
+        trained = [p for p in differentiable if p.requires_grad] or [
+            p for p in differentiable if p in optimized
+        ]
         if not trained:
             return None
         # Collect dropped wrappers that are in reference cycles, so that they are closed now.
@@ -141,10 +155,12 @@ class PlainSession:
         return monitor
 
     def _after_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        """Report a step for each of the optimizer's models that has run since its last step."""
         for model in () if torch.compiler.is_compiling() else self._models:
             if model.has_run and model.is_trained_by(optimizer):
                 model.has_run, model.has_stepped = False, True
                 monitor = self._start_monitor(optimizer)
+                # With several models, the progress report follows the oldest one that steps.
                 if model is next(each for each in self._models if each.has_stepped):
                     monitor.follow(optimizer)
                 monitor.on_step(optimizer, model.take_bytes())

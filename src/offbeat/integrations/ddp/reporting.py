@@ -1,4 +1,8 @@
-"""The messages and files that a job produces in addition to the script's own output."""
+"""The messages and files that a job produces in addition to the script's own output.
+
+`Session` and `PlainSession` notify a `Reporter` when training starts and ends. The *consensus* is
+the model that combines all ranks, which `--save-consensus` writes to a file.
+"""
 
 from __future__ import annotations
 
@@ -33,29 +37,40 @@ class Reporter:
         self._output = settings.output
         self.monitor: Monitor | None = None
         self.name = label(settings.method)
-        self._said, self._is_unused = set[str](), True
+        self._printed, self._is_unused = set[str](), True
+        """The notices printed so far, and whether no model has started training yet."""
         self._model_numbers, self._numbers = WeakKeyDictionary[nn.Module, int](), itertools.count()
-        self._is_first = False
+        """Numbers the models, so that each after the first is saved as, for example, final.1.pt."""
+        self._is_rank_zero = False
         """Whether this is rank 0. The process group may end before the last report."""
-        self._guest: int | None = None
+        self._remote_rank: int | None = None
         """This rank, if it is training and is the first rank on a machine other than rank 0's."""
 
     def say_once(self, text: str) -> None:
-        if text not in self._said and (not dist.is_initialized() or dist.get_rank() == 0):
-            self._said.add(text)
+        if text not in self._printed and (not dist.is_initialized() or dist.get_rank() == 0):
+            self._printed.add(text)
             say(text)
 
     def opened(self, modules: Sequence[nn.Module], size: int) -> None:
         """Announce that these modules train on `size` workers."""
-        self._is_unused, self._is_first = False, dist.get_rank() == 0
-        if self._guest is None and not self._is_first and os.environ.get("LOCAL_RANK") == "0":
-            self._guest = dist.get_rank()
-            say(f"rank {self._guest} has joined the job; rank 0 prints the progress")
+        self._is_unused, self._is_rank_zero = False, dist.get_rank() == 0
+        if (
+            self._remote_rank is None
+            and not self._is_rank_zero
+            and os.environ.get("LOCAL_RANK") == "0"
+        ):
+            self._remote_rank = dist.get_rank()
+            say(f"rank {self._remote_rank} has joined the job; rank 0 prints the progress")
         for module in modules:
             if module not in self._model_numbers:
                 self._model_numbers[module] = next(self._numbers)
-        ranks, plural = dist.get_world_size() // size, "s" * (size > 1)
-        unit = f"rank{plural}" if ranks == 1 else f"worker{plural} of {ranks} ranks"
+        ranks_per_worker = dist.get_world_size() // size
+        plural = "s" if size > 1 else ""
+        unit = (
+            f"rank{plural}"
+            if ranks_per_worker == 1
+            else f"worker{plural} of {ranks_per_worker} ranks"
+        )
         self.say_once(f"training with {self.name} on {size} {unit}")
         if size > 1 and not self._method.replicated:
             self.say_once(
@@ -84,8 +99,9 @@ class Reporter:
 
     def closed(self, all_managed: Sequence[ManagedOptimizer]) -> None:
         """Save the models of closed optimizers, which now hold the consensus."""
+        # Only worker 0 saves. If it has several ranks, all of them take part.
         all_managed = [managed for managed in all_managed if managed.distributed.rank == 0]
-        for managed in all_managed if self._is_first else ():
+        for managed in all_managed if self._is_rank_zero else ():
             if managed.has_loaded_weights and managed.distributed.world_size > 1:
                 self.say_once(
                     "the script loaded weights after its last step; the final consensus combines "
@@ -103,15 +119,16 @@ class Reporter:
             state = uncompiled(module).state_dict()
             for name, value in state.items():
                 state[name] = value.full_tensor().cpu() if is_dtensor(value) else value
-            if self._is_first:
+            if self._is_rank_zero:
                 with whole(path) as partial, partial.open("wb") as file:
                     torch.save(state, file)
                 say(f"saved the consensus model in {path}")
 
     def finished(self) -> None:
-        if self._guest is not None:
-            say(f"rank {self._guest} has finished training")
-            self._guest = None
+        """Report the end of a successful script, and warn if it trained no DDP model."""
+        if self._remote_rank is not None:
+            say(f"rank {self._remote_rank} has finished training")
+            self._remote_rank = None
         if self._is_unused:
             self._is_unused = False  # Later, without a process group, every rank would report it.
             unsaved = f" and {self._path} was not written" if self._path else ""

@@ -1,4 +1,9 @@
-"""Redirect the calls that a script makes on its optimizer, without replacing the object."""
+"""Redirect the calls that a script makes on its optimizer, without replacing the object.
+
+The script, its schedulers and its framework all hold references to the optimizer. So `route`
+changes the object's class to a subclass whose methods call the session. The method still needs the
+real `step`, and gets it from `unrouted`: a twin of the original class with the same `__dict__`.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,11 @@ def unrouted(optimizer: Optimizer) -> Optimizer:
 
 
 class _RoutedMethod:
-    """Schedulers and Accelerate assign to `step`. That must not affect the unrouted twin."""
+    """A descriptor for a method that calls the router.
+
+    Schedulers and Accelerate assign wrappers to `optimizer.step`. The descriptor stores those under
+    another key, because the unrouted twin shares the `__dict__` and must not call them.
+    """
 
     def __init__(self, name: str, original: Callable[..., Any], router: Router) -> None:
         @functools.wraps(original)
@@ -63,6 +72,8 @@ class _RoutedMethod:
 
 @functools.cache
 def _routed_class(base: Any, router: Router) -> Any:
+    """Return a subclass of `base`, with the same name, whose `ROUTED` methods call `router`."""
+
     def reduce(optimizer: Any, protocol: int) -> Any:
         """Pickle as the original class, which loads without offbeat."""
         reconstruct = vars(copyreg)["_reconstructor"]

@@ -1,4 +1,12 @@
-"""Detect the script's collectives: refuse them in optimizers, and warn if every step has one."""
+"""Detect the script's collectives: refuse them in optimizers, and warn if every step has one.
+
+An optimizer that communicates in `step` assumes that all ranks have the same gradient, which holds
+only under DDP. A collective elsewhere in every step is correct, but it makes fast ranks wait for
+slow ones, which the method is meant to avoid.
+
+Calls of `torch.distributed` are observed directly. Functional and compiled collectives bypass
+Python, and show only in the process group's counter (`world_collectives`).
+"""
 
 from __future__ import annotations
 
@@ -72,21 +80,28 @@ class ScriptCollectives:
 
     def step(self, managed: ManagedOptimizer, closure: Any) -> Any:
         """Take a step, and check for collectives that bypass Python."""
-        may_gain = self._method.family != "all-reduce" and managed.distributed.world_size > 1
-        for text in (
-            self._lockstep.warnings() if may_gain and managed is self._all_managed[0] else ()
-        ):
-            self._reporter.say_once(text)
-        observed, issued = self._observed_calls, world_collectives()
+        lockstep_matters = (
+            self._method.family != "all-reduce" and managed.distributed.world_size > 1
+        )
+        # Check only for the first optimizer, so that each training step counts once.
+        if lockstep_matters and managed is self._all_managed[0]:
+            for text in self._lockstep.warnings():
+                self._reporter.say_once(text)
+        observed_before, issued_before = self._observed_calls, world_collectives()
         loss = managed.step(closure)
         is_checked = self._is_watching and closure is None and not managed.is_sharded
-        if is_checked and world_collectives() > issued and self._observed_calls == observed:
+        if (
+            is_checked
+            and world_collectives() > issued_before
+            and self._observed_calls == observed_before
+        ):
             raise communicates(
                 managed.inner, "issues a functional or compiled collective in step()"
             )
         return loss
 
     def _on_collective(self, call: CollectiveCall) -> None:
+        """Record a collective across workers, and raise if an optimizer's `step` issued it."""
         self._observed_calls += 1
         try:
             workers = {r // self._worker_size for r in dist.get_process_group_ranks(call.group)}
@@ -95,10 +110,10 @@ class ScriptCollectives:
         if len(workers) > 1:
             self._lockstep.calls.setdefault(call.location, call)
         elif call.group.size() == 1 or any(managed.is_sharded for managed in self._all_managed):
-            return
+            return  # It involves no other rank, or may be FSDP2's own, within a worker.
         if (optimizer := _STEPPING.get()) is None:
             return
-        # An optimizer of the script is local if no managed optimizer shares its parameters.
+        # Allow it only in a script's optimizer that shares no parameters with a managed one.
         if not is_routed(optimizer) or any(
             managed.overlaps(optimizer) for managed in self._all_managed
         ):
@@ -106,6 +121,7 @@ class ScriptCollectives:
 
 
 def _step_optimizer(original: Any, optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> Any:
+    """Run an optimizer's `step` with `_STEPPING` set, except during its closure."""
     if args or kwargs:
         call = inspect.signature(original).bind(optimizer, *args, **kwargs)
         if (closure := call.arguments.get("closure")) is not None:
@@ -124,7 +140,7 @@ class Lockstep:
         """The collectives across workers since the last step, by location."""
         self._streaks: dict[str, int] = {}
         """The number of consecutive steps with a collective, by location."""
-        self._count = self._unseen = 0
+        self._count = self._unobserved_streak = 0
         """The total of collectives so far, and the streak of steps with only unobserved ones."""
 
     def warnings(self) -> list[str]:
@@ -132,10 +148,14 @@ class Lockstep:
         calls, self.calls = self.calls, {}
         before, self._count = self._count, world_collectives()
         self._streaks = {location: self._streaks.get(location, 0) + 1 for location in calls}
-        self._unseen = self._unseen + 1 if self._count > before and not calls else 0
+        self._unobserved_streak = (
+            self._unobserved_streak + 1 if self._count > before and not calls else 0
+        )
         due = [calls[key] for key, steps in self._streaks.items() if steps == SYNCHRONIZED_STEPS]
-        unseen = [self._text("a functional or compiled collective")]
-        return [*map(self._warning, due), *unseen * (self._unseen == SYNCHRONIZED_STEPS)]
+        texts = [*map(self._warning, due)]
+        if self._unobserved_streak == SYNCHRONIZED_STEPS:
+            texts.append(self._text("a functional or compiled collective"))
+        return texts
 
     def _warning(self, call: CollectiveCall) -> str:
         issuer = f", issued by {call.entry.partition('.')[0]}," if call.entry else ""
@@ -152,6 +172,7 @@ class Lockstep:
 
 
 def communicates(optimizer: Optimizer, how: str) -> RunError:
+    """Return the error for an optimizer that relies on DDP. `how` says what it does."""
     return RunError(
         f"{type(optimizer).__name__} needs the same gradient on all ranks, because it {how}; use "
         "an optimizer that updates all parameters locally, or --method AllReduceSGD without "

@@ -1,4 +1,8 @@
-"""The DDP wrappers and optimizers that a script has created, and which of them belong together."""
+"""The DDP wrappers and optimizers that a script has created, and which of them belong together.
+
+A script never states which optimizer trains which wrapper. `Session` uses this module to match them
+by their common parameters.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,18 @@ class Wrapper:
     seen_optimizers: int = -1
     """The number of optimizers that the script had created when this was last matched."""
     forwards: int = 0
+    """The number of forward passes with gradients enabled."""
     checksum: Tensor | None = None
+    """The sum of each trainable parameter at the last check."""
 
     def require_unchanged(self, wrapper: nn.Module) -> None:
-        """Raise if the parameters change. Call it in forward passes without a managed optimizer."""
-        if self.forwards.bit_count() != 1:  # Only at powers of two, since it may stay frozen.
+        """Raise if the parameters have changed since the last check.
+
+        Call this in forward passes of a model without a managed optimizer. If its parameters change
+        anyway, the script updates them by hand, and the method would be bypassed.
+        """
+        # Check only in passes 1, 2, 4, 8 and so on, since the model may just be frozen.
+        if self.forwards.bit_count() != 1:
             return
         sums = [p.detach().sum(dtype=torch.float32).cpu() for p in trainable_parameters(wrapper)]
         before, self.checksum = self.checksum, torch.stack(sums) if sums else None
@@ -56,23 +67,23 @@ class ScriptObjects:
 
     def wrappers_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Return one wrapper for each module that has parameters in the optimizer."""
-        own = parameters_of(optimizer)
+        optimized = parameters_of(optimizer)
         by_module = {unwrapped(wrapper): wrapper for wrapper in self.wrappers}
-        return [each for each in by_module.values() if not own.isdisjoint(each.parameters())]
+        return [each for each in by_module.values() if not optimized.isdisjoint(each.parameters())]
 
     def initially_trainable(self, wrappers: Iterable[nn.Module]) -> list[Tensor]:
         return [parameter for each in wrappers for parameter in self.wrappers[each].trainable]
 
     def take_new_optimizers(self, wrapper: nn.Module) -> list[Optimizer]:
         """Return the wrapper's optimizers that no earlier call has returned, newest first."""
-        known = self.wrappers[wrapper]
-        if known.seen_optimizers == self._created_optimizers:
+        state = self.wrappers[wrapper]
+        if state.seen_optimizers == self._created_optimizers:
             return []
-        known.seen_optimizers = self._created_optimizers
-        # A dropped optimizer may be in a reference cycle, such as with its scheduler. All ranks
-        # must return the same ones, whenever their garbage collectors last ran.
+        state.seen_optimizers = self._created_optimizers
+        # Collect garbage now, so that all ranks return the same optimizers. One that the script has
+        # dropped may still be in a reference cycle, such as with its scheduler.
         gc.collect()
-        trainable = {*known.trainable, *trainable_parameters(wrapper)}
+        trainable = {*state.trainable, *trainable_parameters(wrapper)}
         new = [
             optimizer
             for optimizer, is_new in self.optimizers.items()
@@ -90,10 +101,11 @@ def trainable_parameters(wrapper: nn.Module) -> list[Tensor]:
 
 def inner_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Return the optimizers that a wrapper such as SAM or Lookahead steps."""
+    # Search the optimizer's attributes, including the items of lists and tuples.
     values = vars(optimizer).values()
     items = (item for v in values for item in (v if isinstance(v, list | tuple) else [v]))
     inner = {id(i): i for i in items if isinstance(i, Optimizer) and i is not optimizer}.values()
-    others = parameters_of(optimizer).difference(*map(parameters_of, inner))
-    if inner and any(parameter.requires_grad for parameter in others):
+    uncovered = parameters_of(optimizer).difference(*map(parameters_of, inner))
+    if inner and any(parameter.requires_grad for parameter in uncovered):
         raise communicates(optimizer, "gives only some parameters to the optimizer that it wraps")
     return [*inner]

@@ -42,6 +42,8 @@ from .sharing import MAX_UNSHARED_STEPS, is_in_loop, nothing_shared
 
 
 class _Stopped(RunError):
+    """Raised when no consensus can be loaded, because training has already failed."""
+
     def __init__(self) -> None:
         super().__init__("training cannot continue, because an earlier error has stopped it")
 
@@ -101,17 +103,19 @@ class Session:
     # Calls that the script makes
 
     def before_forward(self, wrapper: DistributedDataParallel) -> None:
+        """Start managing the wrapper's new optimizers, before a training forward pass."""
         if not (torch.is_grad_enabled() and dist.is_initialized()):
             return
         if wrapper not in self._script.wrappers:  # A copy, or an unpickled one.
             self._script.wrappers[wrapper] = Wrapper(trainable_parameters(wrapper))
         self._open_new(wrapper)
-        known = self._script.wrappers[wrapper]
-        known.forwards += 1
+        state = self._script.wrappers[wrapper]
+        state.forwards += 1
         if not self._all_managed_of([wrapper]):
-            known.require_unchanged(wrapper)
+            state.require_unchanged(wrapper)
 
     def before_load(self, module: nn.Module) -> None:
+        """Note that the script is loading weights, to warn if no step follows."""
         for managed in self._all_managed:
             if not parameters_of(managed.inner).isdisjoint(module.parameters()):
                 managed.has_loaded_weights = True
@@ -123,7 +127,7 @@ class Session:
         if inner := inner_optimizers(optimizer):
             all_managed = [self.managed_for_step(each) for each in inner]
             return all_managed[0] if len(all_managed) == 1 else None
-        # torch.distributed.checkpoint creates optimizer state with a step of size zero.
+        # Ignore the step of size zero with which torch.distributed.checkpoint creates state.
         is_dummy = all(group.get("lr") == 0 for group in optimizer.param_groups)
         if is_dummy and is_called_from("torch.distributed.checkpoint."):
             return None
@@ -199,11 +203,15 @@ class Session:
         if not self._all_managed:
             return []
         device = next(self._all_managed[0].modules[0].parameters()).device
-        in_use = torch.tensor([b.owner() is not None for b in self._all_managed], dtype=torch.int32)
+        is_alive = [managed.owner() is not None for managed in self._all_managed]
+        in_use = torch.tensor(is_alive, dtype=torch.int32)
         with marked(OWN_COLLECTIVES):
-            dist.all_reduce(in_use := in_use.to(device))
+            in_use = in_use.to(device)
+            dist.all_reduce(in_use)
         return [
-            b for b, is_used in zip(self._all_managed, in_use.tolist(), strict=True) if not is_used
+            managed
+            for managed, is_used in zip(self._all_managed, in_use.tolist(), strict=True)
+            if not is_used
         ]
 
     # Opening and closing managed optimizers
@@ -215,20 +223,22 @@ class Session:
                 self._open(optimizer)
 
     def _open(self, optimizer: Optimizer) -> ManagedOptimizer:
+        """Start managing an optimizer: check how it was resumed, and call `distribute` for it."""
         self._make_room_for(optimizer)
         self._script.optimizers[optimizer] = False
         wrappers = self._script.wrappers_of(optimizer)
-        (resume := ResumeCheck(dist.group.WORLD)).announce([optimizer])
-        # GANs freeze each network while the other one trains.
+        resume = ResumeCheck(dist.group.WORLD)
+        resume.announce([optimizer])
+        # Include parameters that are frozen for now, as in a GAN while its other network trains.
         with unfrozen(self._script.initially_trainable(wrappers)):
-            self._all_managed.append(
-                managed := ManagedOptimizer(optimizer, wrappers, self._settings)
-            )
+            managed = ManagedOptimizer(optimizer, wrappers, self._settings)
+            self._all_managed.append(managed)
         at_exit.register(self._finish_at_exit)
         resume.require_agreement(self._reporter.say_once)
         self._collectives.start()
         watch_end_of_training(self._end_training, self._patches)
         self._reporter.opened(managed.modules, managed.distributed.world_size)
+        # The progress report follows the oldest managed optimizer.
         inner, first = self._all_managed[0].inner, self._all_managed[0].distributed
         if first.local_rank == 0 and (job := first.rendezvous) is not None:
             self._reporter.follow(inner, job, first.rank, first.world_size, was_loaded(optimizer))
@@ -249,7 +259,9 @@ class Session:
             ):
                 self._replaced.add(owner)
         abandoned = self._abandoned()
-        self._close([b for b in self._all_managed if b.overlaps(optimizer) or b in abandoned])
+        self._close(
+            [old for old in self._all_managed if old.overlaps(optimizer) or old in abandoned]
+        )
         if any(map(is_distributed, parameters_of(optimizer))):
             raise RunError("the script calls offbeat.distribute() itself; run it with torchrun")
 
@@ -265,13 +277,14 @@ class Session:
         return result
 
     def _load_consensus(self, all_managed: list[ManagedOptimizer]) -> None:
+        """Close these optimizers, newest first, which loads the combined model of all ranks."""
         for managed in reversed(all_managed):
             managed.close()
             if not managed.distributed.has_final_consensus:
                 raise _Stopped
             self._all_managed.remove(managed)
-            for known in self._script.wrappers.values():
-                known.checksum = None  # Loading the consensus has changed the parameters.
+            for state in self._script.wrappers.values():
+                state.checksum = None  # Loading the consensus has changed the parameters.
 
     def finish(self, *, succeeded: bool) -> None:
         """Close or abort all managed optimizers. If the script succeeded, this is a collective."""

@@ -1,4 +1,8 @@
-"""`--share-batches`: make each pass over a distributed `DataLoader` a shared loop."""
+"""`--share-batches`: make each pass over a distributed `DataLoader` a shared loop.
+
+In a shared loop, fast ranks take over the batches of slow ones. `hooks` calls `shared_iterator` in
+place of `DataLoader.__iter__`, and `Session` warns if nothing ends up being shared.
+"""
 
 from __future__ import annotations
 
@@ -32,14 +36,16 @@ def nothing_shared() -> str:
 
 
 def _obstacle_of(loader: DataLoader[Any]) -> str:
+    """Return why a loader's batches cannot be shared, and what to do instead."""
     if is_stream(loader):
         return "the dataset is iterable; use optimizer.share(range(steps)) in the script"
     if is_called_from("transformers.trainer"):
         return f"the Trainer loads them; use OffbeatTrainer(share_batches=True), or {_BALANCING}"
-    batches = loader.batch_sampler
-    part = loader.sampler if batches is None else batches
-    part = part.sampler if type(part) is BatchSampler else part
-    kind = type(loader if isinstance(part, DistributedSampler) else part)
+    # Name the custom sampler, or the loader itself if its sampler is the usual one.
+    batch_sampler = loader.batch_sampler
+    sampler = loader.sampler if batch_sampler is None else batch_sampler
+    sampler = sampler.sampler if type(sampler) is BatchSampler else sampler
+    kind = type(loader if isinstance(sampler, DistributedSampler) else sampler)
     return f"it needs {SHAREABLE}, and the script uses {kind.__name__}; {_BALANCING}"
 
 
@@ -56,5 +62,6 @@ def shared_iterator(loader: DataLoader[Any]) -> Iterator[Any] | None:
         _obstacle = _obstacle_of(loader)
         return None
     if is_called_from(("lightning.pytorch.", "pytorch_lightning.")):
-        return iter(_refuse_lightning, None)  # Its teardown would hide an error from `iter`.
+        # Raise at the first batch, because Lightning's teardown would hide an error from `iter`.
+        return iter(_refuse_lightning, None)
     return iter(BatchLoop(shards, Prefetcher(loader), _BALANCING))

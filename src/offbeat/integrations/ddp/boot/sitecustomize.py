@@ -1,6 +1,7 @@
 """Install the hooks of `offbeat launch` when torch is imported. Python runs this at startup.
 
-Importing torch here would be too early for scripts that set environment variables first.
+`offbeat launch` puts this directory on PYTHONPATH. Importing torch here would be too early for
+scripts that set environment variables first.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import Any
 
 
 class _AfterTorch:
+    """An import finder that lets the other finders locate torch, and runs the hooks after it."""
+
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
         if name != "torch":
             return None
@@ -24,7 +27,7 @@ class _AfterTorch:
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
-                # The script may start an interpreter of another environment.
+                # Check for offbeat, since the script may start Python from another environment.
                 if module.__name__ == "torch" and importlib.util.find_spec("offbeat"):
                     importlib.import_module("offbeat.integrations.ddp.hooks").install()
 
@@ -33,6 +36,7 @@ class _AfterTorch:
 
 
 def _run_hidden_sitecustomize() -> None:
+    """Run the environment's own `sitecustomize` module, which this file shadows."""
     others = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
     spec = importlib.machinery.PathFinder.find_spec("sitecustomize", others)
     if spec is not None and spec.loader is not None:
