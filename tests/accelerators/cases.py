@@ -55,7 +55,7 @@ def test_stand_in_rejects_cpu_operands_cpu_generators_float64_and_numpy():
 
 
 @pytest.mark.parametrize("name", methods.METHODS)
-def test_methods_match_the_cpu(name):
+def test_simulated_methods_on_the_stand_in_device_match_the_cpu(name):
     assert_matches_cpu(methods.METHODS[name]())
 
 
@@ -73,18 +73,18 @@ def test_check_device_tolerates_different_rounding(kind, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["E3M0", "Half", "Identity", "QSGD", "RandomK", "Sign", "TopK"])
-def test_compressors_match_the_cpu(name):
+def test_compressors_on_the_stand_in_device_match_the_cpu(name):
     compressor = getattr(compression, name)()
     assert_matches_cpu(methods.CompressedAllReduceSGD(compressor=compressor), steps=8)
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.AdamW, optim.LARS, optim.LAMB])
-def test_optimizers_match_the_cpu(optimizer):
+def test_optimizers_on_the_stand_in_device_match_the_cpu(optimizer):
     assert_matches_cpu(methods.AllReduceSGD(), optimizer=partial(optimizer, lr=0.01), steps=8)
 
 
 @pytest.mark.parametrize(("evaluator", "batches"), [("serial", 32), ("vmap", 8)])
-def test_a_batch_of_gradients_takes_one_transfer_each_way(evaluator, batches):
+def test_simulator_makes_one_upload_and_one_download_per_batch_of_gradients(evaluator, batches):
     def transfers(steps):
         stand_in.downloads.value = stand_in.uploads.value = 0
         simulate(methods.AllReduceSGD(), steps=steps, evaluator=evaluator)
@@ -131,7 +131,7 @@ class InfiniteSlope(Digits):
 
 
 @pytest.mark.parametrize("evaluator", ["serial", "vmap"])
-def test_a_non_finite_gradient_is_detected(evaluator):
+def test_simulator_detects_a_non_finite_gradient_on_the_device(evaluator):
     run = simulate(methods.AllReduceSGD(), evaluator=evaluator, problem=InfiniteSlope())
     assert "non-finite gradient at gradient 0" in run.error
 
@@ -157,7 +157,7 @@ def test_a_simulation_is_deterministic_and_restores_global_state():
 
 
 @pytest.mark.parametrize(("given", "found"), [(None, DEVICE), (DEVICE, DEVICE), ("cpu", "cpu")])
-def test_saved_tensors_return_to_their_device(given, found):
+def test_decoded_tensors_return_to_their_saved_or_requested_device(given, found):
     loaded = decode(encode([torch.ones(2, device=DEVICE), torch.ones(2)]), device=given)
     assert [tensor.device.type for tensor in loaded] == [found, "cpu"]
 
@@ -170,7 +170,7 @@ def test_saved_tensors_return_to_their_device(given, found):
         (methods.ADPSGD(), (Fault(kind="join", rank=1, at=0.01),)),
     ],
 )
-def test_a_real_run_replays(method, faults, tmp_path):
+def test_real_run_on_the_stand_in_device_replays(method, faults, tmp_path):
     stand_in.reverses_sums.value = 1  # As in the workers.
     planned = replace(experiment(method, faults=faults), device=DEVICE, problem=Deterministic())
     run = run_processes(planned, tmp_path, checkpoint_every=0.05)

@@ -521,12 +521,12 @@ def intact(out):
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_the_stand_in_catches_a_broken_version(name, tmp_path):
+def test_stand_in_device_reports_each_deliberately_injected_bug(name, tmp_path):
     size = 4 if name.startswith("gossip") else 2
     assert BROKEN[name][2] in "".join(
         rank.output for rank in run_ranks(broken, size, tmp_path, name)
     )
 
 
-def test_scenarios_for_broken_versions_pass_with_the_real_code(tmp_path):
+def test_bug_injection_scenarios_pass_without_the_injected_bug(tmp_path):
     assert_fine(run_ranks(intact, 2, tmp_path))

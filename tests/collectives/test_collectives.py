@@ -68,7 +68,7 @@ def test_mean_of_each_algorithm_matches_torch_mean(algorithm, n, size, seed):
     torch.testing.assert_close(mean, values.mean(dim=0), rtol=0, atol=1e-12)
 
 
-def test_the_order_of_summation_is_the_documented_one():
+def test_each_all_reduce_algorithm_sums_in_its_documented_order():
     big = [torch.tensor([x], dtype=torch.double) for x in (1e20, 1.0, -1e20, 1.0)]
     # ((x0 + x1) + x2) + x3, and (x0 + x1) + (x2 + x3).
     for algorithm in ("whole-ring", "direct", "server"):
@@ -194,7 +194,7 @@ def test_cost_rejects_unknown_algorithm():
 
 
 @pytest.mark.parametrize("shape", [(), (1,), (2, 3), (0,)])
-def test_any_shape_is_reduced(script, shape):
+def test_all_reduce_returns_the_mean_in_the_shape_of_its_input(script, shape):
     means = []
 
     async def worker(node):
@@ -239,7 +239,7 @@ def test_collectives_with_different_keys_may_start_in_any_order(script, collecti
 
 
 @pytest.mark.parametrize("collectives", ["priced", "messages"])
-def test_calls_under_one_key_are_matched_in_order(script, collectives):
+def test_all_reduce_calls_with_the_same_key_are_matched_in_order(script, collectives):
     means = {0: [], 1: []}
 
     async def worker(node):
@@ -327,7 +327,7 @@ def test_a_started_all_reduce_averages_the_values_at_its_start(script, all_reduc
     assert [mean.unique().tolist() for mean in means] == [[1.0]] * 3
 
 
-def test_a_group_without_the_caller_is_refused(script):
+def test_collective_over_a_group_without_the_caller_is_refused(script):
     async def worker(node):
         await node.all_reduce(torch.ones(1), [1 - node.rank])
 

@@ -44,7 +44,9 @@ def stepped_between(run, start, end):
 
 @pytest.mark.parametrize(("collectives", "evaluator"), [("priced", "auto"), ("messages", "serial")])
 @pytest.mark.parametrize("name", METHODS)
-def test_results_without_faults_are_bitwise_identical(name, collectives, evaluator):
+def test_min_workers_does_not_change_the_result_of_a_run_without_faults(
+    name, collectives, evaluator
+):
     cluster = Cluster(workers=4, collectives=collectives)
     settings = {
         "cluster": cluster,
@@ -65,7 +67,7 @@ def test_elastic_local_sgd_passes_conformance_checks():
 
 
 @pytest.mark.parametrize("timing", [{}, {"parameters": 10**7, "backward": 0.67}])
-def test_a_commit_costs_one_round_trip(timing):
+def test_min_workers_adds_one_round_trip_to_each_reduction(timing):
     fixed, elastic = (
         simulated(experiment(AllReduceSGD(min_workers=k), latency=0.002, steps=11, **timing))
         for k in (None, 2)
@@ -112,7 +114,7 @@ def test_a_participant_may_transfer_its_state_as_plain_bytes(monkeypatch):
     assert torch.equal(audited(*arguments, steps=8)[1].vector, expected)
 
 
-def test_state_transfer_scales_with_the_timed_model():
+def test_state_sent_to_a_joining_worker_is_sized_by_the_modelled_parameter_count():
     _, run = audited(DiLoCo(local_steps=4, min_workers=1), ("join", 2, 0.01), parameters=10**7)
     messages = run.trace.messages
     (size,) = messages["bytes"][messages["kind"] == run.trace.kind("PeerState")]
@@ -150,7 +152,7 @@ def test_the_final_model_omits_a_worker_that_is_not_finite(name):
         ((1,), "worker 1 had non-finite values in 5"),
     ],
 )
-def test_lasting_divergence_ends_the_run(ranks, error):
+def test_repeated_non_finite_contributions_end_the_run_as_diverged(ranks, error):
     poisons = [Poison(rank, 0.01 * step) for rank in ranks for step in range(9)]
     run = ElasticAudit(experiment(AllReduceSGD(min_workers=1)), poisons).run()
     assert run.error.startswith(f"diverged: {error}")
@@ -181,7 +183,7 @@ def test_one_report_of_broken_links_expels_no_worker_but_a_majority_does():
     assert quorum.members == (1, 2)
 
 
-def test_training_waits_below_the_minimum():
+def test_training_waits_while_fewer_than_min_workers_are_available():
     crashes = ("crash", 0, 0.05), ("crash", 1, 0.05)
     audit, run = audited(AllReduceSGD(min_workers=2), *crashes, ("join", 1, 5.0))
     assert not stepped_between(run, 0.05, 5.0)
@@ -191,7 +193,7 @@ def test_training_waits_below_the_minimum():
     assert run.metrics[-1].loss < run.metrics[0].loss
 
 
-def test_a_new_worker_does_not_restart_lost_training():
+def test_run_fails_if_all_workers_crash_even_if_a_new_one_joins():
     faults = [("crash", rank, 0.05) for rank in range(3)] + [("join", 0, 0.1)]
     run = Simulation(experiment(AllReduceSGD(min_workers=1), *faults)).run()
     assert run.error.startswith("all workers that held the training state have failed")
@@ -207,7 +209,7 @@ def test_only_the_majority_trains_during_a_partition(isolated, minimum, active):
     assert [node.round for node in audit.nodes] == [20] * 3
 
 
-def test_the_lost_worker_error_names_both_remedies():
+def test_error_for_a_lost_worker_suggests_min_workers_and_checkpoints():
     error = Simulation(experiment(DiLoCo(), ("crash", 1, 0.05))).run().error
     assert "--method.min_workers" in error
     assert "--checkpoint" in error

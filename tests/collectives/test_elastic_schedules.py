@@ -95,7 +95,9 @@ def reach_across_partitions(patch):
         (reach_across_partitions, "minority", 262),
     ],
 )
-def test_the_checks_detect_a_broken_protocol(defect, symptom, first_seed, monkeypatch):
+def test_random_fault_schedules_detect_bugs_injected_into_the_elastic_protocol(
+    defect, symptom, first_seed, monkeypatch
+):
     defect(monkeypatch)
     with pytest.raises(AssertionError, match=symptom):
         all(check_elastic(METHODS["diloco"], seed) for seed in range(first_seed, 300))

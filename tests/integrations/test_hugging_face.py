@@ -357,7 +357,7 @@ def all_cases(out):
         case(out / case.__name__)
 
 
-def test_trainer_and_accelerate_on_two_ranks(tmp_path):
+def test_trainer_and_accelerate_scenarios_train_and_save_on_two_ranks(tmp_path):
     ended = run_ranks(all_cases, 2, tmp_path)
     assert_fine(ended)
     losses = re.findall(r"2 ranks, held-out loss ([\d.]+) -> ([\d.]+)", ended[0].output)

@@ -180,7 +180,7 @@ def like_ddp(out, keeps_ddp):
 
 
 @pytest.mark.parametrize("keeps_ddp", [True, False], ids=["ddp", "runtime"])
-def test_all_reduce_gives_the_results_of_ddp(keeps_ddp, tmp_path):
+def test_launch_with_all_reduce_sgd_matches_plain_ddp(keeps_ddp, tmp_path):
     ended = run_ranks(like_ddp, 2, tmp_path, keeps_ddp)
     assert_fine(ended)
     (warning,) = re.findall("may have loaded different checkpoints: (.*?);", ended[0].output)
@@ -358,7 +358,7 @@ def test_launcher_reports_the_exit_code_or_signal_of_a_failed_rank(code, text, m
     assert capsys.readouterr().err == f"offbeat: rank 2 {text}\n"
 
 
-def test_a_communicating_optimizer_is_refused_on_a_server(tmp_path):
+def test_optimizer_that_calls_collectives_is_refused_with_a_parameter_server(tmp_path):
     ended = run_ranks(failing, 2, tmp_path, AsyncSGD(), {}, scripts.split_update)
     assert [rank.returncode for rank in ended] == [1, 1]
     assert "SplitSGD needs the same gradient on all ranks" in ended[0].output
@@ -482,7 +482,7 @@ def test_torchrun_options_may_come_from_the_environment(monkeypatch):
     assert started[0].nproc_per_node == "2"
 
 
-def test_the_help_omits_empty_defaults(capsys):
+def test_launch_help_does_not_show_null_defaults(capsys):
     assert main(["launch", "--help"]) == 0
     text = capsys.readouterr().out
     assert "--save-consensus" in text

@@ -251,7 +251,7 @@ def fork_while_signalled(found: Connection) -> None:
     forks.kill_fork_server()
 
 
-def test_no_signal_is_lost_in_a_fork():
+def test_sigterm_during_the_fork_that_starts_the_fork_server_is_not_lost():
     found, end = start_fork_server().Pipe(duplex=False)
     process = start_fork_server().Process(target=fork_while_signalled, args=(end,))
     process.start()

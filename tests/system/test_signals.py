@@ -153,7 +153,7 @@ def test_handlers_are_restored_when_the_block_raises(handled: list[int]):
     assert signal.getsignal(signal.SIGUSR1) is own
 
 
-def test_in_another_thread_nothing_is_deferred(handled: list[int]):
+def test_deferred_signals_has_no_effect_outside_the_main_thread(handled: list[int]):
     found: list[object] = []
 
     def work():
@@ -247,7 +247,7 @@ def interrupted(out: Path) -> None:
         (out / "interrupted").touch()
 
 
-def test_an_interrupt_ends_a_wait_at_once(tmp_path: Path):
+def test_ctrl_c_immediately_ends_a_wait_for_another_rank(tmp_path: Path):
     first, second = run_ranks(interrupted, 2, tmp_path)
     assert first.returncode == 0, first.output
     assert (tmp_path / "interrupted").exists()

@@ -490,7 +490,7 @@ def test_nothing_stays_open_if_one_of_several_addresses_is_unusable(tmp_path: Pa
 
 
 @pytest.mark.parametrize("late", [0, 2])
-def test_late_host_dials_all_others(hosts, late: int) -> None:
+def test_host_that_joins_late_connects_to_all_running_hosts(hosts, late: int) -> None:
     mesh = hosts(3, connect=False)
     others = [host for host in mesh if host.transport.host != late]
     connect_all(others)
@@ -664,7 +664,9 @@ def test_callback_may_call_abort_but_not_close(hosts) -> None:
     b.wait(lambda: b.lost() == [(0, False)])
 
 
-def test_invalid_arguments_raise_value_error(hosts, tmp_path: Path) -> None:
+def test_transport_rejects_an_unknown_peer_oversized_frame_zero_limit_or_empty_secret(
+    hosts, tmp_path: Path
+) -> None:
     a, _ = hosts(2, max_frame_bytes=10)
     with pytest.raises(ValueError, match="process 0 is not connected to process 7"):
         a.transport.send(7, b"")

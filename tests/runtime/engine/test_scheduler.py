@@ -501,7 +501,7 @@ def test_roles_are_closed_when_the_run_is_over(script):
     assert closed == [0, 1]
 
 
-def test_rounds_are_counted():
+def test_server_round_count_equals_the_sum_of_the_worker_round_counts():
     simulation = Simulation(small_experiment(AsyncSGD(), workers=2, steps=10))
     assert simulation.run().error is None
     *workers, server = simulation.nodes

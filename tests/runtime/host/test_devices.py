@@ -37,7 +37,7 @@ class Meeting(AllReduceSGD):
         *(pytest.param(m, "cuda", marks=NEEDS_GPU) for m in (ADPSGD(), AsyncSGD(), Meeting())),
     ],
 )
-def test_a_real_run_replays(method, device: str, tmp_path: Path):
+def test_real_run_replays_on_each_available_device(method, device: str, tmp_path: Path):
     run = run_processes(replace(experiment(method), device=device), tmp_path, checkpoint_every=0.05)
     assert run.error is None
     assert_replays(run, tmp_path)

@@ -33,7 +33,7 @@ def withdraw_at_the_end_of_a_wait(host):
     return waits
 
 
-def test_a_withdrawn_request_does_not_end_the_wait_for_the_next(begun):
+def test_serve_request_keeps_waiting_if_the_gradient_request_is_withdrawn(begun):
     host, _, _ = begun(SGD())
     waits, given = withdraw_at_the_end_of_a_wait(host), []
     thread = threading.Thread(target=lambda: given.append(host.serve_request()))

@@ -65,7 +65,7 @@ def test_the_innermost_launcher_sets_the_rank(variables, launcher, local, monkey
     ],
     ids=["batch script", "one task", "interactive shell", "independent tasks"],
 )
-def test_a_single_process_does_not_wait(variables, monkeypatch):
+def test_rendezvous_runs_alone_if_the_launcher_started_a_single_process(variables, monkeypatch):
     export(monkeypatch, variables)
     assert not torchrun.present()
     assert rendezvous.Rendezvous.of_job(1).size == 1
@@ -78,14 +78,14 @@ def test_ranks_without_a_master_address_are_refused(variables, monkeypatch):
         torchrun.join_job(1)
 
 
-def test_processes_are_numbered_per_machine(monkeypatch):
+def test_spawner_assigns_consecutive_local_ranks_to_its_processes(monkeypatch):
     spawner = Spawner(experiment(AllReduceSGD()))
     assert [spawner.local_rank(host) for host in (3, 5, 3, 7)] == [0, 1, 0, 2]
     export(monkeypatch, srun(2, 4, 1))
     assert Spawner(experiment(AllReduceSGD())).local_rank(2) == 1
 
 
-def test_counting_processes_does_not_use_the_gpu():
+def test_process_count_works_for_a_gpu_that_does_not_exist():
     on_cpu = experiment(AllReduceSGD())
     assert process_count(replace(on_cpu, device="cuda:99")) == ExperimentSetup(on_cpu).host_count()
 

@@ -121,7 +121,7 @@ def test_tensors_outside_the_pool_are_sent_by_value(hosts, tcp: bool, dtype: tor
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-def test_buffers_are_reused(hosts, tcp: bool) -> None:
+def test_pool_stays_small_over_many_sends_by_reusing_buffers(hosts, tcp: bool) -> None:
     a, b = hosts(2, tcp=tcp)
     for k in range(50):
         made = a.pool.tensor(LARGE, torch.float32)

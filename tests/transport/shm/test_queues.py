@@ -171,7 +171,7 @@ def test_only_lists_of_queues_can_be_watched(argument: object):
             function(argument)  # pyright: ignore[reportArgumentType]
 
 
-def test_two_processes_never_miss_a_frame():
+def test_queue_between_two_processes_never_misses_a_wakeup():
     """The processes reply immediately, whether asleep or awake. A missed wakeup would hang."""
     there, back = QueueFile(), QueueFile()
     ours, theirs = socket.socketpair()
