@@ -1,4 +1,9 @@
-"""Coordinated checkpoints: pause all nodes, capture their states, save them and continue."""
+"""Coordinated checkpoints: pause all nodes, capture their states, save them and continue.
+
+`capture` asks the workers to pause between two rounds. Once all processes are idle and no message
+is in flight (the run is *quiescent*), `advance` requests the state of each process, or `Member`.
+When all have answered, a callback saves the states or uses them to admit a joining worker.
+"""
 
 from __future__ import annotations
 
@@ -93,8 +98,8 @@ class Checkpointer:
             return
         nodes = {
             rank: node.numpy().tobytes()
-            for of_host in captured.values()
-            for rank, node in sorted(of_host.items())
+            for host_states in captured.values()
+            for rank, node in sorted(host_states.items())
         }
         try:
             if not nodes:
@@ -137,9 +142,10 @@ class Checkpointer:
         if any(status.pausing != self._pause_id for status in statuses):
             return  # A report predates the pause request.
         later = next_pause(statuses, self._state.experiment.method)
+        attempts = self._pause_id - self._first_pause_id + 1
         if later is None:
             self._request_states(abandon=False)
-        elif later != self._round and self._pause_id - self._first_pause_id + 1 < MAX_PAUSES:
+        elif later != self._round and attempts < MAX_PAUSES:
             self._pause(later)
         else:
             self._refuse("a worker is blocked in the middle of a round")
@@ -164,7 +170,7 @@ class Checkpointer:
             return
         now = self._state.seconds
         if self._due is None or now >= self._due:
-            if self._due is not None:
+            if self._due is not None:  # The first call only schedules the first checkpoint.
                 self.capture(self._save)
             self._due = now + self._every
 
@@ -191,7 +197,7 @@ class Checkpointer:
         """
 
         def save_latest(nodes: dict[int, bytes]) -> None:
-            # Any other worker gets its state from a peer when the run resumes.
+            # Save only the workers that are furthest ahead. On resume, the others copy a peer.
             steps = {rank: read_state(node).requests for rank, node in nodes.items()}
             self._save({rank: nodes[rank] for rank in nodes if steps[rank] == max(steps.values())})
 

@@ -1,4 +1,9 @@
-"""The coordinator's main loop, which takes one real run from startup to its results."""
+"""The coordinator's main loop, which takes one real run from startup to its results.
+
+The coordinator computes no gradients. It starts child processes (`Members`), polls their status
+reports, and decides when to evaluate, checkpoint, recover and stop. Training is over when the run
+is *quiescent*: every process is idle, and no message is in flight.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +90,7 @@ class Coordinator:
         finally:
             if journals is not None and not state.began:
                 journals.restore_previous()
-        if state.resume is not None and not state.began:
+        if state.resume is not None and not state.began:  # A resumed run failed during startup.
             if error is None:
                 raise KeyboardInterrupt
             raise NotResumed(error)
@@ -153,7 +158,7 @@ class Coordinator:
             if state.stop is None:
                 inject_due_faults(state, members, recovery)
             recovery.kill_silent(HEARTBEAT_TIMEOUT)
-            if state.restore is not None:
+            if state.restore is not None:  # A rollback or a join is in progress.
                 continue
             self._evaluate()
             if self._is_idle():
@@ -198,12 +203,12 @@ class Coordinator:
             return False
         if self.checkpointer.final is None:
             for member in members.live():
-                if member.snapshots is not None:  # It left early and will disconnect soon.
+                if member.has_results:  # It left early and will disconnect soon.
                     self.recovery.remove(member, "left")
         state.is_over = True
         lifecycle.collect_results(members, HEARTBEAT_TIMEOUT)
         for member in members.live():
-            if member.snapshots is None:
+            if not member.has_results:
                 if member.error is not None:
                     state.note(f"{member.name}: {member.error}")
                 self.recovery.handle_missing_results(member, "returned no results")
@@ -247,13 +252,15 @@ class Coordinator:
         statuses = self.members.statuses()
         if self.checkpointer.busy or any(status.paused for status in statuses):
             return False
-        # A worker that is blocked mid-step on shared parameters never sends its snapshot.
+        # Do not wait for an evaluation if a worker is blocked mid-step on shared parameters,
+        # because that worker never sends its snapshot.
         blocked = self.members.replica is not None and any(status.stuck for status in statuses)
         return (blocked or not self.state.evaluations.busy) and self.members.is_quiescent()
 
     def _is_budget_spent(self) -> bool:
         """Return whether the sample budget is exhausted. Call only when the run is quiescent."""
         experiment, members = self.state.experiment, self.members
+        # A worker is "parked" if the budget refused it a gradient, and "stuck" in any other wait.
         if members.has_workers():
             if experiment.method.synchronous and any(s.stuck for s in members.statuses()):
                 return False  # A deadlock: at a normal end, each worker stops at its own quota.
@@ -271,8 +278,8 @@ class Coordinator:
             raise RunError("no process is left: " + "; ".join(state.notes))
         failed = [member for member in members.all if member.error is not None]
         if all(member.is_starting for member in failed):
-            return
-        # A crash that explains the failure may be reported slightly later.
+            return  # None has failed, or only new processes, which `Recovery` handles.
+        # Wait briefly, because a crash that explains the failure may be reported slightly later.
         deadline = time.monotonic() + 0.5
         while not state.notes and time.monotonic() < deadline:
             members.poll(0.05)

@@ -1,4 +1,14 @@
-"""Recovery with `min_workers`: lost workers are restarted while the others keep training."""
+"""Recovery with `min_workers`: lost workers are restarted while the others keep training.
+
+Workers commit each all-reduce through the coordinator: they send it a `Request`, and its `Quorum`
+answers with a `Verdict` that lists the current workers. Each worker is one process, which the
+coordinator tracks as a `Member`. A lost worker is replaced in four steps:
+
+    1. `_continue_without` removes it from the quorum, and tells its peers to disconnect from it.
+    2. `_start_replacement` starts a new process, locally or through another machine's agent.
+    3. `_advance_start` sends that process its peers' addresses once it has built its model.
+    4. `_advance_start` starts it once it is connected. It then gets its state from a peer.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +42,7 @@ class QuorumServer:
         self.active = set(quorum.members)
         """The workers whose requests count. A removed process never becomes active again."""
         self._requests, self._verdicts = Counter[int](), Counter[int]()
+        """The numbers of requests received from each worker, and of verdicts sent to it."""
         channel.immediate[Request] = self._handle
         channel.on_lost = self.remove
 
@@ -46,7 +57,7 @@ class QuorumServer:
             self._send(self._quorum.remove(rank))
 
     def is_quiescent(self, live: Sequence[Member]) -> bool:
-        """Return whether the workers' reports account for all requests and verdicts."""
+        """Return whether no request or verdict is in flight, because both ends count the same."""
         with self.lock:
             return all(
                 member.host in self.active
@@ -63,6 +74,7 @@ class QuorumServer:
                 self._send(self._quorum.handle(rank, request))
 
     def _send(self, replies: Iterable[tuple[int, Verdict]]) -> None:
+        """Deactivate the workers that the quorum has expelled, and send verdicts to the rest."""
         while self._quorum.expelled:
             self.active.discard(self._quorum.expelled.pop())
         for rank, verdict in replies:
@@ -72,7 +84,7 @@ class QuorumServer:
 
 
 class ElasticRecovery(Recovery):
-    """Keeps the members and the quorum consistent, and fills vacant ranks without a rollback.
+    """Replaces lost workers without a rollback, and keeps the quorum informed of them.
 
     Args:
         timeout: Seconds to wait with fewer than `min_workers`.
@@ -93,8 +105,11 @@ class ElasticRecovery(Recovery):
         self._server = QuorumServer(self._quorum, members.channel)
         members.is_settled = self._server.is_quiescent
         self._failures = Counter[tuple[int, int | None]]()
-        """The number of consecutive failures, by rank and agent."""
+        """The number of consecutive failures, by rank and agent (None for this machine)."""
         self._blocked_since: float | None = None
+        """When training became blocked by having fewer than `min_workers`, or None."""
+        # A worker that is absent because of the fault schedule waits for its scheduled join. Any
+        # other absent worker is replaced at once.
         now = 0.0 if state.resume is None else state.resume.seconds
         for member in members.all:
             faults = comings_and_goings(state.experiment.cluster.faults, member.host)
@@ -116,8 +131,9 @@ class ElasticRecovery(Recovery):
             RunError: If no worker holds the training state, or too few were available for too long.
         """
         for member in self._members.live():
+            # Kill a process that the quorum has removed but that may still be running.
             is_removed = member.host not in self._server.active
-            if is_removed and member.disconnected_at is None and member.snapshots is None:
+            if is_removed and member.disconnected_at is None and not member.has_results:
                 self._kill_unreachable(member)
         with self._server.lock:
             notes = self._quorum.notes()
@@ -132,13 +148,14 @@ class ElasticRecovery(Recovery):
                 self._start_replacement(member)
 
     def _continue_without(self, member: Member) -> None:
+        """Remove a lost worker from the quorum and from its peers, and count the failure."""
         self._server.remove(member.host)
         if self._state.is_over:
             return
         self._members.channel.disconnect(member.host)
         evict = control.Evict(rank=member.host, incarnation=member.incarnation)
         for other in self._members.all:
-            if other.absence is None and other.setups:
+            if other.absence is None and other.setups:  # It has been sent its peers' addresses.
                 self._members.send(other, evict)
         key = member.host, member.agent
         has_trained = member.status is not None and member.status.computed > 0
@@ -150,6 +167,7 @@ class ElasticRecovery(Recovery):
             )
 
     def _start_replacement(self, old: Member) -> None:
+        """Start a new process on the first machine where this rank has not failed too often."""
         for agent in self._members.agents_for(old):
             if self._failures[old.host, agent] < MAX_RESTARTS:
                 member = self._members.replace(old)
@@ -159,15 +177,16 @@ class ElasticRecovery(Recovery):
                 return
 
     def _advance_start(self, member: Member) -> None:
-        state, reason, timeout = self._state, member.failure, self._state.startup_timeout()
+        """Take the next step in starting a replacement, or reject it if it has failed."""
+        state, failure, timeout = self._state, member.failure, self._state.startup_timeout()
         if not member.is_set_up and time.monotonic() - member.last_heartbeat > timeout:
-            reason = reason or f"timed out after {timeout:.0f} s"
-        # A process that starts now would miss the request that the others are answering.
+            failure = failure or f"timed out after {timeout:.0f} s"
+        # Wait for a checkpoint or an evaluation to end, since the new process missed its request.
         may_start = not (self._checkpointer.busy or state.evaluations.busy)
-        if reason is not None:
-            self._reject(member, f"could not join: {reason}")
+        if failure is not None:
+            self._reject(member, f"could not join: {failure}")
             self._continue_without(member)
-        elif member.addresses and not member.setups:
+        elif member.addresses and not member.setups:  # It is ready, but does not know its peers.
             self._members.rejoin(member)
         elif member.is_set_up and may_start:
             member.mark_started()
@@ -176,10 +195,11 @@ class ElasticRecovery(Recovery):
             state.note(f"{member.name} (worker) joined at {state.seconds:.2f} s")
 
     def _require_quorum(self) -> None:
+        """Raise RunError if the training state is lost, or the wait for workers has timed out."""
         quorum, now = self._quorum, time.monotonic()
         with self._server.lock:
             is_lost, is_blocked, problem = quorum.lost, quorum.blocked, quorum.shortfall()
-        # Wait for the notes that say how the processes ended.
+        # Fail only once all removed processes have departed, so that the notes say how they ended.
         if is_lost and all(member.host in self._server.active for member in self._members.live()):
             raise RunError(f"{problem}; {self._checkpointer.resume_hint()}")
         if not self.is_below_minimum():

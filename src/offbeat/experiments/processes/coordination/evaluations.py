@@ -35,7 +35,11 @@ def saved_snapshots(
 
 
 class Evaluations:
-    """Periodically requests snapshots of all nodes and evaluates them."""
+    """Periodically requests snapshots of all nodes and evaluates them.
+
+    The coordinator broadcasts the request from `begin_if_due`, passes each process's answer to
+    `receive`, and polls `measure_if_complete`. Training continues in the meantime.
+    """
 
     def __init__(self, setup: ExperimentSetup, progress: Progress | None) -> None:
         self.metrics: list[Metrics] = []
@@ -51,6 +55,7 @@ class Evaluations:
         self._interval = setup.experiment.evaluation_interval
         self._batch_size = setup.batch_size
         self._due = self._interval
+        """The sample count at which the next evaluation is due."""
         self._request_id = 0
         self._answers: dict[int, tuple[list[Snapshot], Status]] = {}
         self._pending: tuple[float, int] | None = None
@@ -83,7 +88,7 @@ class Evaluations:
         self._pending = None
         self._due = samples + self._interval
         answers = [self._answers[member.host] for member in live]
-        nodes = [node for some, _ in answers for node in some]
+        nodes = [node for snapshots, _ in answers for node in snapshots]
         with suppress(ModelLost):
             self.measure(seconds, nodes, [status for _, status in answers])
 

@@ -30,13 +30,15 @@ def inject_due_faults(state: RunState, members: Members, recovery: Recovery) -> 
     now, postponed = state.seconds, set[int]()
     for fault in [fault for fault in state.faults if fault.at <= now]:
         member = members.of_rank(fault.rank)
-        # Wait until the previous fault of the same rank has taken effect.
+        # Postpone a fault until the previous one of the same rank has taken effect. A join needs
+        # the old process to be gone, and any other fault needs the new one to have started.
         is_early = member.absence is None if fault.kind == "join" else member.is_starting
         if is_early or fault.rank in postponed:
             postponed.add(fault.rank)
             continue
         state.faults.remove(fault)
-        member.awaits_join |= fault.kind in ("crash", "leave")
+        if fault.kind in ("crash", "leave"):
+            member.awaits_join = True  # With `min_workers`, do not replace it automatically.
         if fault.kind == "join":
             recovery.join(member)
         elif member.absence is not None:

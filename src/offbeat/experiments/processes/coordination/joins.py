@@ -1,4 +1,7 @@
-"""The node states with which workers join a run."""
+"""Build the states of workers that join a real run, from the states of the other nodes.
+
+The coordinator then restores every process from the result, as it would from a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -19,30 +22,32 @@ def add_workers(
     A joining worker starts with the current model, at the same round as the others.
     """
     servers, layout = setup.servers, setup.layout
-    known = {rank: read_state(state) for rank, state in states.items()}
+    existing = {rank: read_state(state) for rank, state in states.items()}
     # If no worker is left, the servers provide the model and the round.
-    workers = [state for rank, state in sorted(known.items()) if rank not in servers]
-    workers = workers or list(known.values())
+    workers = [state for rank, state in sorted(existing.items()) if rank not in servers]
+    workers = workers or list(existing.values())
     model = setup.experiment.method.model(
-        [state.snapshot(is_server=state.rank in servers) for state in known.values()]
+        [state.snapshot(is_server=state.rank in servers) for state in existing.values()]
     )
-    first = max(state.round for state in workers)
-    first_rounds = dict.fromkeys(ranks, first)
+    join_round = max(state.round for state in workers)
+    first_rounds = dict.fromkeys(ranks, join_round)
+    # A new worker copies its counters from the worker that has made the most progress.
     furthest = max(workers, key=lambda state: (min(state.versions), state.samples))
-    gone = {peer for state in known.values() for peer in state.departed} - set(ranks)
-    found: dict[int, bytes] = {}
-    for rank, state in known.items():
+    departed = {peer for state in existing.values() for peer in state.departed} - set(ranks)
+    encoded: dict[int, bytes] = {}
+    # Tell the existing nodes that the new workers are present from `join_round` on.
+    for rank, state in existing.items():
         absent = tuple(peer for peer in state.departed if peer not in ranks)
         updated = replace(state, departed=absent, first_round=state.first_round | first_rounds)
-        found[rank] = encode(updated)
-    versions = tuple(known[rank].versions[0] for rank in servers) or furthest.versions
+        encoded[rank] = encode(updated)
+    versions = tuple(existing[rank].versions[0] for rank in servers) or furthest.versions
     for rank in ranks:
         newcomer = NodeState(
             rank=rank,
             parameters=dict(zip(layout.names, layout.views(model), strict=True)),
             versions=versions,
-            round=first,
-            requests=first,
+            round=join_round,
+            requests=join_round,
             samples=furthest.samples,
             mixes=0,
             mixes_at_snapshot=0,
@@ -51,13 +56,13 @@ def add_workers(
             optimizer=None,
             outer={},
             collectives=furthest.collectives,
-            departed=tuple(sorted(gone)),
+            departed=tuple(sorted(departed)),
             first_round=furthest.first_round | first_rounds,
             unread=(),
             received={},
         )
-        found[rank] = encode(newcomer)
-    return found
+        encoded[rank] = encode(newcomer)
+    return encoded
 
 
 def states_with(
@@ -68,9 +73,9 @@ def states_with(
     Raises:
         CheckpointError, EncodingError: If a node's state cannot be read.
     """
-    known = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
-    late = sorted(set(ranks) - known.keys())
-    return add_workers(setup, known, late) if late else known
+    saved = {rank: checkpoint.node(rank) for rank in checkpoint.nodes}
+    late = sorted(set(ranks) - saved.keys())
+    return add_workers(setup, saved, late) if late else saved
 
 
 def with_departed_workers(checkpoint: Checkpoint, setup: ExperimentSetup) -> Checkpoint:

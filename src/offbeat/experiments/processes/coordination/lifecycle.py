@@ -1,4 +1,9 @@
-"""Startup and shutdown of the processes of a real run."""
+"""Startup and shutdown of the processes of a real run.
+
+`Coordinator` calls the public functions in the order in which they appear. A *member* is a child
+process, and an *agent* starts members on another machine. Each member records a *journal* for
+`replay`, which its agent sends to the coordinator at the end.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +77,7 @@ def collect_results(members: Members, timeout: float) -> None:
     for member in members.live():
         member.last_heartbeat = time.monotonic()
     silent: list[Member] = []
-    while any(m.snapshots is None and m.error is None and m not in silent for m in members.live()):
+    while any(not m.has_results and m.error is None and m not in silent for m in members.live()):
         members.poll(0.05)
         silent = members.silent(timeout)
     members.broadcast(control.Close())
@@ -89,7 +94,7 @@ def stop_processes(state: RunState, members: Members, *, failed: bool) -> None:
     for member in members.all:
         if member.is_starting:
             members.kill(member)  # It may not be connected yet.
-        elif member.snapshots is None and member.trace is None:
+        elif not member.has_results and member.trace is None:
             members.send(member, control.Abort())
     members.broadcast(control.Close())
     timeout = EXIT_TIMEOUT if state.began and not failed else 1.0
@@ -114,13 +119,16 @@ def release_agents(state: RunState, members: Members, error: str | None, timeout
     if state.journals is None:
         return
     state.journals.delete_nodes(rank for m in members.all if m.is_outdated for rank in m.ranks)
-    ran = [
+    # Work out which journals the agents should have sent, and add a note if any is missing.
+    remote_members = [
         m for m in [*members.replaced, *members.all] if m.agent is not None and not m.is_outdated
     ]
     if min_workers_of(state.experiment.method) is None:
-        expected = {journal_name(rank): rank for member in ran for rank in member.ranks}
+        expected = {journal_name(rank): rank for member in remote_members for rank in member.ranks}
     else:
-        expected = {journal_name(m.host, m.incarnation): m.host for m in ran if m.is_set_up}
+        expected = {
+            journal_name(m.host, m.incarnation): m.host for m in remote_members if m.is_set_up
+        }
     missing = sorted({rank for name, rank in expected.items() if name not in remote.received})
     if missing and state.began:
         nodes = ", ".join(f"node {rank}" for rank in missing)

@@ -1,4 +1,8 @@
-"""The coordinator's record of one process, and queries over such records."""
+"""The coordinator's record of one process, and queries over such records.
+
+A *member* is one child process of a real run. It hosts one or more nodes (workers or servers). An
+*agent* is a helper process that starts members on another machine.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,20 @@ NOT_JOINED = "has not joined yet"
 
 @dataclass(kw_only=True, eq=False)
 class Member:
-    """The coordinator's record of one process."""
+    """The coordinator's record of one process.
+
+    The life cycle of a process is as follows. Any stage may end early with an `absence`.
+
+    1. It builds its model and sends `Ready`, which sets `addresses`.
+    2. It connects to its peers and sends `SetupDone`, which sets `is_set_up`.
+    3. It receives `Start` and trains, sending a `status` periodically.
+    4. It sends `Done`, after which `has_results` is true, and exits.
+    """
 
     host: int
+    """The index of the process in the run. Its replacements have the same index."""
     ranks: list[int]
+    """The ranks of the nodes that it runs."""
     agent: int | None = None
     """The agent that started the process, or None if the coordinator did."""
     incarnation: int = 0
@@ -60,6 +74,11 @@ class Member:
     @property
     def name(self) -> str:
         return "node " + " and ".join(map(str, self.ranks))
+
+    @property
+    def has_results(self) -> bool:
+        """Whether its final snapshots have arrived, or were read from the final checkpoint."""
+        return self.snapshots is not None
 
     @property
     def is_absent(self) -> bool:

@@ -1,4 +1,9 @@
-"""Track the processes of a real run, each as a `Member`, and exchange control messages."""
+"""Track the processes of a real run, each as a `Member`, and exchange control messages.
+
+A process is identified by its *host* index, and runs one or more nodes. It is started locally, or
+by the *agent* of another machine. `Coordinator` calls `Members.poll` in a loop to update the
+records.
+"""
 
 from __future__ import annotations
 
@@ -74,14 +79,16 @@ class Members:
         self.channel = ControlChannel(COORDINATOR, listen, self._secret, state.note, self._tls)
         self.channel.immediate[control.RequestTokens] = self._grant_tokens
         self.spawner = Spawner(experiment)
+        # This machine runs the first `slots` processes, and other machines run the rest.
         on_time = [member for member in self.live() if not self._is_late(member)]
         remote = [] if rendezvous is None else on_time[rendezvous.slots :]
         self.remote = RemoteMachines(
             experiment, remote, self._journals, self.channel.send, replaces=replaces
         )
         self._shared: MappedParameters | None = None
+        """The parameters that all workers update without locks, for a method such as Hogwild!."""
         self.replica: MappedParameters | None = None
-        """The single copy of the parameters, if the workers share one."""
+        """The one copy of the parameters, if a method keeps them identical on all workers."""
         if experiment.method.shares_parameters:
             self._shared = MappedParameters(setup.initial, experiment.cluster.workers)
         elif rendezvous is None and may_share(setup):
@@ -135,7 +142,7 @@ class Members:
         for member in self.live():
             if member.host in receiving:  # A partially received message counts as a heartbeat.
                 member.last_heartbeat = now
-        expected = (m for m in self.live() if m.snapshots is None and m.disconnected_at is None)
+        expected = (m for m in self.live() if not m.has_results and m.disconnected_at is None)
         return [member for member in expected if now - member.last_heartbeat > timeout]
 
     # Messages
@@ -163,12 +170,14 @@ class Members:
         for member in self.all:
             if gap > MAX_POLL_GAP:
                 member.last_heartbeat = min(now, member.last_heartbeat + gap)
+            # Report a departure once its exit status is known, or has been awaited long enough.
             if member.is_closed and member.absence is None and not member.is_starting:
                 waited = now - (member.disconnected_at or now)
                 if member.exit_reason is not None or waited > EXIT_STATUS_TIMEOUT:
                     self._on_departure(member)
 
     def _handle_message(self, sender: int, message: Any) -> None:
+        """Handle a message from an agent or a process. None means that its connection closed."""
         if sender >= control.FIRST_AGENT:
             self.remote.handle_message(sender, message)
             return
@@ -275,11 +284,13 @@ class Members:
         """Return the agents that can replace `member`, its own agent first. None means local."""
         if self.rendezvous is None or self._is_late(member):
             return [None]
-        found: list[int | None] = [*self.remote.with_free_slot()]
-        used = sum(m.agent is None and m.absence is None and not self._is_late(m) for m in self.all)
-        if used < self.rendezvous.slots:
-            found.append(None)
-        return sorted(found, key=lambda agent: agent != member.agent)
+        agents: list[int | None] = [*self.remote.with_free_slot()]
+        used_slots = sum(
+            m.agent is None and m.absence is None and not self._is_late(m) for m in self.all
+        )
+        if used_slots < self.rendezvous.slots:
+            agents.append(None)
+        return sorted(agents, key=lambda agent: agent != member.agent)
 
     def _is_late(self, member: Member) -> bool:
         """Return whether a worker joins late. It then runs on this machine and uses no slot."""

@@ -2,7 +2,8 @@
 
 When a process that the method requires fails, it is restarted and all nodes roll back to the last
 checkpoint. When a worker joins late, all nodes continue from their current state. Both cases
-restore every process; `RunState.restore` tracks the progress.
+restore every process; `RunState.restore` tracks the progress. The coordinator calls `advance` at
+each poll, and each `Member` is its record of one process.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Recovery:
 
     def handle_departure(self, member: Member) -> None:
         """Handle a process that has disconnected and is presumed to have exited."""
-        has_results = member.snapshots is not None
+        has_results = member.has_results
         reason = "left" if has_results else member.exit_reason or "lost its connection"
         if not self._state.is_over and self._checkpointer.final is None:
             self.remove(member, reason)
@@ -59,7 +60,7 @@ class Recovery:
     def handle_missing_results(self, member: Member, reason: str) -> None:
         """Take a process's results from the final checkpoint, or remove it if there is none."""
         member.snapshots = self._checkpointer.final_snapshots(member)
-        if member.snapshots is None:
+        if not member.has_results:
             self.remove(member, reason)
         else:
             self._state.note(f"{member.name} {reason} after the final checkpoint was saved")
@@ -75,7 +76,7 @@ class Recovery:
         kind = "server" if min(member.ranks) in state.setup.servers else "worker"
         state.note(f"{member.name} ({kind}) {reason} at {state.seconds:.2f} s")
         ending = state.is_over or state.stop in ("interrupted", "error")
-        if member.snapshots is None and not ending and self._needs_restart(member):
+        if not member.has_results and not ending and self._needs_restart(member):
             if state.stop in ("samples", "accuracy", "train_loss"):
                 state.stop = None  # The rollback undoes the progress that reached the limit.
             self._checkpointer.invalidate_final()
@@ -102,6 +103,7 @@ class Recovery:
         member.disconnected_at = time.monotonic()  # Its machine may never report the exit.
 
     def _continue_without(self, member: Member) -> None:
+        """Continue without a lost process. A restore in progress must send its states again."""
         if self._state.restore is not None:
             self._state.restore.resend()
 
@@ -180,6 +182,7 @@ class Recovery:
             self._checkpointer.capture(lambda nodes: self._admit(remaining(), nodes), reject_all)
 
     def _admit(self, joining: Sequence[Member], nodes: dict[int, bytes]) -> None:
+        """Restore all processes from the captured `nodes`, with states for the new workers."""
         if not joining:
             self._checkpointer.proceed()
             return
@@ -223,14 +226,17 @@ class Recovery:
             return
         if time.monotonic() > restore.deadline:
             raise RunError(f"the remaining processes did not resume within {restore.timeout:.0f} s")
-        # A process that was told to proceed may be running, even if its last report was idle.
-        is_current = all(status.pausing == restore.pause_id for status in members.statuses())
+        # Require reports that reflect the latest pause or resume. A process that was told to
+        # proceed may be running, even if its last report was idle.
+        reports_are_current = all(
+            status.pausing == restore.pause_id for status in members.statuses()
+        )
         if not restore.begun:
-            if is_current and members.is_quiescent():
+            if reports_are_current and members.is_quiescent():
                 self._reset_progress(restore)
                 self._send_states(restore)
         elif all(member.is_set_up for member in members.live()):
-            if not restore.is_sent:
+            if not restore.is_sent:  # The membership changed after the states were sent.
                 self._send_states(restore)
                 return
             for member in [*members.live(), *self._new_members()]:

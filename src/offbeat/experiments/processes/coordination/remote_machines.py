@@ -1,4 +1,9 @@
-"""Assignment of processes to the agents on remote machines."""
+"""Assignment of processes to the agents on remote machines.
+
+An *agent* is the offbeat process on another machine. It connects to the coordinator and sends an
+`Offer` of process slots. If its experiment and versions match, it is assigned processes to start.
+It then reports their exits, and at the end sends their *journals*, the recordings for `replay`.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +89,7 @@ class RemoteMachines:
         self._send = send
         self._replaces = replaces
         self._takes_spares = min_workers_of(experiment.method) is not None
+        """Whether to accept agents that are not needed yet, to replace lost workers later."""
         self._slots: dict[int, int] = {}
 
     def is_waiting(self, rendezvous: RendezvousSettings, since: float) -> bool:
@@ -198,13 +204,13 @@ class RemoteMachines:
                 "machine"
             )
         for package, version in versions().items():
-            found = offer.versions.get(package)
-            if package in ("offbeat", "torch") and found != version:
+            other = offer.versions.get(package)
+            if package in ("offbeat", "torch") and other != version:
                 return (
-                    f"the versions differ: {package} is {version} at the coordinator and {found} "
+                    f"the versions differ: {package} is {version} at the coordinator and {other} "
                     "here; install the same version on every machine"
                 )
-        wanted = set(offer.hosts) - {member.host for member in self.unassigned}
-        if (wanted or not self.unassigned) and not self._takes_spares:
+        already_taken = set(offer.hosts) - {member.host for member in self.unassigned}
+        if (already_taken or not self.unassigned) and not self._takes_spares:
             return "all nodes are already assigned: the run has started or is about to start"
         return None

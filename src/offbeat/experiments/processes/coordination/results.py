@@ -23,25 +23,25 @@ def build_run(
     """
     setup, evaluations, notes = state.setup, state.evaluations, state.notes
     stop = state.stop or "finished"
-    present = [
-        member for member in members if member.snapshots is not None and member.absence is None
-    ]
-    nodes = [snapshot for member in present for snapshot in member.snapshots or []]
-    statuses = [member.status for member in present if member.status is not None]
+    finished = [member for member in members if member.has_results and member.absence is None]
+    nodes = [snapshot for member in finished for snapshot in member.snapshots or []]
+    statuses = [member.status for member in finished if member.status is not None]
     trace = Trace()
     for member in members:
         if member.trace is not None:
             trace.merge(member.trace)
     # A resumed run that computed nothing ends at the time of its checkpoint.
-    last = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
-    latest = [
+    evaluated_at = evaluations.metrics[-1].seconds if evaluations.metrics else 0.0
+    gradient_ends = [
         int(trace.gradients["end_ns"].max(initial=0)),
         *(status.latest for status in statuses),
     ]
-    seconds = max(last, max(latest) / 1e9)
+    seconds = max(evaluated_at, max(gradient_ends) / 1e9)
     more_notes, survivors = list[str](), [node.rank for node in nodes]
+    # If any process truncated its trace, end the merged trace at the earliest such time.
     ends = [member.trace.until for member in members if member.trace is not None]
-    if cuts := [end for end in ends if end is not None]:
+    cuts = [end for end in ends if end is not None]
+    if cuts:
         trace.cut(min(cuts))
         more_notes.append(f"the trace was truncated at {min(cuts) / 1e9:,.0f} s to limit its size")
     try:

@@ -1,7 +1,8 @@
 """One shared copy of replicated parameters for workers on the same machine.
 
-Each worker updates one shard and holds the optimizer state of that shard only. External readers of
-a worker's state, such as checkpoints, get the full optimizer state.
+A method such as all-reduce SGD keeps the parameters identical on all workers, so one copy is
+enough. Each worker updates one shard and holds the optimizer state of that shard only. External
+readers of a worker's state, such as checkpoints, get the full optimizer state.
 """
 
 from __future__ import annotations
@@ -52,17 +53,17 @@ def with_full_optimizer_states(
     Raises:
         EncodingError, CaptureError: If a state cannot be read.
     """
-    known = [read_state(states[rank]) for rank in sorted(states)]
-    present = [state.optimizer for state in known if state.optimizer is not None]
-    if len(present) < len(known):
+    workers = [read_state(states[rank]) for rank in sorted(states)]
+    optimizers = [state.optimizer for state in workers if state.optimizer is not None]
+    if len(optimizers) < len(workers):
         return dict(states)  # No step has been taken yet.
     groups = _optimizer(setup).param_groups
     shapes = [parameter.shape for group in groups for parameter in group["params"]]
     merged = tuple(
-        _merge_shards([optimizer.buffers[index] for optimizer in present], shape)
+        _merge_shards([optimizer.buffers[index] for optimizer in optimizers], shape)
         for index, shape in enumerate(shapes)
     )
-    return {state.rank: encode(_with_buffers(state, merged)) for state in known}
+    return {state.rank: encode(_with_buffers(state, merged)) for state in workers}
 
 
 def _optimizer(setup: ExperimentSetup) -> torch.optim.Optimizer:

@@ -1,4 +1,9 @@
-"""The agent that starts and monitors local processes for a remote coordinator."""
+"""The agent that starts and monitors local processes for a remote coordinator.
+
+In a run on several machines, every machine except the coordinator's runs an agent. It offers its
+process slots, starts the processes that it is assigned (identified by *host* index), and reports
+their exits. When the run ends, it sends their *journals*, the recordings for `replay`.
+"""
 
 from __future__ import annotations
 
@@ -78,13 +83,14 @@ class Agent:
         self.hosts: tuple[int, ...] = ()
         """The host indices of the processes assigned to this machine."""
         self._incarnations: dict[int, int] = {}
-        """The incarnation number of each process."""
+        """For each host index, the number of earlier processes that had it."""
         self.result: control.RunEnded | None = None
 
     def run(self) -> control.RunEnded:
         """Serve the coordinator until the run ends, then clean up all processes and files."""
         self.scratch = Path(tempfile.mkdtemp(prefix=f"offbeat-{os.getpid()}-"))
         self.spawner = Spawner(self.experiment)
+        # Choose a random ID between those of the child processes and the coordinator's.
         number = FIRST_AGENT + secrets.randbelow(COORDINATOR - FIRST_AGENT)
         try:
             listen = [f"{socket_names()}/agent"]
@@ -98,7 +104,7 @@ class Agent:
                         self.spawner.end(
                             EXIT_TIMEOUT if self.result else 0.0, lambda: time.sleep(0.02)
                         )
-                    # The coordinator now sends no bulk data that could delay its heartbeats.
+                    # Shorten the timeout: no bulk data now delays the coordinator's heartbeats.
                     self.channel.hurry(LEAVING_TIMEOUT if self.result is None else LIVENESS_TIMEOUT)
                     with noticed("sending journals to the coordinator"):
                         self._send_journals()
@@ -106,6 +112,7 @@ class Agent:
             shutil.rmtree(self.scratch, ignore_errors=True)
 
     def _join(self) -> control.RunEnded:
+        """Connect, offer this machine, and serve the coordinator until the run ends."""
         settings = self.settings
         self._connect()
         experiment = to_config(self.experiment)
@@ -166,8 +173,8 @@ class Agent:
     def _start(self, message: control.Assigned) -> None:
         if not self.hosts and self.settings.lifeline is None and not self.settings.hosts:
             # A user who started this agent by hand sees no other output until the run ends.
-            ran = ", ".join(map(str, message.hosts))
-            role = f"with process {ran}" if ran else "as a spare for lost workers"
+            indices = ", ".join(map(str, message.hosts))
+            role = f"with process {indices}" if indices else "as a spare for lost workers"
             say(f"joined the run at {self.settings.coordinator} {role}")
         self.hosts = tuple(sorted({*self.hosts, *message.hosts}))
         self._incarnations |= dict.fromkeys(message.hosts, message.incarnation)

@@ -1,4 +1,8 @@
-"""The channel on which the coordinator and agents exchange control messages."""
+"""The channel on which the coordinator and agents exchange control messages.
+
+It wraps a `Transport`, whose thread puts incoming messages in a queue that `receive` reads. The
+messages are defined in `worker/control.py`. An *agent* starts processes on another machine.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from ....transport.transport import Transport
 from ....transport.wire.tls import TLS
 
 ALL_PEERS = range(1 << 32)
+"""Every process ID. Control traffic is light, so no peer needs a shared-memory queue."""
 LARGE_BYTES = 1 << 16
 """Larger messages are decoded in `receive`, to keep the transport thread responsive."""
 
@@ -62,7 +67,7 @@ class ControlChannel:
 
     def __enter__(self) -> Self:
         try:
-            # An interrupt here would leak a thread that keeps the program from exiting.
+            # Defer interrupts: one here would leak a thread that keeps the program from exiting.
             with DeferredSignals(lambda: None):
                 self._transport = self._open()
                 self.addresses = self._transport.addresses
@@ -122,7 +127,7 @@ class ControlChannel:
             host, message = self._inbox.get(timeout=timeout)
             while True:
                 if isinstance(message, memoryview):
-                    yield from ((host, read) for read in self._read(host, message))
+                    yield from ((host, decoded) for decoded in self._decode(host, message))
                 else:
                     yield host, message
                 host, message = self._inbox.get_nowait()
@@ -140,13 +145,13 @@ class ControlChannel:
         if parts[0].nbytes > LARGE_BYTES:
             self._inbox.put((host, parts[0]))
             return
-        for message in self._read(host, parts[0]):
+        for message in self._decode(host, parts[0]):
             if type(message) in self.immediate:
                 self.immediate[type(message)](host, message)
             else:
                 self._inbox.put((host, message))
 
-    def _read(self, host: int, content: memoryview) -> list[Any]:
+    def _decode(self, host: int, content: memoryview) -> list[Any]:
         """Return a list with the decoded message, or an empty list if it is invalid."""
         try:
             return [decode(content, device="cpu")]

@@ -1,4 +1,8 @@
-"""Starting, monitoring and stopping the local processes of a run."""
+"""Starting, monitoring and stopping the local processes of a run.
+
+The coordinator and each remote machine's agent have a `Spawner`. It forks children from a fork
+server that has already imported PyTorch, and identifies each by its *host* index in the run.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +50,12 @@ class _Child:
         self.lifeline = lifeline
         """The parent's end of a pipe. The child exits when it is closed."""
         self.reported = False
+        """Whether its exit has been reported, or no longer needs to be."""
         self._handle: int | None = None
         self._is_pidfd = True
 
     def start(self) -> None:
-        # An interrupted request could leave an untracked process.
+        # Defer interrupts, which could leave a process running that nothing tracks.
         with DeferredSignals(lambda: None):
             self.process.start()
             try:
@@ -134,11 +139,11 @@ class Spawner:
             arguments = (self._shared_experiment, placed, child_end)
             process = context.Process(target=_main, args=arguments, daemon=True)
             self._unregister(assignment.host)
-            if (before := self._children.get(assignment.host)) is not None:
+            if (predecessor := self._children.get(assignment.host)) is not None:
                 # Kill it first: it would mistake its closed lifeline for the parent's exit.
-                before.kill()
-                before.has_ended(KILL_TIMEOUT)
-                before.close()
+                predecessor.kill()
+                predecessor.has_ended(KILL_TIMEOUT)
+                predecessor.close()
             child = self._children[assignment.host] = _Child(process, parent_end)
             child.start()
             self._exit_poller.register(child.end, select.POLLIN)
@@ -152,17 +157,17 @@ class Spawner:
 
     def ended(self) -> dict[int, str]:
         """Return a description of each exit since the last call, by host index."""
-        found: dict[int, str] = {}
+        exits: dict[int, str] = {}
         if not self._exit_poller.poll(0):
-            return found
+            return exits
         for host, child in self._children.items():
             if child.reported or not child.has_ended():
                 continue
             code = child.process.exitcode  # The fork server reports it after a short delay.
             if code is not None:
                 self._unregister(host)
-                found[host] = _read_error(child.lifeline) or _describe_exit(code)
-        return found
+                exits[host] = _read_error(child.lifeline) or _describe_exit(code)
+        return exits
 
     def _unregister(self, host: int) -> None:
         """Stop polling for a process's exit."""
@@ -175,8 +180,8 @@ class Spawner:
     def end(self, timeout: float, poll: Callable[[], object]) -> None:
         """Wait up to `timeout` seconds for all processes to exit, then kill the rest."""
         deadline = time.monotonic() + timeout
-        running = [s for s in self._children.values() if s.process.pid is not None]
-        while not all(s.has_ended() for s in running) and time.monotonic() < deadline:
+        running = [each for each in self._children.values() if each.process.pid is not None]
+        while not all(each.has_ended() for each in running) and time.monotonic() < deadline:
             poll()
         for child in running:
             child.kill()

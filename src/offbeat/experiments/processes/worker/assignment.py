@@ -15,6 +15,8 @@ class Assignment:
     """The settings, other than the experiment, that a child needs before it connects.
 
     Args:
+        host: The index of the process in the run.
+        journals: The directory in which to record the run for `replay`, or None.
         listen: The addresses on which the process listens.
         coordinator: The coordinator's address.
         tokens: The shared budget counter of a single-machine run. If None, the coordinator grants

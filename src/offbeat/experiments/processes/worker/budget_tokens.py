@@ -1,4 +1,9 @@
-"""Tokens that enforce the gradient budget shared by all workers of a run."""
+"""Tokens that enforce the gradient budget shared by all workers of a run.
+
+A worker takes one token before each gradient, and computes no more when none is left. On one
+machine, the workers share a `BudgetTokens` counter. On several, the coordinator owns that counter,
+and each process requests tokens from it through `LeasedTokens`.
+"""
 
 from __future__ import annotations
 
@@ -124,29 +129,31 @@ class LeasedTokens:
         self._prefetched: deque[int] = deque()
         """The numbers of the prefetched tokens."""
         self._requested = 0
-        self._last = False
-        self._times: deque[float] = deque(maxlen=64)
+        self._is_exhausted = False
+        self._take_times: deque[float] = deque(maxlen=64)
 
     def take(self) -> int | None:
         """Wait for a token. Return the number granted before it, or None if there are no more."""
         with self._changed:
             now = time.monotonic()
-            self._times.append(now)
-            recent = sum(now - then < self.PREFETCH_SECONDS for then in self._times)
-            shortfall = 1 + recent - len(self._prefetched) - self._requested
-            if shortfall > 0 and not self._last:
-                self._requested += shortfall
-                self._request(shortfall)
-            if not self._prefetched and not self._last:
+            self._take_times.append(now)
+            # Request one token for now, plus as many as were taken in the last `PREFETCH_SECONDS`.
+            recent = sum(now - then < self.PREFETCH_SECONDS for then in self._take_times)
+            needed = 1 + recent - len(self._prefetched) - self._requested
+            if needed > 0 and not self._is_exhausted:
+                self._requested += needed
+                self._request(needed)
+            if not self._prefetched and not self._is_exhausted:
                 self._on_wait()
-                self._changed.wait_for(lambda: self._prefetched or self._last)
+                self._changed.wait_for(lambda: self._prefetched or self._is_exhausted)
             return self._prefetched.popleft() if self._prefetched else None
 
     def granted(self, numbers: Sequence[int], *, last: bool) -> None:
+        """Add tokens that the coordinator sent. `last` means that no more will follow."""
         with self._changed:
             self._requested = max(0, self._requested - len(numbers))
             self._prefetched += numbers
-            self._last |= last
+            self._is_exhausted |= last
             self._changed.notify_all()
 
     def reset(self) -> None:
@@ -154,7 +161,7 @@ class LeasedTokens:
         with self._changed:
             self._prefetched.clear()
             self._requested = 0
-            self._last = False
+            self._is_exhausted = False
 
     def end(self) -> None:
         """Unblock `take` and stop requesting tokens."""

@@ -1,4 +1,9 @@
-"""A worker process: it computes gradients, follows the coordinator and exits with its parent."""
+"""A worker process: it computes gradients, follows the coordinator and exits with its parent.
+
+Its `Host` runs the method's coroutines and exchanges messages with the other processes. The main
+thread computes the gradients that those coroutines request. Commands from the coordinator (see
+`control`) arrive on the transport thread, which queues them during startup and later handles them.
+"""
 
 from __future__ import annotations
 
@@ -72,13 +77,14 @@ class Child:
         self._may_close = threading.Event()
         self._started = False
         self._reported = 0.0
+        """The time of the last status report, on the monotonic clock."""
         self._last_status: Status | None = None
         self._events = 0
         """The value of `Host.events` at the previous tick."""
         self._handlers: dict[type, Callable[[Any], None]] = {
             control.TakeSnapshots: self._take_snapshots,
-            control.Slow: self._slow,
-            control.GrantTokens: self._granted,
+            control.Slow: self._set_slowdown,
+            control.GrantTokens: self._receive_tokens,
             control.Leave: lambda _: self.host.leave(),
             control.Pause: lambda message: self.host.pause(message.at_round, message.pause_id),
             control.Capture: self._capture,
@@ -98,7 +104,7 @@ class Child:
             secret=assignment.secret,
             tls=assignment.tls,
             may_compute=lambda node, request: quota is None or request.step < quota,
-            on_failure=self._failed,
+            on_failure=self._report_failure,
             on_tick=self._on_tick,
             journals=assignment.journals,
             all_reduce=self.experiment.cluster.all_reduce,
@@ -106,6 +112,7 @@ class Child:
         )
         router = self.host.router
         router.on_command, router.will_be_replaced = self._on_command, self._is_restarted
+        # Exit if the coordinator disconnects before it has sent `Close`.
         router.on_coordinator_lost = lambda: self._may_close.is_set() or exit_immediately(1)
         set_current_device(experiment.device, self.host.transport)
         self.elastic: ElasticHost | None = None
@@ -118,6 +125,7 @@ class Child:
             )
 
     def run(self) -> None:
+        """Connect to the coordinator and the peers, train, send the results and disconnect."""
         host = self.host
         host.connect({COORDINATOR: self.assignment.coordinator}, timeout=CONNECT_TIMEOUT)
         addresses = host.transport.addresses
@@ -125,6 +133,7 @@ class Child:
         message = self._await(control.Connect, control.Rejoin)
         if isinstance(message, control.Rejoin):
             message = self._rejoin(message)
+        # The coordinator sends another `Connect` if a peer fails during startup.
         while isinstance(message, control.Connect):
             message = self._connect(message)
         self._begin(message)
@@ -146,7 +155,7 @@ class Child:
                 delay_counts=self.delays.delay_counts,
             )
         )
-        # Until all processes finish, a closed connection would look like a departure.
+        # Wait for `Close`: until all processes finish, disconnecting would look like a departure.
         self._may_close.wait()
         host.close(timeout=2.0)
 
@@ -182,11 +191,11 @@ class Child:
         assert self.elastic is not None
         host.locate(message.machines)
         self.elastic.connect(message.peers, message.timeout)
-        self._add(self.setup.node(host.index, host, self.setup.initial), None, joining=True)
+        self._add_node(self.setup.node(host.index, host, self.setup.initial), None, joining=True)
         self.send(control.SetupDone(sequence=message.sequence))
         return self._await(control.Start)
 
-    def _add(self, node: Node, saved: bytes | None, *, joining: bool = False) -> None:
+    def _add_node(self, node: Node, saved: bytes | None, *, joining: bool = False) -> None:
         if self.elastic is None:
             self.host.add(node, saved)
         else:
@@ -202,8 +211,8 @@ class Child:
         host = self.host
         host.reset(message.absent)
         host.locate(message.machines)
-        for rank, at in enumerate(self.setup.hosts):
-            if at == host.index:
+        for rank, host_index in enumerate(self.setup.hosts):
+            if host_index == host.index:
                 shared, replica = self.assignment.shared, self.assignment.replica
                 node = self.setup.node(
                     rank,
@@ -213,7 +222,7 @@ class Child:
                     replica=None if replica is None else replica.vector,
                 )
                 saved = message.nodes.get(rank)
-                self._add(node, None if saved is None else saved.numpy().tobytes())
+                self._add_node(node, None if saved is None else saved.numpy().tobytes())
 
     def send(self, message: Any) -> None:
         with contextlib.suppress(ValueError):  # The coordinator is not connected.
@@ -222,6 +231,7 @@ class Child:
     # Gradients
 
     def _compute(self) -> None:
+        """Answer gradient requests until the host ends. Each gradient takes a budget token."""
         evaluator = self.setup.serial_evaluator(self.host.buffer)
         host, delays, inject = self.host, self.delays, self.experiment.inject
         while (served := host.serve_request()) is not None:
@@ -243,7 +253,7 @@ class Child:
                 delays.pad(rank, host.elapsed - began, injected)
             host.fulfil(task, request, self.setup.gradient_of(job), job.loss, began, number)
 
-    def _failed(self, error: BaseException) -> None:
+    def _report_failure(self, error: BaseException) -> None:
         self.delays.end()
         if isinstance(error, RunError):
             self.send(control.Failed(text=str(error)))
@@ -309,18 +319,18 @@ class Child:
         if message.ending:
             self._stop()
         # Monotonic clocks differ between machines, so a remote process uses the arrival time.
-        same = message.boot_id == control.boot_id()
-        self.host.begin(message.began if same else time.monotonic_ns() - message.elapsed)
+        is_same_machine = message.boot_id == control.boot_id()
+        self.host.begin(message.began if is_same_machine else time.monotonic_ns() - message.elapsed)
 
     def _is_restarted(self, ranks: Sequence[int]) -> bool:
         """Return whether the loss of these nodes causes a restart from the last checkpoint."""
         needed = not self.experiment.method.survives_loss
         return self.assignment.replaces and (needed or bool(set(ranks) & set(self.setup.servers)))
 
-    def _slow(self, message: control.Slow) -> None:
+    def _set_slowdown(self, message: control.Slow) -> None:
         self.delays.slowdown = message.factor
 
-    def _granted(self, message: control.GrantTokens) -> None:
+    def _receive_tokens(self, message: control.GrantTokens) -> None:
         assert isinstance(self.tokens, LeasedTokens)
         self.tokens.granted(message.numbers, last=message.last)
 

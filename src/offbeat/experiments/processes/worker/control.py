@@ -9,6 +9,10 @@
 
 Messages are dataclasses serialized by `offbeat.encoding`. They use the same transport as messages
 between nodes, so every sender has authenticated with the run's secret.
+
+A member is identified by its *host* index, and its *incarnation* counts the earlier processes with
+that index. An agent starts members on another machine. A run without faults goes through Ready,
+Connect, SetupDone, Start, Stop (if it ends early), Finish, Done and Close.
 """
 
 from __future__ import annotations
