@@ -1,4 +1,9 @@
-"""The simulated coordinator of a method with `min_workers`."""
+"""The simulated coordinator of a method with `min_workers`.
+
+With `min_workers`, workers commit each all-reduce through a coordinator, so that they agree on
+which workers took part. A worker sends a `Request`, and the `Quorum` state machine answers with a
+`Verdict` that lists the current workers. This module adds latency and network partitions.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +43,11 @@ class Coordinator:
         self._latency = [network.latency(rank, 0) for rank in ranks]
         self._latency[0] = min(self._latency[1:], default=0)
         self._connected: dict[int, Node] = {}
-        """The incarnation of each rank that the coordinator last heard from."""
+        """The node that last sent a request as each rank. A worker that rejoins is a new node."""
         self._due: dict[int, deque[Callable[[], None]]] = {}
         """Deliveries by arrival time. Sharing one event keeps simultaneous ones in order."""
         self._partitions: list[tuple[int, int, set[int]]] = []
+        """The start and end of each outage, and its smaller side, which is cut off."""
         for outage in sorted(cluster.outages, key=lambda outage: outage.at):
             isolated = set(outage.isolated)
             minority = min(isolated, set(ranks) - isolated, key=len)
@@ -50,8 +56,10 @@ class Coordinator:
 
     def attach(self, node: Node, *, joining: bool = False) -> None:
         """Connect a worker whose roles have not started."""
-        tell = partial(self._tell, node)
-        node.elastic = ElasticWorker(self._scheduler, node, tell, joining, self.quorum.members)
+        send_request = partial(self._send_request, node)
+        node.elastic = ElasticWorker(
+            self._scheduler, node, send_request, joining, self.quorum.members
+        )
 
     def detach(self, rank: int) -> None:
         """Close the connection of a worker that crashed or left."""
@@ -62,7 +70,7 @@ class Coordinator:
         joining = node.elastic is not None and node.elastic.joining
         return not joining and node.rank in self.quorum.members
 
-    def _tell(self, node: Node, request: Request) -> None:
+    def _send_request(self, node: Node, request: Request) -> None:
         self._send(node.rank, partial(self._handle, node, request))
 
     def _handle(self, node: Node, request: Request) -> None:
@@ -82,8 +90,11 @@ class Coordinator:
                 self._send(rank, partial(self._deliver, self._connected[rank], verdict))
 
     def _report(self, rank: int, poll: int) -> None:
+        """Answer the quorum's probe with the peers that a worker cannot hear from."""
         if (node := self._scheduler.nodes.get(rank)) is not None:
-            self._tell(node, Request("report", epoch=poll, unheard=tuple(sorted(node.departed))))
+            self._send_request(
+                node, Request("report", epoch=poll, unheard=tuple(sorted(node.departed)))
+            )
 
     def _deliver(self, node: Node, verdict: Verdict) -> None:
         if self._scheduler.nodes.get(node.rank) is node:
@@ -91,6 +102,7 @@ class Coordinator:
             self._scheduler.drain()
 
     def _send(self, rank: int, delivery: Callable[[], None]) -> None:
+        """Call `delivery` when a control message to or from `rank` would arrive."""
         arrival = self._reachable_at(rank) + self._latency[rank]
         if arrival not in self._due:
             self._due[arrival] = deque()
@@ -116,6 +128,8 @@ class Coordinator:
         cut_off = {r for start, end, side in self._partitions if start <= now < end for r in side}
         if not cut_off:
             return
+        # Always evict those waiting to join. Evict the others only if enough workers would remain,
+        # and one of them holds the training state.
         evicted = cut_off & quorum.waiting
         remaining = {*quorum.members, *quorum.waiting} - cut_off
         has_state = remaining - quorum.waiting - quorum.loading.keys()

@@ -1,4 +1,4 @@
-"""Lower the default learning rate if training on the user's table diverges with it."""
+"""Lower the default learning rate if training on the user's CSV file diverges with it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ..experiment import DEFAULT_SAMPLES, Budget, Experiment
 from .simulation import Simulation
 
 _LOWER_RATES = (0.03, 0.01, 0.003, 0.001, 0.0003, 0.0001)
-_FAILED = 2.0
+_FAILED_RATIO = 2.0
 """Training has failed if the final loss exceeds this multiple of the initial loss."""
 
 
@@ -28,17 +28,18 @@ def with_fitted_rate(experiment: Experiment) -> Experiment:
     samples = min(experiment.sample_budget or DEFAULT_SAMPLES, DEFAULT_SAMPLES)
     samples = max(samples, experiment.batch_size * experiment.cluster.workers)
     budget = Budget(samples=samples, seconds=experiment.budget.seconds)
-    short = replace(experiment, budget=budget, evaluate_every=samples)
-    if _loss_ratio(short) <= _FAILED:
+    trial = replace(experiment, budget=budget, evaluate_every=samples)
+    if _loss_ratio(trial) <= _FAILED_RATIO:
         return experiment
-    if budget != experiment.budget and _loss_ratio(experiment) <= _FAILED:
+    if budget != experiment.budget and _loss_ratio(experiment) <= _FAILED_RATIO:
         return experiment
-    given: Any = experiment.optimizer
-    best, lowest = experiment, 1.0
+    default_optimizer: Any = experiment.optimizer
+    # Try ever lower rates. Once one reduces the loss, stop at the first that does no better.
+    best, lowest_ratio = experiment, 1.0
     for rate in _LOWER_RATES:
-        optimizer = functools.partial(given, lr=rate)
-        if (ratio := _loss_ratio(replace(short, optimizer=optimizer))) < lowest:
-            best, lowest = replace(experiment, optimizer=optimizer), ratio
+        optimizer = functools.partial(default_optimizer, lr=rate)
+        if (ratio := _loss_ratio(replace(trial, optimizer=optimizer))) < lowest_ratio:
+            best, lowest_ratio = replace(experiment, optimizer=optimizer), ratio
         elif best is not experiment:
             break
     if isinstance(best.optimizer, functools.partial) and best is not experiment:

@@ -1,4 +1,9 @@
-"""Simulated message delivery, from the sender to the receiver's mailbox."""
+"""Simulated message delivery, from the sender to the receiver's mailbox.
+
+`Post.send` wraps a message in a `Transfer`, which waits in `Queues` if the network is busy. When it
+begins, the network model gives its arrival time, and an event at that time delivers it. A *host* is
+the machine that a node runs on. Messages within a host use no network.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ class Link:
         self.last = 0
         """The arrival time of the last transfer in `queue`, in nanoseconds."""
         self.broken = False
+        """Whether its messages are lost, because the sender crashed or either end has rejoined."""
 
 
 class Post:
@@ -127,7 +133,7 @@ class Post:
         if not arrives:
             self.lost.append((source, to, message))
         elif to in self._servers:
-            self._work_on(to, source, message, transfer.size)
+            self._start_processing(to, source, message, transfer.size)
         else:
             self.scheduler.deliver(to, source, message)
             self.scheduler.drain()
@@ -148,7 +154,7 @@ class Post:
 
     # Processing time on servers
 
-    def _work_on(self, server: int, source: int, message: Any, size: int) -> None:
+    def _start_processing(self, server: int, source: int, message: Any, size: int) -> None:
         begin = max(self.clock.now, self._processor_free[server])
         end = self._processor_free[server] = begin + round(size * self._ns_per_byte)
         self.trace.rows["work"].append((server, begin, end))
@@ -156,6 +162,7 @@ class Post:
         self.clock.at(end, self._worked, server)
 
     def _worked(self, server: int) -> None:
+        """Deliver the message that a server has just finished processing."""
         source, message = self._worked_on[server].popleft()
         if message is not None:  # None if it was lost in the meantime.
             self.scheduler.deliver(server, source, message)
@@ -196,7 +203,7 @@ class Post:
         link = self._links.get((rank, other))
         last = now if link is None or crashed else link.last
         reached = self._outages.end(here, there, now) + self.network.latency(here, there)
-        # The last message may arrive at that very instant.
+        # Add a nanosecond, so that the notice never overtakes the last message.
         return max(reached, last + 1)
 
     def owed(self, rank: int, other: int) -> int | None:

@@ -22,6 +22,7 @@ from .delivery import Post
 from .modelled_collectives import Meetings
 
 NEVER = 1 << 62
+"""A count of rounds or gradients that is never reached."""
 
 
 class Carrier(Protocol):
@@ -54,12 +55,14 @@ class FaultSchedule:
         self.leaving: set[int] = set()
         """The workers that will depart at the start of their next round."""
         self.slowed: dict[int, float] = {}
+        """The factor by which each slowed worker's compute time is multiplied."""
         self.quota = dict.fromkeys(range(cluster.workers), NEVER if quota is None else quota)
         """The number of gradients that each worker may request in total."""
         self._whole_quota = quota
         self._simulation = simulation
         self._cluster = cluster
         self._lives: dict[int, int] = {}
+        """The number of times that each node has rejoined."""
         self._requests: dict[int, int] = {}
         """The number of gradients that each departed node had requested."""
         self.coordinator: Coordinator | None = None
@@ -102,7 +105,8 @@ class FaultSchedule:
                 clock.at(nanoseconds(fault.until), self._recover, fault.rank)
 
     def _befall(self, fault: Fault) -> None:
-        self._note(fault.rank, fault.kind, fault.factor)
+        """Apply a fault whose time has come."""
+        self._trace_fault(fault.rank, fault.kind, fault.factor)
         if fault.kind == "crash":
             self.depart(fault.rank, crashed=True)
         elif fault.kind == "leave":
@@ -118,9 +122,9 @@ class FaultSchedule:
 
     def _recover(self, rank: int) -> None:
         self.slowed.pop(rank, None)
-        self._note(rank, "slow", 1.0)
+        self._trace_fault(rank, "slow", 1.0)
 
-    def _note(self, rank: int, kind: str, factor: float) -> None:
+    def _trace_fault(self, rank: int, kind: str, factor: float) -> None:
         row = (rank, self._simulation.clock.now, FAULT_KINDS.index(kind), factor)
         self._simulation.trace.rows["faults"].append(row)
 
@@ -148,14 +152,15 @@ class FaultSchedule:
         if self.coordinator is not None:
             self.coordinator.detach(rank)
 
-    def _notice(self, who: tuple[int, int, int]) -> None:
-        other, rank, life = who
+    def _notice(self, notice: tuple[int, int, int]) -> None:
+        """Tell the node `other` that `rank` has departed, after its last message from `rank`."""
+        other, rank, life = notice
         simulation = self._simulation
         if self._lives.get(rank, 0) != life:
             return  # It has rejoined, and its peers were told of the departure then.
-        again = simulation.post.owed(rank, other)
-        if again is not None:
-            simulation.clock.at(again, self._notice, who)
+        retry_at = simulation.post.owed(rank, other)
+        if retry_at is not None:
+            simulation.clock.at(retry_at, self._notice, notice)
             return
         simulation.scheduler.lose(other, rank)
         simulation.scheduler.drain()
@@ -197,9 +202,9 @@ class FaultSchedule:
         self._reconnect(rank)
         workers = [node for node in nodes if not node.is_server]
         servers = [node for node in nodes if node.is_server]
-        first = 1 + max((other.round for other in workers), default=-1)
+        first_round = 1 + max((other.round for other in workers), default=-1)
         node = simulation._place(rank, start)
-        node.round = first
+        node.round = first_round
         node.requests = self._requests.get(rank, 0)
         node.samples = max((other.samples for other in workers), default=0)
         node.departed |= self.departed
@@ -208,10 +213,11 @@ class FaultSchedule:
             node.versions = [server.version for server in servers]
         elif workers:
             node.versions = list(max((other.versions for other in workers), key=min))
+        # With a synchronous method, allow one gradient for each round that remains.
         if self._whole_quota is not None:
-            self.quota[rank] = node.requests + self._whole_quota - first
+            self.quota[rank] = node.requests + self._whole_quota - first_round
         for other in [*nodes, node]:
-            other.first_round[rank] = first
+            other.first_round[rank] = first_round
             other.departed.discard(rank)
         self.departed.discard(rank)
         simulation.scheduler.begin(node)

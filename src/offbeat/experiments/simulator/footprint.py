@@ -1,4 +1,4 @@
-"""Estimate a simulation's memory before it is allocated."""
+"""Estimate a simulation's memory, so that one that cannot fit fails at once with advice."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ TRAINING_BYTES = 6000
 _SHARED_COPIES = 3
 """Model copies outside the nodes: in evaluation, in the gradient backend and in their results."""
 _MOST_STATES = 8
+"""An assumed upper bound on the optimizer's state, in values per parameter."""
 _NOTICE_FROM = 100_000
 _ADVICE = "reduce cluster.workers or the model's size"
 
@@ -50,19 +51,21 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
     method, gradients = setup.experiment.method, setup.experiment.gradients
     built = len(setup.workers)
     active = min(method.active_workers(built), gradients)
-    if on_demand:  # Workers stay in memory once they have been sampled.
+    if on_demand:
+        # A worker is built when it is first sampled, and then stays in memory. After k samples
+        # from n workers, about n * (1 - exp(-k / n)) distinct ones have been built.
         is_known = gradients < math.inf and not getattr(method, "local_epochs", None)
         rounds = gradients / getattr(method, "local_steps", 1) if is_known else 0
         built = max(active, built * -math.expm1(-rounds / built))
     is_large = setup.initial.nbytes >= LARGE
-    # Evaluation stacks the parameters of small models.
+    # Count copies of the model. A small one counts twice, because evaluation stacks all workers.
     copies = 1 if method.shares_parameters else built * (1 if is_large else 2)
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
     copies += 2 * active * method.outer_steps + _SHARED_COPIES
     copies += states * (1 if method.family == "parameter server" else active)
-    vector = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
-    return copies * vector + built * NODE_BYTES + active * TRAINING_BYTES
+    vector_bytes = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
+    return copies * vector_bytes + built * NODE_BYTES + active * TRAINING_BYTES
 
 
 def _optimizer_states(setup: ExperimentSetup) -> float:

@@ -1,4 +1,9 @@
-"""Pending gradients and their simulated compute times."""
+"""Pending gradients and their simulated compute times.
+
+`Simulation` calls `ask` when a worker requests a gradient, and `take` when its simulated compute
+time has passed. In between, a backend computes its value at the requested parameters (the
+*snapshot*): one at a time, batched with `vmap`, or on a thread pool.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class Gradients:
         self._computer = self._make_evaluator()
         self._jobs: dict[GradientRequest, PendingGradient] = {}
         self._draws = [0] * cluster.workers
+        """The number of compute times drawn for each worker."""
         self._compute_times = LazyList(cluster.workers, experiment.compute_times)
         if cluster.balance_batches and not experiment.method.synchronous:
             setup.notes.append("cluster.balance_batches has no effect on an asynchronous method")
@@ -121,6 +127,7 @@ class Gradients:
             self._computer.close()
             self._computer = self._make_evaluator()
         self._draws = saved["draws"]
+        # Advance each worker's sequence of compute times past those that were already drawn.
         for rank, count in enumerate(self._draws):
             if count:
                 deque(islice(self._compute_times[rank], count), maxlen=0)

@@ -1,4 +1,8 @@
-"""Collectives whose cost is modelled analytically, without simulating their messages."""
+"""Collectives whose cost is modelled analytically, without simulating their messages.
+
+Each member of an all-reduce suspends with a `Meet`. When the last one has entered, the mean is
+computed directly, and the algorithm's cost model (its *price*) says when each member resumes.
+"""
 
 from __future__ import annotations
 
@@ -61,9 +65,10 @@ class Meetings:
         return mean
 
     def meet(self, task: Task, meet: Meet) -> None:
+        """Add a member to its collective, and complete the collective if it is the last."""
         key = (meet.group, meet.tag)
         if key in self._passing:
-            self._pass_messages(key, [task])
+            self._fall_back_to_messages(key, [task])
             return
         members = self._open.setdefault(key, {})
         members[task.node.rank] = (task, meet.values, self.clock.now)
@@ -74,13 +79,14 @@ class Meetings:
             self.clock.at_end_of(self.clock.now, self._instant_over, key)
 
     def _instant_over(self, key: Key) -> None:
+        """Fall back to messages if a collective is still incomplete at the end of its instant."""
         members = self._open.pop(key, None)
         if members is not None:
             self._passing[key] = len(key[0])
-            self._pass_messages(key, [task for task, _, _ in members.values()])
+            self._fall_back_to_messages(key, [task for task, _, _ in members.values()])
             self.scheduler.drain()
 
-    def _pass_messages(self, key: Key, tasks: list[Task]) -> None:
+    def _fall_back_to_messages(self, key: Key, tasks: list[Task]) -> None:
         self._passing[key] -= len(tasks)
         if self._passing[key] == 0:
             del self._passing[key]
@@ -94,6 +100,7 @@ class Meetings:
                 self.scheduler.resume(task, error=PeerLost(rank))
 
     def _reduce(self, group: Group, members: list[tuple[Task, Tensor, int]]) -> None:
+        """Compute the mean, record the traffic and schedule the resumption of each member."""
         values = [value for _, value, _ in members]
         shapes = {tuple(value.shape) for value in values}
         if len(shapes) > 1:
@@ -124,13 +131,14 @@ class Meetings:
         return price, entered, self.clock.now
 
     def _ended(self, ended: tuple[Task, Tensor]) -> None:
+        """Resume a member with the mean. A large mean is shared if the member only reads it."""
         task, mean = ended
-        is_shared = mean.nbytes >= LARGE and self._only_reads(task.node)
-        # Copied only now, so that the members reuse one cached block of memory.
+        is_shared = mean.nbytes >= LARGE and self._never_modifies_mean(task.node)
+        # Copy the mean only now, so that the members reuse one cached block of memory.
         self.scheduler.resume(task, mean if is_shared else mean.clone())
         self.scheduler.drain()
 
-    def _only_reads(self, node: Node) -> bool:
+    def _never_modifies_mean(self, node: Node) -> bool:
         """Whether the node's only task is in `apply_mean`, whose optimizer only reads the mean."""
         is_alone = len(self.scheduler.tasks.get(node.rank, ())) == 1
         return node.in_step and is_alone and getattr(node.optimizer, "only_reads", False)

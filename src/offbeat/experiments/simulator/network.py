@@ -64,13 +64,14 @@ class UniformNetwork:
         return 0 if source == to else self._latency
 
     def sides(self, source: int, to: int) -> tuple[int, ...]:
-        return source, self._hosts + to
+        return source, self._hosts + to  # Egresses are numbered first, and then ingresses.
 
     def free_at(self, side: int) -> int:
         n = self._hosts
         return self._outgoing_free[side] if side < n else self._incoming_free[side - n]
 
     def occupy(self, side: int, until: int) -> None:
+        """Keep a side busy until at least `until`."""
         free = self._outgoing_free if side < self._hosts else self._incoming_free
         free[side % self._hosts] = max(until, self.free_at(side))
 
@@ -94,41 +95,42 @@ class UniformNetwork:
         the time at which each member receives its last chunk. The result equals that of simulating
         each message, as long as these links carry no other traffic.
         """
-        here = np.array(entered, np.int64)
+        entry = np.array(entered, np.int64)
         if len(hosts) == 1:
-            return here
-        busy = np.array([round(size * self._ns_per_byte) for size in sizes], np.int64)
+            return entry
+        durations = np.array([round(size * self._ns_per_byte) for size in sizes], np.int64)
         outgoing = np.array([self._outgoing_free[host] for host in hosts], np.int64)
         incoming = np.array([self._incoming_free[host] for host in hosts], np.int64)
         # At step s, member c + s forwards chunk c, which it received from member c + s - 1. It sent
         # chunk c + 1 just before. `sent[c]` is the time at which chunk c was last sent.
-        sent = np.maximum(np.maximum(here, outgoing), np.roll(incoming, -1)) + busy
-        sent = _after_ring_steps(sent, busy, self._latency, rounds - 1)
+        sent = np.maximum(np.maximum(entry, outgoing), np.roll(incoming, -1)) + durations
+        sent = _after_ring_steps(sent, durations, self._latency, rounds - 1)
         outgoing = np.roll(sent, rounds - 1)
         incoming = np.roll(outgoing, 1)
         for index, host in enumerate(hosts):
             self._outgoing_free[host] = int(outgoing[index])
             self._incoming_free[host] = int(incoming[index])
         # A member cannot finish before it enters, even if its last chunk arrived earlier.
-        return np.maximum(incoming + self._latency, here)
+        return np.maximum(incoming + self._latency, entry)
 
 
 def _after_ring_steps(
-    sent: NDArray[np.int64], busy: NDArray[np.int64], latency: int, steps: int
+    sent: NDArray[np.int64], durations: NDArray[np.int64], latency: int, steps: int
 ) -> NDArray[np.int64]:
     """Advance each chunk's send time, skipping to the end once all advance at constant rates."""
 
     def step(times: NDArray[np.int64]) -> NDArray[np.int64]:
-        return np.maximum(times + latency, np.concatenate((times[1:], times[:1]))) + busy
+        return np.maximum(times + latency, np.concatenate((times[1:], times[:1]))) + durations
 
-    for left in range(steps, 0, -1):
+    for steps_left in range(steps, 0, -1):
         following = step(sent)
-        if left % 32 == 0:
+        if steps_left % 32 == 0:
             rate = following - sent
-            # `step` is convex, so if it is linear at three points it is linear between them.
-            points = (sent + k * rate for k in (1, left - 1))
+            # Skip ahead if the rate is the same now, at the next step and at the last step. `step`
+            # is convex, so the rate is then the same at every step in between.
+            points = (sent + k * rate for k in (1, steps_left - 1))
             if all(np.array_equal(step(times), times + rate) for times in points):
-                return sent + left * rate
+                return sent + steps_left * rate
         sent = following
     return sent
 
@@ -225,6 +227,8 @@ class UnequalNetwork:
         free = np.array([self.begin(*hop, 0) for hop in hops])
         previous = np.arange(len(hops)) - 1
         ready, chunks = np.array(entered, np.int64), np.array(sizes, np.int64)
+        # In each round, member i sends `chunks[i]` once it has that chunk (`ready`) and its hop is
+        # `free`. Hops between sites go through `transfer`, since they compete for a backbone.
         for _ in range(rounds):
             free = np.maximum(ready, free) + np.rint(chunks * ns_per_byte).astype(np.int64)
             arrival = free + latency

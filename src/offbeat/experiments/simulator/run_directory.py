@@ -1,4 +1,8 @@
-"""Simulate in a run directory, whose metrics.csv and checkpoints are written during training."""
+"""Simulate in a run directory, whose metrics.csv and checkpoints are written during training.
+
+`offbeat.simulate` and the `simulate` command use this. A run's *inputs* are the user's files, code
+and data, which must be unchanged for a finished run to be reused.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +37,11 @@ def checkpointed(
         return
     if directory is None:
         raise ValueError("checkpoint and resume need a run directory; pass directory=...")
-    new = None if every is None else Checkpointing(directory, every)
+    from_scratch = None if every is None else Checkpointing(directory, every)
     directory.mkdir(parents=True, exist_ok=True)
     with claimed(directory):
         if not checkpoints(directory):
-            yield new
+            yield from_scratch
         elif resume:
             yield Checkpointing.resuming(directory, every)
         else:
@@ -55,9 +59,9 @@ def simulate_in(
 ) -> Run:
     """Simulate an experiment. The caller saves the run, and then calls `clean_up`."""
     is_resumed = checkpointing is not None and checkpointing.resumed is not None
-    # Another saved run stays intact until this one is saved.
-    is_free = directory is not None and (is_resumed or not (directory / "run.json").exists())
-    file = MetricsFile(directory) if directory and is_free else None
+    # Write metrics.csv during training only if that overwrites no other saved run.
+    may_write = directory is not None and (is_resumed or not (directory / "run.json").exists())
+    file = MetricsFile(directory) if directory and may_write else None
 
     def report(row: Metrics) -> None:
         if file is not None:

@@ -1,4 +1,9 @@
-"""Deterministic simulation of all nodes in one process, in virtual time."""
+"""Deterministic simulation of all nodes in one process, in virtual time.
+
+Each node runs the method's coroutines, which the `Scheduler` steps until they wait for a gradient,
+a message or a timer. `Simulation` turns each such wait into an event on the virtual clock, and
+processes the events in order until none is left. Times are integer nanoseconds.
+"""
 
 from __future__ import annotations
 
@@ -46,6 +51,7 @@ from .timing.sizes import ModelSizes
 MOST_WAKES = 100_000
 """The number of sleeps without a gradient request after which a run counts as endless."""
 OBJECTS_PER_WORKER = 100
+"""The allocations per worker between two garbage collections."""
 MOST_PREBUILT = 1024
 """Above this many workers, those that begin idle are built when their first message arrives."""
 LARGE_BYTES = 64 << 20
@@ -111,9 +117,12 @@ class Simulation(Executor):
         self._progress = progress
         self._initial = initial
         self._granted = 0
+        """The number of gradients begun, including those that are not yet computed."""
         self._refused: set[int] = set()
+        """The workers that were refused a gradient because of the budget or a stop."""
         self._wakes = 0
         self._allowed = experiment.gradients
+        """The number of gradients that the budget allows."""
         self._waiting_since: dict[int, int] = {}
         self._all_reduce = ALGORITHMS[cluster.all_reduce]
         # The analytical cost of a collective is exact only if all links are the same.
@@ -233,25 +242,25 @@ class Simulation(Executor):
             drive: called instead of `begin`, and may also `step`; see `Checkpointing.drive`.
         """
         with self._configured(), explaining_exhaustion():
-            return self._result(self._carry_out(drive))
+            return self._result(self._process_events(drive))
 
     @contextmanager
     def _configured(self) -> Generator[None]:
         threads, generator = torch.get_num_threads(), torch.get_rng_state()
         torch.set_num_threads(self.experiment.threads)
         try:
-            with reproducible(self.experiment.device), collecting_every(self._live_objects):
+            with reproducible(self.experiment.device), collecting_every(self._collection_interval):
                 yield
         finally:
             torch.set_num_threads(threads)
             torch.set_rng_state(generator)
 
     @property
-    def _live_objects(self) -> int:
+    def _collection_interval(self) -> int:
         """The allocations between garbage collections, which mostly rescan pending requests."""
         return OBJECTS_PER_WORKER * self.experiment.cluster.workers
 
-    def _carry_out(self, drive: Callable[[Simulation], None] | None) -> str | None:
+    def _process_events(self, drive: Callable[[Simulation], None] | None) -> str | None:
         """Process all events. Return the error message if the run fails, and otherwise None."""
         try:
             with explaining_exhaustion():
@@ -298,6 +307,7 @@ class Simulation(Executor):
         return self.setup.initial if self._initial is None else self._initial(rank)
 
     def _place(self, rank: int, start: Tensor) -> Node:
+        """Create a node with the parameters `start`, and add it to the scheduler."""
         if self._shared is not None:
             self._shared.vector.copy_(start)  # A late worker's `start` is this same vector.
             node = self.setup.node(rank, self, start, shared=self._shared)
@@ -314,6 +324,7 @@ class Simulation(Executor):
     def _build(self, rank: int) -> None:
         """Start a worker as if it had been waiting since the run began."""
         self.scheduler.begin(self._place(rank, self.setup.initial))
+        # Let it run to its first wait even if the run is stopping, as it would have done then.
         stop, self.stop = self.stop, None
         self.scheduler.drain()
         self.stop, self._waiting_since[rank] = stop, 0
@@ -325,22 +336,22 @@ class Simulation(Executor):
         if not self._refused:
             self.fault_schedule.require_quorum()
         waiting = [t for t in self.scheduler.waiting() if self.fault_schedule.is_training(t.node)]
-        asking = [task for task in waiting if isinstance(task.waiting, GradientRequest)]
-        if asking or self._spent():
+        awaiting_gradient = [task for task in waiting if isinstance(task.waiting, GradientRequest)]
+        if awaiting_gradient or self._is_budget_spent():
             # At a normal end, every worker of a synchronous method is waiting for a gradient beyond
-            # its quota. Any other wait is a deadlock.
-            stuck = [task for task in waiting if task.id == 0 and not task.node.is_server]
-            if self.method.synchronous and len(stuck) > len(asking):
+            # its quota. Any other wait is a deadlock. Task 0 is the main role of a node.
+            waiting_workers = [task for task in waiting if task.id == 0 and not task.node.is_server]
+            if self.method.synchronous and len(waiting_workers) > len(awaiting_gradient):
                 self.fault_schedule.require_quorum()
-                raise Deadlock(self._deadlock(waiting))
+                raise Deadlock(self._deadlock_message(waiting))
             self.stop = "samples"
             return
         if not waiting:
             self.stop = "finished"
             return
-        raise Deadlock(self._deadlock(waiting))
+        raise Deadlock(self._deadlock_message(waiting))
 
-    def _deadlock(self, waiting: list[Task]) -> str:
+    def _deadlock_message(self, waiting: list[Task]) -> str:
         waits = "; ".join(task.describe() for task in waiting[:8])
         more = "" if len(waiting) <= 8 else f"; and {len(waiting) - 8} more"
         since = max(self._waiting_since.values(), default=self.clock.now)
@@ -352,7 +363,7 @@ class Simulation(Executor):
     def _live_workers(self) -> list[int]:
         return [rank for rank in self.scheduler.nodes if rank in self.setup.workers]
 
-    def _spent(self) -> bool:
+    def _is_budget_spent(self) -> bool:
         return self._granted >= self._allowed
 
     def _result(self, error: str | None) -> Run:
@@ -388,7 +399,7 @@ class Simulation(Executor):
         if self.fault_schedule.coordinator is not None:
             notes += self.fault_schedule.coordinator.quorum.notes()
         delay = self.experiment.delay
-        # A worker ends with one request for a gradient that the budget does not grant.
+        # Subtract each worker's last request, for a gradient that the budget did not grant.
         steps = max((max(node.versions[0], node.requests - 1) for node in self.nodes), default=0)
         if 0 < steps <= delay and not self.experiment.delay_std:
             notes.append(
@@ -396,7 +407,8 @@ class Simulation(Executor):
                 f"more than {steps:,}; lower the delay or raise the budget"
             )
         end = self.last_gradient / SECOND
-        if late := [fault for fault in self.experiment.cluster.faults if fault.at > end > 0]:
+        late = [fault for fault in self.experiment.cluster.faults if fault.at > end]
+        if late and end > 0:
             notes.append(
                 f"the {late[0].kind} fault at {late[0].at:g} s did not affect training, which "
                 f"ended at {end:.3g} s; schedule it earlier or raise the budget"
@@ -413,11 +425,12 @@ class Simulation(Executor):
         step, message = self.trace.rows["steps"].last, self.trace.rows["messages"].last
         return max(
             self.last_gradient,
-            int(step[1]) if step is not None else 0,
-            int(message[6]) if message is not None else 0,
+            int(step[1]) if step is not None else 0,  # The column "at_ns".
+            int(message[6]) if message is not None else 0,  # The column "end_ns".
         )
 
     def _evaluate(self, now: int | None = None, *, final: bool = False) -> None:
+        """Append a row of metrics unless nothing has changed, and stop if it meets the target."""
         nodes = with_in_flight(self.method, self.nodes, self.in_flight) if final else self.nodes
         seconds = (self.clock.now if now is None else now) / SECOND
         samples = self.computed * self._batch
@@ -482,15 +495,15 @@ class Simulation(Executor):
     def all_reduce(
         self, node: Node, values: Dense, group: Group, tag: tuple[int, int]
     ) -> Awaitable[Tensor]:
-        own = joined(values).detach()
+        flat = joined(values).detach()
         if not self._is_stable(node):
-            own = own.clone()
+            flat = flat.clone()
         if isinstance(self.meetings, TimedMeetings):
-            operand = self.read(self.meetings.operand, node, values, own, tag)
-            return self.meetings.enter(operand, Meet(own, group, tag))
+            operand = self.read(self.meetings.operand, node, values, flat, tag)
+            return self.meetings.enter(operand, Meet(flat, group, tag))
         if self._priced:
-            return self.meetings.reduce(node, Meet(own, group, tag))
-        return self._all_reduce.run(node, own, group, tag)
+            return self.meetings.reduce(node, Meet(flat, group, tag))
+        return self._all_reduce.run(node, flat, group, tag)
 
     def _is_stable(self, node: Node) -> bool:
         """Whether a node's vectors are large and cannot change while its only task waits."""
@@ -499,10 +512,11 @@ class Simulation(Executor):
     # Operations that the scheduler calls
 
     def request_gradient(self, task: Task, request: GradientRequest) -> None:
+        """Begin a gradient and schedule its completion. If the run is ending, never answer."""
         rank = task.node.rank
         if (
             self.stop is not None
-            or self._spent()
+            or self._is_budget_spent()
             or request.step >= self.fault_schedule.quota[rank]
         ):
             self._refused.add(rank)
@@ -567,6 +581,7 @@ class Simulation(Executor):
         self.scheduler.drain()
 
     def _computed(self, asked: tuple[Task, GradientRequest, int, int]) -> None:
+        """Pass a worker the gradient whose compute time has elapsed."""
         task, request, number, began = asked
         if task.waiting is not request or self.stop == "seconds":
             return

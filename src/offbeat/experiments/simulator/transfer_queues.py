@@ -33,7 +33,10 @@ class Transfer:
 
 
 class Queues:
-    """The transfers waiting at each side of the network (see `network`), oldest first.
+    """The transfers waiting at each side of the network, oldest first.
+
+    A *side* is a resource that carries one transfer at a time: a host's egress or ingress, or one
+    direction of a backbone between sites.
 
     A transfer begins as soon as all its sides are free and no outage separates its hosts. When a
     side becomes free, the oldest transfer that can begin does. A transfer to a busy receiver thus
@@ -99,27 +102,28 @@ class Queues:
             self._begin(transfer)
 
     def _oldest_ready(self, side: int) -> Transfer | None:
+        """Return the next transfer to begin, or schedule checks for when one might be able to."""
         now, free_at = self._clock.now, self._network.free_at
-        taken: set[int] = set()  # Cache the busy sides: many transfers may wait for one.
+        busy_sides: set[int] = set()  # Cache the busy sides: many transfers may wait for one.
         for transfer in self._at[side]:
-            if taken and not taken.isdisjoint(transfer.sides):
+            if busy_sides and not busy_sides.isdisjoint(transfer.sides):
                 continue
             is_free = True
             for other in transfer.sides:
-                if (free := free_at(other)) > now:
-                    self._look_again(other, free)
-                    taken.add(other)
+                if (free_time := free_at(other)) > now:
+                    self._schedule_check(other, free_time)
+                    busy_sides.add(other)
                     is_free = False
-            if side in taken:
+            if side in busy_sides:
                 break
             if is_free:
                 ready = self.ready_at(transfer.here, transfer.there) if self._outages else now
                 if ready <= now:
-                    return self._oldest_beside(transfer)
-                self._look_again(side, ready)
+                    return self._oldest_competitor(transfer)
+                self._schedule_check(side, ready)
         return None
 
-    def _oldest_beside(self, transfer: Transfer) -> Transfer:
+    def _oldest_competitor(self, transfer: Transfer) -> Transfer:
         """Return `transfer`, or an older one that is also ready and that it would delay."""
         now = self._clock.now
         for side in transfer.sides:
@@ -127,7 +131,7 @@ class Queues:
                 if older is transfer:
                     break
                 if self.ready_at(older.here, older.there) <= now:
-                    return self._oldest_beside(older)
+                    return self._oldest_competitor(older)
         return transfer
 
     def _remove(self, transfer: Transfer) -> None:
@@ -135,11 +139,11 @@ class Queues:
         for side in transfer.sides:
             del self._at[side][transfer]
 
-    def _look_again(self, side: int, when: int) -> None:
+    def _schedule_check(self, side: int, when: int) -> None:
         if (side, when) not in self._wakes:
             self._wakes.add((side, when))
             self._clock.at(when, self._wake, (side, when))
 
-    def _wake(self, look: tuple[int, int]) -> None:
-        self._wakes.discard(look)
-        self._start(look[0])
+    def _wake(self, check: tuple[int, int]) -> None:
+        self._wakes.discard(check)
+        self._start(check[0])

@@ -1,4 +1,9 @@
-"""Run a simulation with periodic checkpoints, and resume from one."""
+"""Run a simulation with periodic checkpoints, and resume from one.
+
+A checkpoint does not pause the simulation. A `Recorder` observes it until every node has started a
+new round, and the state is then saved between two events. *Optional* checkpoints are those that a
+sweep or comparison takes on its own for each of its runs (the *cells* of a *grid*).
+"""
 
 from __future__ import annotations
 
@@ -76,10 +81,10 @@ class Checkpointing:
         Raises:
             CheckpointError: if there is none.
         """
-        found, notes = latest_checkpoint(directory, simulated=True)
-        every = (found.every or math.inf) if every is None else every
+        latest, notes = latest_checkpoint(directory, simulated=True)
+        every = (latest.every or math.inf) if every is None else every
         checkpointing = cls(directory, every, is_optional=is_optional)
-        checkpointing.resumed = found
+        checkpointing.resumed = latest
         for note in notes:
             checkpointing._note(note)
         return checkpointing
@@ -101,7 +106,7 @@ class Checkpointing:
         with deferred_signals(after=SHORT if self.is_optional else 0.0) as signals:
             if self.resumed is None:
                 simulation.begin()
-                can_save = self._try_out(simulation, history, signals)
+                can_save = self._take_trial_checkpoint(simulation, history, signals)
             else:
                 self._restore(simulation, history, self.resumed)
                 can_save = True
@@ -125,7 +130,9 @@ class Checkpointing:
                 return False
         return simulation.stop is None and not simulation.clock.idle
 
-    def _try_out(self, simulation: Simulation, history: History, signals: Deferral) -> bool:
+    def _take_trial_checkpoint(
+        self, simulation: Simulation, history: History, signals: Deferral
+    ) -> bool:
         """Take a first checkpoint at once, so that an unsuitable method is reported early."""
         problem = foreign_loop(simulation)
         if changed := simulation.setup.behavior.changed:
@@ -146,6 +153,7 @@ class Checkpointing:
         """Save a checkpoint unless the run ends first. Return the reason if it cannot be saved."""
         clock, overdue = simulation.clock, time.monotonic() + max(self.every, SIGNAL_TIMEOUT)
         with closing(Recorder(simulation)) as recorder:
+            # Keep simulating until every node has a log and no event of this instant is left.
             while not (recorder.is_complete and clock.is_between_instants):
                 if recorder.error is not None:
                     return recorder.error
@@ -161,10 +169,12 @@ class Checkpointing:
             return None
         nodes = {rank: log.state for rank, log in recorder.logs.items()}
         try:
-            for rank in {min(nodes), max(nodes)} if is_trial else ():
-                check_types(nodes[rank], simulation.method.messages)
-            if is_trial and self.is_optional:
-                return None
+            if is_trial:
+                # Check the first and the last node, which is the server if there is one.
+                for rank in {min(nodes), max(nodes)}:
+                    check_types(nodes[rank], simulation.method.messages)
+                if self.is_optional:
+                    return None
             files = state.save(simulation, recorder.logs)
         except (CaptureError, EncodingError) as error:
             return str(error)
@@ -202,6 +212,7 @@ class Checkpointing:
             )
 
     def _restore(self, simulation: Simulation, history: History, saved: Checkpoint) -> None:
+        """Load a checkpoint into the simulation, and warn if it may not resume exactly."""
         assert saved.history is not None
         saved.require_same(simulation.experiment)
         if not self.is_optional and (change := changed_inputs(saved.inputs, self.inputs)):

@@ -1,4 +1,9 @@
-"""A simulation's append-only data. Each checkpoint appends the new entries to one file."""
+"""A simulation's append-only data. Each checkpoint appends the new entries to one file.
+
+The data are *series*, such as the tables of the trace and the metrics. They grow throughout a run,
+so they are not rewritten each time. A checkpoint stores only the length and checksum of the file at
+that point (an `Extent`).
+"""
 
 from __future__ import annotations
 
@@ -29,11 +34,12 @@ class History:
         self._series = series
         self._extent = Extent(0, 0)
         self._saved = dict.fromkeys(series, 0)
+        """The number of entries of each series that are already in the file."""
 
     def append(self) -> Extent:
         """Append the new entries, overwriting any bytes that follow the last record."""
         record = encode(
-            {name: _tail(held, self._saved[name]) for name, held in self._series.items()}
+            {name: _tail(series, self._saved[name]) for name, series in self._series.items()}
         )
         record = len(record).to_bytes(_LENGTH, "little") + record
         self._path.parent.mkdir(parents=True, exist_ok=True)
@@ -48,19 +54,19 @@ class History:
 
     def load(self, extent: Extent) -> None:
         """Replace the contents of every series with the first `extent.bytes` of the file."""
-        for held in self._series.values():
-            if isinstance(held, Rows):
-                held.clear()
+        for series in self._series.values():
+            if isinstance(series, Rows):
+                series.clear()
         with self._path.open("rb") as file:
             while file.tell() < extent.bytes:
                 record = decode(file.read(int.from_bytes(file.read(_LENGTH), "little")))
-                for name, held in self._series.items():
-                    _extend(held, record[name])
+                for name, series in self._series.items():
+                    _extend(series, record[name])
         self._advance(extent)
 
     def _advance(self, extent: Extent) -> None:
         self._extent = extent
-        self._saved = {name: len(held) for name, held in self._series.items()}
+        self._saved = {name: len(series) for name, series in self._series.items()}
 
 
 def _tail(series: Series, start: int) -> Any:

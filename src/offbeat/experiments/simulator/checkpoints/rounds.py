@@ -1,4 +1,11 @@
-"""Log what each node receives during its current round, and replay it to rebuild its coroutines."""
+"""Log what each node receives during its current round, and replay it to rebuild its coroutines.
+
+A suspended coroutine cannot be saved in a checkpoint, but a node's state at the start of a round
+can. `Recorder` captures that state and logs every value that the node's tasks receive afterwards.
+`Replay` restores the state and sends the tasks the same values, which suspends them at the same
+points. A *role* is a task that calls one of the method's `step`, `serve` or background methods once
+per round; other tasks are started by roles.
+"""
 
 from __future__ import annotations
 
@@ -124,13 +131,15 @@ class Recorder:
         """Why a node's state cannot be serialized."""
         self._simulation = simulation
         self._scheduler = scheduler = simulation.scheduler
-        self._awaited = set(scheduler.nodes)
-        self._older: dict[int, set[int]] = {}
+        self._pending_nodes = set(scheduler.nodes)
+        """The nodes that the recorder is still waiting for."""
+        self._earlier_tasks: dict[int, set[int]] = {}
         """For each incomplete log, the tasks from earlier rounds that have not been awaited."""
         self._captures = Counter[int]()
         # With random compute times, the slowest of n workers takes about log n rounds.
         self._most_captures = 2 * len(scheduler.nodes).bit_length()
         self._reads: list[Any] | None = None
+        """The list in which `read` logs the values of the current step, if it is being logged."""
         workers = len(simulation.setup.workers)
         self._workers_idle = simulation.method.active_workers(workers) < workers
         """Whether a worker may wait indefinitely for its next round."""
@@ -143,11 +152,11 @@ class Recorder:
 
     @property
     def is_complete(self) -> bool:
-        return len(self.logs) == len(self._scheduler.nodes) and not self._older
+        return len(self.logs) == len(self._scheduler.nodes) and not self._earlier_tasks
 
     @property
     def missing(self) -> list[int]:
-        return sorted(self._awaited)
+        return sorted(self._pending_nodes)
 
     def close(self) -> None:
         """Stop observing. Call this between two events."""
@@ -169,32 +178,33 @@ class Recorder:
         node, log = task.node, self.logs.get(task.node.rank)
         if log is None:
             task.advance(value, error)
-        elif task.id in self._older.get(node.rank, ()):
+        elif task.id in self._earlier_tasks.get(node.rank, ()):
             with self._logging_effects(node, log):
                 task.advance(value, error)
         else:
             with self._logging_inputs(task, log, value, error):
                 task.advance(value, error)
         if task.id == 0 and type(task.request) is NextRound:
-            self._round_starts(node)
+            self._on_round_start(node)
         return task.request
 
     def forget(self, rank: int) -> None:
-        self._drop(rank)
-        self._arrived(rank)
+        self._drop_log(rank)
+        self._stop_waiting_for(rank)
 
     @contextmanager
     def _logging_inputs(
         self, task: _Observed, log: Log, value: Any, error: BaseException | None
     ) -> Generator[None]:
+        """Log the value or error that resumes a task, and what the task reads until it suspends."""
         rank, awaited = task.node.rank, task.request
-        if type(awaited) is Task and awaited.id in (older := self._older.get(rank, set())):
+        if type(awaited) is Task and awaited.id in (older := self._earlier_tasks.get(rank, set())):
             older.remove(awaited.id)
             if error is not None and not isinstance(error, PeerLost):
-                self._drop(rank)
+                self._drop_log(rank)
             elif not older:
-                del self._older[rank]
-                self._arrived(rank)
+                del self._earlier_tasks[rank]
+                self._stop_waiting_for(rank)
         elif type(awaited) in (Task, Finished):
             value = None  # Replay recomputes the awaited task's result.
         lost = error.peer if isinstance(error, PeerLost) else None
@@ -210,55 +220,61 @@ class Recorder:
 
     @contextmanager
     def _logging_effects(self, node: Node, log: Log) -> Generator[None]:
-        def others() -> tuple[int, ...]:
+        """Log the effects of an earlier round's task. Drop the log if it changes anything else."""
+
+        def other_state() -> tuple[int, ...]:
             next_task = self._scheduler._next_id[node.rank]
             return node.changes, node.requests, next_task, method_checksum(node)
 
-        before = others()
+        before = other_state()
         try:
             yield
         finally:
             log.steps.append(Effects(node.rng.getstate(), dict(node._collectives)))
-            if others() != before:
-                self._drop(node.rank)
+            if other_state() != before:
+                self._drop_log(node.rank)
 
-    def _round_starts(self, node: Node) -> None:
+    def _on_round_start(self, node: Node) -> None:
+        """Capture a node anew if its other tasks allow it, or keep or drop its current log."""
         rank, others = node.rank, self._scheduler.tasks[node.rank][1:]
         log = self.logs.get(rank)
         may_idle = self._workers_idle and not node.is_server
         if self._captures[rank] >= self._most_captures and not may_idle:
-            self._drop(rank)
+            self._drop_log(rank)
         elif all(map(_is_idle, others)):
             self._capture(node, others)
         elif log is None or node.round - log.round >= MOST_ROUNDS:
-            self._drop(rank)
+            self._drop_log(rank)
             # An elastic worker lists and cancels its tasks, so they must exist in a replay.
             if node.elastic is None and all(_is_idle(t) for t in others if t.is_role):
                 self._capture(node, others)
 
     def _capture(self, node: Node, waiting: list[Task]) -> None:
         rank = node.rank
-        self._drop(rank)
+        self._drop_log(rank)
         try:
             self.logs[rank] = self._log(node, [task for task in waiting if task.is_role])
         except Exception as error:  # It would otherwise count as a failure of the role.
             self.error = str(error) or type(error).__name__
             return
         if older := {task.id for task in waiting if not task.is_role}:
-            self._older[rank] = older
+            self._earlier_tasks[rank] = older
         else:
             self._captures[rank] += 1
-            self._arrived(rank)
+            self._stop_waiting_for(rank)
 
-    def _drop(self, rank: int) -> None:
+    def _drop_log(self, rank: int) -> None:
         self.logs.pop(rank, None)
-        self._older.pop(rank, None)
+        self._earlier_tasks.pop(rank, None)
 
-    def _arrived(self, rank: int) -> None:
-        self._awaited.discard(rank)
-        if not self._awaited:
-            self._awaited = self._scheduler.nodes.keys() - self.logs.keys() | self._older.keys()
-            self._captures.clear()
+    def _stop_waiting_for(self, rank: int) -> None:
+        """Mark a node as seen. After the last, wait again for any that has no complete log."""
+        self._pending_nodes.discard(rank)
+        if not self._pending_nodes:
+            self._pending_nodes = (
+                self._scheduler.nodes.keys() - self.logs.keys() | self._earlier_tasks.keys()
+            )
+            self._captures.clear()  # Let fast nodes keep their logs twice as long this time.
             self._most_captures *= 2
 
     def _log(self, node: Node, idle: list[Task]) -> Log:
@@ -341,6 +357,7 @@ class Replay:
         scheduler.begin(node)
         scheduler._next_id[rank] = log.next_task
         simulation.inputs = self
+        # Run each role to the start of its round, and an idle one on to its first wait.
         for role in list(scheduler.tasks[rank]):
             for _ in range(2 if role.id in log.idle else 1):
                 role.waiting = role.coroutine.send(None)
@@ -354,6 +371,7 @@ class Replay:
         return node
 
     def _step(self, node: Node, step: Step) -> None:
+        """Resume a task as the log recorded it."""
         tasks = self._simulation.scheduler.tasks[node.rank]
         (task,) = (task for task in tasks if task.id == step.task)
         step.surroundings.restore(self._simulation, node)

@@ -50,7 +50,9 @@ CLASSES: dict[str, type] = {
 }
 """The classes whose instances a checkpoint may contain, by stored name."""
 FIELDS: dict[type, dict[str, str]] = {}
+"""For each class, the attribute that each stored field name stands for."""
 CALLBACKS: dict[type, dict[str, str]] = {}
+"""For each class, the method that each stored callback name stands for."""
 
 
 def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = None) -> None:

@@ -1,4 +1,9 @@
-"""Save and restore the event queue, links, pending gradients and the rest of the simulator."""
+"""Save and restore the event queue, links, pending gradients and the rest of the simulator.
+
+The simulator's objects refer to nodes and tasks, whose coroutines cannot be saved. `save` therefore
+stores each as a reference, such as `("task", rank, id)`. `load` first rebuilds the nodes by
+replaying their logs (see `rounds`), and then resolves each reference to the rebuilt object.
+"""
 
 from __future__ import annotations
 
@@ -40,27 +45,26 @@ declare(_Ended, "rank", name="Ended")
 def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
     """Return files with everything except the logs' node states and the simulation's `series`."""
     scheduler, parts = simulation.scheduler, simulation.parts()
-    names = {id(held): name for name, held in (parts | simulation.series()).items()}
-    requests = {id(task.waiting): task for task in scheduler.waiting()}
+    part_names = {id(value): name for name, value in (parts | simulation.series()).items()}
+    tasks_by_request = {id(task.waiting): task for task in scheduler.waiting()}
+    ranks_by_vector = {id(node.parameters): rank for rank, node in scheduler.nodes.items()}
 
-    vectors = {id(node.parameters): rank for rank, node in scheduler.nodes.items()}
-
-    def refer(held: Any) -> Reference | None:
-        if id(held) in names:
-            return "part", names[id(held)]
-        if id(held) in vectors:
-            return "parameters", vectors[id(held)]
-        if isinstance(held, MethodType) and id(held.__self__) in names:
-            for name, attribute in declared(CALLBACKS, type(held.__self__)).items():
-                if attribute == held.__name__:
-                    return "method", names[id(held.__self__)], name
-        if isinstance(held, Node):
-            return ("node" if scheduler.nodes.get(held.rank) is held else "departed"), held.rank
-        if isinstance(held, Task):
-            return ("ended", id(held)) if held.outcome else ("task", held.node.rank, held.id)
-        if isinstance(held, GradientRequest):
-            task = requests.get(id(held))
-            return ("ended", id(held)) if task is None else ("request", task.node.rank, task.id)
+    def refer(value: Any) -> Reference | None:
+        if id(value) in part_names:
+            return "part", part_names[id(value)]
+        if id(value) in ranks_by_vector:
+            return "parameters", ranks_by_vector[id(value)]
+        if isinstance(value, MethodType) and id(value.__self__) in part_names:
+            for name, attribute in declared(CALLBACKS, type(value.__self__)).items():
+                if attribute == value.__name__:
+                    return "method", part_names[id(value.__self__)], name
+        if isinstance(value, Node):
+            return ("node" if scheduler.nodes.get(value.rank) is value else "departed"), value.rank
+        if isinstance(value, Task):
+            return ("ended", id(value)) if value.outcome else ("task", value.node.rank, value.id)
+        if isinstance(value, GradientRequest):
+            task = tasks_by_request.get(id(value))
+            return ("ended", id(value)) if task is None else ("request", task.node.rank, task.id)
         return None
 
     nodes = scheduler.nodes.values()
@@ -75,8 +79,8 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         "notes": simulation.setup.notes,
         "evaluation": fields_of(simulation.evaluation),
     }
-    steps = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
-    return {ROUNDS: dumps(steps), SIMULATOR: dumps(runtime, refer)}
+    logs_without_state = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
+    return {ROUNDS: dumps(logs_without_state), SIMULATOR: dumps(runtime, refer)}
 
 
 def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:

@@ -1,7 +1,8 @@
 """Copy and serialize the simulator's objects, keeping their references to each other.
 
 `pickle` supplies only the graph traversal. It never imports anything: classes and their fields
-come from `schema`, and tensors are stored by `encode`.
+come from `schema`, and tensors are stored by `encode`. Tensors, arrays and bytes are the *leaves*
+of the graph, which refers to them by index.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def copied(value: Any) -> Any:
     """Return a copy of a task's input that the task cannot change."""
     kind = type(value)
     if isinstance(value, Tensor):
-        return _placed(value, *_placement(value))
+        return _copy_with_placement(value, *_placement(value))
     if kind is tuple or kind is list:
         return kind(map(copied, value))
     if kind is Gradient:
@@ -50,7 +51,8 @@ def _placement(x: Tensor) -> tuple[tuple[int, ...], int]:
     return dense.stride(), x.data_ptr() % ALIGNMENT // x.element_size()
 
 
-def _placed(x: Tensor, strides: tuple[int, ...], offset: int) -> Tensor:
+def _copy_with_placement(x: Tensor, strides: tuple[int, ...], offset: int) -> Tensor:
+    """Return a copy of `x` with the given strides and offset from an aligned address."""
     return x.new_empty(x.numel() + offset).as_strided(x.shape, strides, offset).copy_(x.detach())
 
 
@@ -66,19 +68,19 @@ def dumps(value: Any, refer: Callable[[Any], Reference | None] = lambda _: None)
     names = {cls: name for name, cls in CLASSES.items()}
     leaves: dict[int, tuple[int, Any]] = {}
 
-    def identify(held: Any) -> Reference | None:
-        if type(held) in _ATOMS:
+    def identify(item: Any) -> Reference | None:
+        if type(item) in _ATOMS:
             return None
-        if (reference := refer(held)) is not None:
+        if (reference := refer(item)) is not None:
             return reference
-        if isinstance(held, Tensor | np.ndarray | np.generic | bytes):
-            return "leaf", leaves.setdefault(id(held), (len(leaves), held))[0]
-        if isinstance(held, type) and held in _BY_TYPE:
-            return "message", _BY_TYPE[held].name
-        if isinstance(held, type) and held in names:
-            return "class", names[held]
-        if isinstance(held, type | FunctionType | BuiltinFunctionType | MethodType):
-            raise EncodingError(f"the simulator's state includes {held!r}, which cannot be saved")
+        if isinstance(item, Tensor | np.ndarray | np.generic | bytes):
+            return "leaf", leaves.setdefault(id(item), (len(leaves), item))[0]
+        if isinstance(item, type) and item in _BY_TYPE:
+            return "message", _BY_TYPE[item].name
+        if isinstance(item, type) and item in names:
+            return "class", names[item]
+        if isinstance(item, type | FunctionType | BuiltinFunctionType | MethodType):
+            raise EncodingError(f"the simulator's state includes {item!r}, which cannot be saved")
         return None
 
     class Pickler(pickle.Pickler):
@@ -94,8 +96,10 @@ def dumps(value: Any, refer: Callable[[Any], Reference | None] = lambda _: None)
         Pickler(graph := io.BytesIO(), protocol=4).dump(value)
     except (TypeError, pickle.PicklingError) as error:
         raise EncodingError(f"the simulator's state cannot be saved: {error}") from error
-    held = [(x, _placement(x) if isinstance(x, Tensor) else None) for _, x in leaves.values()]
-    return encode_spooled({"graph": graph.getvalue(), "leaves": held})
+    stored_leaves = [
+        (x, _placement(x) if isinstance(x, Tensor) else None) for _, x in leaves.values()
+    ]
+    return encode_spooled({"graph": graph.getvalue(), "leaves": stored_leaves})
 
 
 def loads(
@@ -106,8 +110,10 @@ def loads(
 ) -> Any:
     """Invert `dumps`. `resolvers` are chosen by the first item of a reference, and get the rest."""
     stored = decode(data, device=device)
-    leaves = [x if place is None else _placed(x, *place) for x, place in stored.pop("leaves")]
-    known: dict[str, Callable[..., Any]] = {
+    leaves = [
+        x if place is None else _copy_with_placement(x, *place) for x, place in stored.pop("leaves")
+    ]
+    all_resolvers: dict[str, Callable[..., Any]] = {
         "leaf": leaves.__getitem__,
         "message": {codec.name: codec.cls for codec in _BY_KIND.values()}.__getitem__,
         "class": lambda name: _loader(CLASSES[stored_name(name, version)], version),
@@ -116,7 +122,7 @@ def loads(
 
     class Unpickler(pickle.Unpickler):
         def persistent_load(self, pid: Any) -> Any:
-            return known[pid[0]](*pid[1:])
+            return all_resolvers[pid[0]](*pid[1:])
 
         def find_class(self, module_name: str, global_name: str) -> Any:
             raise EncodingError(f"invalid simulator state: it names {module_name}.{global_name}")
@@ -126,7 +132,10 @@ def loads(
 
 @cache
 def _loader(cls: type, version: int) -> type:
-    """Return a subclass whose instances become `cls` instances when `pickle` sets their state."""
+    """Return a subclass whose instances become `cls` instances when `pickle` sets their state.
+
+    This lets `set_fields` map stored names to attributes, without a `__setstate__` on `cls`.
+    """
 
     def set_state(instance: object, state: Any) -> None:
         if isinstance(state, tuple):  # Format 1, for a class with slots.

@@ -1,4 +1,7 @@
-"""Gradient buckets, as in `DistributedDataParallel`."""
+"""Gradient buckets, as in `DistributedDataParallel`.
+
+The simulator all-reduces a gradient bucket by bucket, to overlap it with the backward pass.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +22,11 @@ def bucket_sizes(model: ModelSizes, limit: int) -> list[int]:
                 f"cluster.bucket_size is {limit} bytes, which gives {full:,} buckets; use a "
                 "larger size, such as 25MiB"
             )
-        return [limit] * full + [rest] * bool(rest)
+        return [limit] * full + ([rest] if rest else [])
     buckets = [0]
     for size in reversed(model.layout.sizes):
-        if buckets[-1] >= (limit if len(buckets) > 1 else min(limit, FIRST_BUCKET)):
+        capacity = limit if len(buckets) > 1 else min(limit, FIRST_BUCKET)
+        if buckets[-1] >= capacity:
             buckets.append(0)
         buckets[-1] += size * model.itemsize
     return buckets
@@ -32,5 +36,6 @@ def candidate_buckets(model: ModelSizes, bucket_size: int | str) -> list[list[in
     """Return the bucketings that a value of `Cluster.bucket_size` allows."""
     if isinstance(bucket_size, int):
         return [bucket_sizes(model, bucket_size)]
+    # For "auto", try DDP's default size, each doubling of it, and one bucket for the whole model.
     doublings = max(1, (model.nbytes // BUCKET_SIZE).bit_length())
     return [*(bucket_sizes(model, BUCKET_SIZE << k) for k in range(doublings)), [model.nbytes]]

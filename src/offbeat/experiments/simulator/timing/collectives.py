@@ -1,4 +1,9 @@
-"""All-reduce at the timed size, on any network, overlapped with the backward pass."""
+"""All-reduce at the timed size, on any network, overlapped with the backward pass.
+
+The *timed* model is the one that the cluster describes, which may be far larger than the model
+being trained. No messages are simulated. Each bucket size is priced once on an idle network (a
+`Profile`), and the buckets are then laid end to end as the backward pass produces them.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +59,8 @@ class TimedMeetings(Meetings):
     def __init__(self, cluster: Cluster, costs: Costs, *args: Any) -> None:
         super().__init__(*args)
         if cluster.all_reduce in BACKENDS and not cluster.uniform:
-            # The all-to-all exchange that models these rings would overload a backbone.
+            # Use a plain ring: the all-to-all exchange that models NCCL and Gloo would overload a
+            # backbone.
             self.algorithm = ALGORITHMS["ring"]
         self._staggered = cluster.uniform and not self.algorithm.in_step
         """Whether the algorithm's cost model is exact for members that start at different times."""
@@ -91,6 +97,7 @@ class TimedMeetings(Meetings):
     def _price(
         self, group: Group, members: list[tuple[Task, Tensor, int]], mean: Tensor
     ) -> tuple[Price, Sequence[int], int]:
+        """Time an all-reduce. Return its cost, each member's entry time and its start time."""
         hosts = tuple(self.post.hosts[rank] for rank in group)
         operands: list[Operand] = [self._operands.pop(values) for _, values, _ in members]
         ready = np.maximum([operand.ready for operand in operands], [at for _, _, at in members])
@@ -110,6 +117,7 @@ class TimedMeetings(Meetings):
         return price, np.minimum(ready, begun).tolist(), begun
 
     def _ended(self, ended: tuple[Task, Tensor]) -> None:
+        """Charge a member for the processor time of the transfer, and then resume it."""
         task = ended[0]
         traffic = self._traffic.pop(task, None)
         if traffic is not None and task.outcome is None:
@@ -144,11 +152,13 @@ class TimedMeetings(Meetings):
         end = max(map(self.post.network.free_at, profiles[buckets[0]].busy), default=0)
         remaining = total = sum(buckets)
         starts: list[int] = []
-        slowdown = 0
+        slowdown = 0  # How much the earlier buckets' transfers have delayed the backward pass.
         for size in buckets:
             profile = profiles[size]
             remaining -= size
-            computed = round((ready - backward * (remaining / total) if remaining else ready).max())
+            # The backward pass ends at `ready`, and produces bytes at a constant rate.
+            produced = ready - backward * (remaining / total) if remaining else ready
+            computed = round(produced.max())
             starts.append(max(end, computed + slowdown))
             end = self._outages.finish(hosts, starts[-1], profile.duration)
             if self._cluster.transfer_seconds:
@@ -173,7 +183,8 @@ class TimedMeetings(Meetings):
         if (hosts, nbytes) not in self._profiles:
             idle = network_of(self._cluster, self._hosts)
             price = self.algorithm.price(idle, hosts, [0] * len(hosts), self._example(nbytes))
-            busy = {side: until for side in range(idle.side_count) if (until := idle.free_at(side))}
+            free_times = enumerate(map(idle.free_at, range(idle.side_count)))
+            busy = {side: until for side, until in free_times if until}
             sent = np.array(price.sent, np.int64)
             self._profiles[hosts, nbytes] = Profile(price, max(price.finished), sent, busy)
         return self._profiles[hosts, nbytes]

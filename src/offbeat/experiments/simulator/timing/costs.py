@@ -31,6 +31,7 @@ class Processor:
     gradient: Gradient | None = None
     """The latest gradient, until it is all-reduced."""
     gradient_version: int = 0
+    """The gradient's version counter when it was computed, to detect later in-place changes."""
     last_step: int = -1
     """`Node.changes` at the latest optimizer step."""
 
@@ -40,6 +41,8 @@ class Costs:
 
     A method's code runs at once. Its work delays the node's later messages, collectives and
     gradients instead, so methods need no additional suspension points.
+
+    The cluster states each cost for a whole model, and smaller vectors cost proportionally less.
     """
 
     def __init__(
@@ -76,11 +79,11 @@ class Costs:
 
     def received(self, rank: int, nbytes: int) -> None:
         """Charge for adding or copying received data."""
-        self._spend(rank, nanoseconds(self._seconds["average"] * self._share(nbytes)))
+        self._spend(rank, nanoseconds(self._seconds["average"] * self._fraction_of_model(nbytes)))
 
     def transfer_time(self, nbytes: float) -> int:
         """Return the processor time needed to send or receive `nbytes`."""
-        return nanoseconds(self._cluster.transfer_seconds / 2 * self._share(nbytes))
+        return nanoseconds(self._cluster.transfer_seconds / 2 * self._fraction_of_model(nbytes))
 
     def transferred(self, rank: int, nbytes: int, since: int) -> None:
         """Charge for a transfer that ends now, to the extent that it competed with gradients."""
@@ -91,6 +94,7 @@ class Costs:
         if processor.computing:
             processor.deferred += needed
         elif (overlap := processor.end - max(processor.start, since)) > 0:
+            # The last gradient has already ended, so delay the node by the share that overlapped.
             delayed_end = processor.end + needed * overlap // (now - since)
             self._spend(rank, max(0, delayed_end - now))
 
@@ -124,10 +128,11 @@ class Costs:
         processor.gradient = None
         return round((processor.end - processor.start) * self._cluster.backward)
 
-    def _share(self, nbytes: float) -> float:
+    def _fraction_of_model(self, nbytes: float) -> float:
         return self.model.cost_scale * nbytes / self.model.nbytes
 
     def _spend(self, rank: int, duration: int) -> None:
+        """Occupy a node's processor for `duration`, after the work charged so far."""
         if not duration:
             return
         processor, start = self.processors[rank], self.ready(rank)

@@ -1,4 +1,8 @@
-"""Message delivery with timed sizes and work at both ends."""
+"""Message delivery with timed sizes and work at both ends.
+
+The simulator uses this instead of `Post` if the cluster sets a model size or processing costs.
+Messages are then timed at that model's size, and both ends spend processor time on them.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ class TimedPost(Post):
         self.size_of = costs.model.message_bytes
         self._costs = costs
         self._held: defaultdict[int, deque[Transfer]] = defaultdict(deque)
+        """For each sender, the transfers that wait for earlier work, such as an optimizer step."""
 
     @property
     def under_way(self) -> list[tuple[int, int, Any]]:

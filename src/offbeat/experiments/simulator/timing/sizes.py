@@ -1,4 +1,9 @@
-"""Message sizes of the timed model, for which the trained model is a proxy."""
+"""Message sizes of the timed model, for which the trained model is a proxy.
+
+A simulation can train a small model while timing its messages as those of a large one, which
+`cluster.parameters`, `cluster.shapes` and `cluster.dtype` describe. Tensors are scaled by the ratio
+of the two sizes, unless a method declares their timed size itself.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ _NESTED = (".coded", ".side")
 def transformer_shapes(parameters: int) -> tuple[tuple[int, ...], ...]:
     """Return the weight shapes of a transformer, truncated to exactly `parameters` elements."""
     width = max(1, round((parameters * ASPECT_RATIO / 12) ** (1 / 3)))
+    # A layer has four attention matrices and two MLP matrices: 12 * width ** 2 parameters.
     block = cycle([width] * 4 + [4 * width] * 2)
     rows, rest = divmod(parameters, width)
     shapes: list[tuple[int, ...]] = [(rest,)] if rest else []
@@ -63,16 +69,20 @@ class ModelSizes:
         self._workers = cluster.workers
         self._resized = self.layout.size != trained.size
         self._parts: dict[int, int] = {}
+        """The timed length of each trained length that was passed to `partition`."""
         self._declared = WeakTensorKeyDictionary()
 
     def elements(self, count: int) -> int:
+        """Return the number of timed parameters that `count` trained ones stand for, rounded up."""
         whole = self._trained_size * self.replicas
         return self._parts.get(count // self.replicas) or -(-count * self.layout.size // whole)
 
     def declare(self, tensor: Tensor, nbytes: int) -> None:
+        """Time `tensor` as `nbytes` bytes instead of scaling its size."""
         self._declared[tensor] = nbytes
 
     def partition(self, sizes: Sequence[int]) -> None:
+        """Time vectors of these lengths, such as server shards, as equal parts of the model."""
         if self._resized:
             for size in filter(None, sizes):
                 self._parts[size // self.replicas] = -(-self.layout.size // len(sizes))
@@ -82,7 +92,8 @@ class ModelSizes:
         declared = self._declared.get(tensor)
         if declared is not None:
             return declared
-        scalar = tensor.numel() == 1 < self._trained_size and 1 not in self._parts
+        # One element is a scalar, such as a weight, unless the model or a part of it has length 1.
+        scalar = tensor.numel() == 1 and self._trained_size > 1 and 1 not in self._parts
         if scalar or not (encoded or tensor.is_floating_point()):
             return tensor.nbytes
         itemsize = self.itemsize if tensor.dtype == self._trained_dtype else tensor.element_size()
@@ -91,7 +102,7 @@ class ModelSizes:
     def message_bytes(self, codec: Codec, message: Any) -> int:
         """Return a message's timed size, including its unscaled header."""
         if self._resized and isinstance(message, Chunk) and self._is_ring_chunk(message.values):
-            # Scaling would magnify the rounding of the proxy's chunks.
+            # Use an equal share, because scaling would magnify the rounding of the small chunks.
             return codec.header.size + -(-self.layout.size // self._workers) * self.itemsize
         if isinstance(message, PeerState):
             return codec.header.size + self._state_bytes(message.data)
@@ -103,6 +114,7 @@ class ModelSizes:
 
     def _state_bytes(self, data: Tensor) -> int:
         """Return the timed size of safetensors data. Only floating-point arrays scale."""
+        # The data begins with the length of a JSON header, which lists each array.
         start = 8 + int.from_bytes(data[:8].numpy().tobytes(), "little")
         entries = json.loads(data[8:start].numpy().tobytes()).values()
         arrays = sum(
