@@ -158,7 +158,8 @@ def require_same(
     defaults = {f"optimizer.{name}": to_config(p.default) for name, p in parameters.items()}
     theirs = defaults | settings(saved)
     ours = defaults | settings(to_config(experiment))
-    for name in (differing if fixed else differing_beyond_addresses)(theirs, ours):
+    find_differences = differing if fixed else differing_beyond_addresses
+    for name in find_differences(theirs, ours):
         if fixed is None or any(within(name, field) for field in fixed):
             raise CheckpointError(
                 f"the {kind} {path} is from a different experiment: {name} is "
@@ -167,10 +168,12 @@ def require_same(
 
 
 def next_pause(statuses: Sequence[Status], method: Method) -> int | dict[int, int] | None:
-    """Choose the next pause point, once the run is quiescent after `Host.pause`.
+    """Choose the round at which a real run's workers pause for a checkpoint.
+
+    Call this after `Host.pause`, once every process is idle and no message is in flight.
 
     Args:
-        statuses: The status of every host, reported after the pause request (see `pausing`).
+        statuses: The status of every process, reported after the pause request (see `pausing`).
 
     Returns:
         None if the nodes can be captured: each worker is paused or was refused a gradient by the
@@ -231,7 +234,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
     for name in summary["files"]:
         _read_verified(path, summary, name)
     try:
-        found = Checkpoint(
+        loaded = Checkpoint(
             experiment=yaml12.load(_read_verified(path, summary, "experiment.yaml")),
             samples=int(summary["samples"]),
             seconds=float(summary["seconds"]),
@@ -251,11 +254,11 @@ def load_checkpoint(path: Path) -> Checkpoint:
         raise CheckpointError(
             f"{path / 'checkpoint.json'} is corrupt: {_one_line(error)}"
         ) from error
-    if found.history is not None:
-        if found.simulator_format not in range(1, SIMULATOR_FORMAT):
-            _require_format(path, found.simulator_format, SIMULATOR_FORMAT)
-        _require_history(path.with_name(HISTORY), found.history)
-    return found
+    if loaded.history is not None:
+        if loaded.simulator_format not in range(1, SIMULATOR_FORMAT):  # Older ones are readable.
+            _require_format(path, loaded.simulator_format, SIMULATOR_FORMAT)
+        _require_history(path.with_name(HISTORY), loaded.history)
+    return loaded
 
 
 def checkpoints(directory: Path) -> list[int]:
@@ -272,17 +275,17 @@ def latest_checkpoint(directory: Path, *, simulated: bool = False) -> tuple[Chec
     errors: list[str] = []
     for samples in reversed(_committed(directory / "checkpoints")):
         try:
-            found = load_checkpoint(directory / "checkpoints" / str(samples))
+            loaded = load_checkpoint(directory / "checkpoints" / str(samples))
         except CheckpointError as error:
             errors.append(str(error))
             continue
-        if (found.history is not None) != simulated:
+        if (loaded.history is not None) != simulated:
             kind, command = ("real run", "run") if simulated else ("simulation", "simulate")
             raise CheckpointError(
                 f"{directory} holds a {kind}; resume it with "
                 f"`offbeat {command} --resume {directory}`"
             )
-        return found, [f"{error}; using the previous checkpoint" for error in errors]
+        return loaded, [f"{error}; using the previous checkpoint" for error in errors]
     if errors:
         problem = f"none of the {len(errors)} checkpoints can be loaded"
         raise CheckpointError(
@@ -308,7 +311,7 @@ def _committed(folder: Path) -> list[int]:
 
 
 def _summary(checkpoint: Checkpoint, contents: Mapping[str, Content]) -> bytes:
-    described: dict[str, Any] = {
+    summary: dict[str, Any] = {
         "format": FORMAT,
         **{name: getattr(checkpoint, name) for name in _STORED_FIELDS},
         "metrics": [
@@ -321,11 +324,9 @@ def _summary(checkpoint: Checkpoint, contents: Mapping[str, Content]) -> bytes:
         },
     }
     if checkpoint.history is not None:
-        described |= {"simulator_format": SIMULATOR_FORMAT, "history": checkpoint.history}
-        described["inputs"] = checkpoint.inputs
-    return (
-        json.dumps(described | {"crc32": _summary_checksum(described)}, indent=2) + "\n"
-    ).encode()
+        summary |= {"simulator_format": SIMULATOR_FORMAT, "history": checkpoint.history}
+        summary["inputs"] = checkpoint.inputs
+    return (json.dumps(summary | {"crc32": _summary_checksum(summary)}, indent=2) + "\n").encode()
 
 
 def _summary_checksum(summary: Mapping[str, Any]) -> int:

@@ -15,8 +15,6 @@ from .gradient_backends import PendingGradient
 
 LOST = 1e4
 """A run has diverged if its final loss exceeds this multiple of max(1, initial loss)."""
-
-
 RISEN = 5.0
 """A final loss above this multiple of the initial loss gets a note."""
 LOOKED_AT = 1 << 16
@@ -36,7 +34,7 @@ def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -
     """
     if not math.isfinite(job.loss):
         what = f"loss {job.loss}"
-    elif not job.known_finite and not all(map(are_finite, _looked_at(job.vector, step))):
+    elif not job.known_finite and not all(map(are_finite, _slice_to_check(job.vector, step))):
         what = f"loss {job.loss:.6g} and a non-finite gradient"
     else:
         return
@@ -47,14 +45,15 @@ def require_finite(job: PendingGradient, rank: int, step: int, seconds: float) -
     )
 
 
-def _looked_at(vector: Values | None, step: int) -> Sequence[Tensor]:
+def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
     """Return the slice of a gradient to check at `step`, whether it is flat or in pieces."""
     assert vector is not None
     if isinstance(vector, SparseVector):
         return [vector.values]
     size = vector.shape[0]
-    count = max(LOOKED_AT, -(-size // TURNS))
-    start = step % max(1, -(-size // count)) * count
+    count = max(LOOKED_AT, -(-size // TURNS))  # Elements per slice, rounded up.
+    slices = max(1, -(-size // count))
+    start = (step % slices) * count
     if isinstance(vector, Tensor):
         return [vector[start : start + count]]
     return vector.parts(start, start + count)

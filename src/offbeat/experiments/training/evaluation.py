@@ -82,27 +82,30 @@ class Evaluation:
     def columns(self, vector: Tensor) -> dict[str, float]:
         """Return every column of a metrics row that depends only on the parameters (d,)."""
         problem, sample = self._problem, self._train_sample
-        found = list[str]() if self._checks_left else None
+        # Passing a list of notes turns on the check for dependence on the batch size.
+        new_notes = list[str]() if self._checks_left else None
         with self._model(vector) as module, _eval_mode(module):
-            own = evaluate_model(problem, module, self._split, self._batch_size, notes=found)
-            train = own if sample is self._split else {}
+            held_out = evaluate_model(
+                problem, module, self._split, self._batch_size, notes=new_notes
+            )
+            train = held_out if sample is self._split else {}
             if sample is not None and not train:
                 size = self._batch_size if isinstance(sample, Split) else problem.batch_size
-                train = mean_metrics(problem, module, sample, size, notes=found)
-        if found is not None:
-            self._notes += found[:1]
-            self._checks_left = 0 if found else self._checks_left - 1
+                train = mean_metrics(problem, module, sample, size, notes=new_notes)
+        if new_notes is not None:
+            self._notes += new_notes[:1]
+            self._checks_left = 0 if new_notes else self._checks_left - 1
         optimum = self._optimum
         columns = {
             "train_loss": train.get("loss", math.nan),
             "train_accuracy": train.get("accuracy", math.nan),
-            "loss": own.pop("loss"),
-            "accuracy": own.pop("accuracy", math.nan),
+            "loss": held_out.pop("loss"),
+            "accuracy": held_out.pop("accuracy", math.nan),
             "parameter_norm": _distance(vector, vector.new_zeros(()).expand_as(vector)),
             "distance_from_start": _distance(vector, self._initial),
             "distance_to_optimum": math.nan if optimum is None else _distance(vector, optimum),
         }
-        return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in own.items()}
+        return columns | {f"problem_{k}" if k in COLUMNS else k: v for k, v in held_out.items()}
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters."""
@@ -112,6 +115,7 @@ class Evaluation:
 
     @contextmanager
     def _seeded(self) -> Generator[None]:
+        """Disable autograd and seed the global generators, restoring them afterwards."""
         device = self._initial.device
         with (
             fork_generators(device),
@@ -135,6 +139,7 @@ class Evaluation:
         self._buffer.release()
 
     def _statistics_batches(self) -> Iterator[Batch]:
+        """Return the training batches from which batch norm statistics are re-estimated."""
         train, size = self._train, self._problem.batch_size
         if isinstance(train, Split):
             return map(train.batch, estimation_batches(torch.arange(len(train))))

@@ -1,4 +1,9 @@
-"""The model, data shards, nodes and evaluation that every runtime builds from an experiment."""
+"""The model, data shards, nodes and evaluation that every runtime builds from an experiment.
+
+The simulator, each process of a real run, and replay all create an `ExperimentSetup`, so they train
+on the same minibatches from the same initial model. A *node* is a worker or a parameter server, and
+a *host* is the process or machine that it runs on.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +90,7 @@ class ExperimentSetup:
             require_effective(self.problem, self.module, self.behavior)
         self._legacy = legacy
         self.marks = not legacy and (self.behavior.branches or bool(self.behavior.unused))
-        """Whether missing gradients are marked and skipped. Other models avoid that cost."""
+        """Whether some parameters may get no gradient, which is marked so that steps skip them."""
         if self.models.are_copies:
             require_own_parameters(self.problem, self.behavior)
         cluster = experiment.cluster
@@ -206,7 +211,7 @@ class ExperimentSetup:
         self, partition: Partition, workers: int
     ) -> tuple[LazyList[Batches] | list[StreamBatches], list[str]]:
         """Return each worker's minibatches, and notes on the shards."""
-        train, size, full = self.data.train, self.batch_size, self.experiment.full_batch
+        train, size, full_batch = self.data.train, self.batch_size, self.experiment.full_batch
         if train.sequential:
             if type(partition) is not IID:
                 raise ValueError(
@@ -215,16 +220,16 @@ class ExperimentSetup:
                 )
             return [StreamBatches(len(train), size, workers, rank) for rank in range(workers)], []
         keeps_small = self.experiment.method.keeps_small_shards or isinstance(partition, ByGroup)
-        least = 1 if full or keeps_small else size
+        min_size = 1 if full_batch or keeps_small else size
         if type(partition) is IID and workers <= len(train):
             parts, sizes = even_parts(self._shards(partition, 1)[0], workers)
-            short = []  # No shard has samples to spare.
+            topped_up = []  # No shard has samples to spare.
         else:
-            parts, short = top_up(self._shards(partition, workers), least)
+            parts, topped_up = top_up(self._shards(partition, workers), min_size)
             sizes = [part.numel() for part in parts]
-        notes = [_topped_up(short, least)] if short else []
-        is_own = not type(partition).__module__.startswith("offbeat.")
-        if is_own and self.data.indices is not None and not identifiers_of(partition):
+        notes = [_top_up_note(topped_up, min_size)] if topped_up else []
+        is_custom = not type(partition).__module__.startswith("offbeat.")
+        if is_custom and self.data.indices is not None and not identifiers_of(partition):
             notes.append(
                 f"partition: {type(partition).__name__} sees the samples that remain after the "
                 "validation split; to look up their IDs, add a parameter `indices` to shards()"
@@ -243,11 +248,12 @@ class ExperimentSetup:
         seed = self.experiment.seed
 
         def batches(rank: int) -> Batches:
-            own = sizes[rank] if full else max(least, min(size, sizes[rank]))
-            return Batches(parts[rank], own, seed, rank)
+            worker_batch_size = sizes[rank] if full_batch else max(min_size, min(size, sizes[rank]))
+            return Batches(parts[rank], worker_batch_size, seed, rank)
 
-        if smallest < least:  # Raises, since there are too few samples to top up.
-            batches(next(rank for rank, held in enumerate(sizes) if held < least))
+        if smallest < min_size:
+            # There were too few samples to top up every shard. Let `Batches` raise its error now.
+            batches(next(rank for rank, count in enumerate(sizes) if count < min_size))
         return LazyList(workers, batches), notes
 
     def _shards(self, partition: Partition, workers: int) -> list[Tensor]:
@@ -286,12 +292,14 @@ class ExperimentSetup:
     def evaluator_name(self) -> EvaluatorName:
         """Return the simulator's gradient backend, or raise ValueError if it is unsuitable."""
         name, train = self.experiment.evaluator, self.data.train
-        tensors = self._is_indexed and isinstance(train, Split) and torch.is_tensor(train.inputs)
+        is_one_tensor = (
+            self._is_indexed and isinstance(train, Split) and torch.is_tensor(train.inputs)
+        )
         if self.experiment.full_batch:
             if name not in ("auto", "serial"):
                 raise ValueError(f"evaluator {name} needs minibatches; use serial or auto")
             return "serial"
-        if not tensors and (name == "vmap" or (name == "pool" and not self.initial.is_cpu)):
+        if not is_one_tensor and (name == "vmap" or (name == "pool" and not self.initial.is_cpu)):
             raise ValueError(
                 f"evaluator {name} needs minibatches of one in-memory tensor, without "
                 "augmentation; use serial or auto"
@@ -301,7 +309,7 @@ class ExperimentSetup:
             raise ValueError(f"evaluator vmap cannot be used: {untraceable}; use serial or auto")
         if name == "auto":
             name = choose_evaluator(self.module, len(self.workers), draws=draws)
-            if name == "serial" or not tensors or (name == "vmap" and untraceable):
+            if name == "serial" or not is_one_tensor or (name == "vmap" and untraceable):
                 name = "pool" if self._pool_replaces_serial else "serial"
             if name == "pool" and self._is_too_large_for_pool:
                 name = "serial"
@@ -337,11 +345,12 @@ class ExperimentSetup:
         return size
 
     def job(self, rank: int, request: GradientRequest) -> PendingGradient:
+        """Return the job for a worker's gradient request, with its minibatch and random seed."""
         indices, step = request.batch, request.step
         if indices is None:
             indices = self.batches[rank].array(step)
-            if self._has_batch_norm and len(indices) == 1 < self.batch_size:
-                indices = indices.repeat(2)  # Batch norm rejects a single sample.
+            if self._has_batch_norm and len(indices) == 1 and self.batch_size > 1:
+                indices = indices.repeat(2)  # Repeat it, because batch norm rejects one sample.
         job = PendingGradient(request.snapshot, indices, self._seed(rank, step))
         if not (self._is_indexed or self.experiment.full_batch):
             loader = self._loader
@@ -410,8 +419,8 @@ class ExperimentSetup:
         }
         model = self.experiment.method.model(nodes)
         row = progress | self._evaluation.columns(model)
-        own = {f"method_{k}" if k in row else k: v for k, v in mean_recorded(nodes).items()}
-        return Metrics.from_dict(row | own), model
+        recorded = {f"method_{k}" if k in row else k: v for k, v in mean_recorded(nodes).items()}
+        return Metrics.from_dict(row | recorded), model
 
     def _worker_models(self, nodes: Sequence[Holder]) -> list[Tensor]:
         method = self.experiment.method
@@ -459,15 +468,15 @@ def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: 
     return (squares / count - (total / count).square().sum()).clamp(min=0).sqrt().item()
 
 
-def _topped_up(short: Sequence[int], batch_size: int) -> str:
+def _top_up_note(short: Sequence[int], batch_size: int) -> str:
     """Return a note that names the workers whose shards were too small."""
     names = [str(worker) for worker in short]
-    who = f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names[:-1])}"
+    subject = f"worker {names[0]}" if len(names) == 1 else f"workers {', '.join(names[:-1])}"
     if len(names) > 1:
-        who += f" and {names[-1]}"
+        subject += f" and {names[-1]}"
     held = "no samples" if batch_size == 1 else f"fewer than batch_size {batch_size} samples"
     return (
-        f"partition: {who} held {held} and "
+        f"partition: {subject} held {held} and "
         f"{'was' if len(names) == 1 else 'were'} topped up from the largest shards"
     )
 

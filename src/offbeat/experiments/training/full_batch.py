@@ -31,9 +31,9 @@ def chunk_size(
         size = max(problem.batch_size, evaluation_batch_size(problem, module, train))
         if size >= shard_size:
             return size, None
-        checked = train.sample(CHECKED_BATCHES * size)
-        saved = sum(
-            n * itemsize for n, itemsize in saved_sizes(module, next(checked.batches(size)))
+        subset = train.sample(CHECKED_BATCHES * size)
+        saved_bytes = sum(
+            n * itemsize for n, itemsize in saved_sizes(module, next(subset.batches(size)))
         )
         for layer in module.modules():
             if isinstance(layer, Dropout):
@@ -41,10 +41,11 @@ def chunk_size(
         if any(is_batch_norm(layer) and layer.training for layer in module.modules()):
             reason = "batch norm normalizes each chunk separately"
         else:
-            reason = batch_dependence(module, problem.loss, checked.batches(size))
+            reason = batch_dependence(module, problem.loss, subset.batches(size))
     if reason is None:
         return size, None
-    if saved * shard_size <= MAX_SAVED_BYTES * size:
+    # Use one pass if the activations of a whole shard, extrapolated from one chunk, fit.
+    if saved_bytes * shard_size <= MAX_SAVED_BYTES * size:
         return shard_size, None
     return size, f"full_batch: the gradient depends on its chunks of {size:,} samples: {reason}"
 
@@ -71,27 +72,29 @@ class FullBatchEvaluator(Evaluator):
         self._chunk_size = chunk_size
 
     def answer(self, job: PendingGradient) -> None:
+        """Set the job's gradient and loss to running weighted means over the chunks."""
         buffer = self._buffer
         buffer.hold(job.snapshot)
         seed_generators(job.seed, job.snapshot.device)
         dtype = torch.promote_types(job.snapshot.dtype, torch.float32)
-        mean, total, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
+        mean, total_weight, job.loss = torch.zeros_like(job.snapshot, dtype=dtype), 0.0, 0.0
+        # The parameters that no chunk has used so far. They are marked, so that steps skip them.
         missing = set(range(len(buffer.parameters)) if self._marks else ())
-        # Even chunks: batch norm cannot handle a last chunk of one sample.
+        # Split evenly, because batch norm cannot handle a last chunk of one sample.
         for chunk in job.indices.tensor_split(-(-len(job.indices) // self._chunk_size)):
             inputs, targets = self._loader.read(chunk, int(torch.randint(1 << 62, ())))
             outputs = call_model(buffer.module, inputs)
-            found = batch_mean(self._problem.loss, outputs, targets, len(chunk))
-            if found is not None and found.weight:
-                loss, weight = found.value, found.weight
+            chunk_loss = batch_mean(self._problem.loss, outputs, targets, len(chunk))
+            if chunk_loss is not None and chunk_loss.weight:
+                loss, weight = chunk_loss.value, chunk_loss.weight
                 if self._legacy:
                     weight = self._problem.evaluation_weight(outputs, targets) or len(chunk)
-                total += weight
+                total_weight += weight
                 gradient = buffer.layout.flatten(self._gradients(loss, buffer.parameters))
                 if missing:
                     missing.intersection_update(missing_parameters(gradient, buffer.layout))
-                mean.lerp_(gradient.to(dtype), weight / total)
-                job.loss += (loss.item() - job.loss) * weight / total
+                mean.lerp_(gradient.to(dtype), weight / total_weight)
+                job.loss += (loss.item() - job.loss) * weight / total_weight
         for index in missing:
             mean[buffer.layout.spans[index]] = MISSING
         job.vector = mean.to(job.snapshot.dtype)

@@ -1,4 +1,9 @@
-"""Serial and thread-pool gradient backends."""
+"""Serial and thread-pool gradient backends.
+
+A backend (`Evaluator`) computes the gradient of a minibatch at a *snapshot*, which is a flat vector
+of parameters. The simulator submits a job with `ask` when a worker requests a gradient, and calls
+`answer` when the result is due. `vmap.py` has a third backend.
+"""
 
 from __future__ import annotations
 
@@ -99,7 +104,7 @@ class EvaluationBuffer:
         self.layout = Layout.of(module)
         self.parameters = [parameter for _, parameter in trained_parameters(module)]
         self.flat = torch.cat([p.detach().reshape(-1) for p in self.parameters])
-        self._held = self._copied = torch.empty(0)
+        self._bound = self._last_copied = torch.empty(0)
         self._bind(self.flat)
         self.release()
 
@@ -110,19 +115,19 @@ class EvaluationBuffer:
             again: whether the same tensor will also be held in the next steps. This is assumed if
                 it was passed last time.
         """
-        if snapshot is self._held:
+        if snapshot is self._bound:
             return
-        again = again or snapshot is self._copied
+        again = again or snapshot is self._last_copied
         fits = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
         if (again or snapshot.nbytes > COPIED) and fits and snapshot.is_contiguous():
             self._bind(snapshot)
         else:
             self.load(snapshot)
-            self._copied = snapshot
+            self._last_copied = snapshot
 
     def load(self, vector: Tensor) -> None:
         """Copy `vector` (d,) into the module's parameters."""
-        if not self.flat.is_contiguous():
+        if not self.flat.is_contiguous():  # `release` replaced it with an expanded scalar.
             self.flat = self.flat.new_empty(self.flat.shape)
         self._bind(self.flat)
         self.flat.copy_(vector)
@@ -130,12 +135,13 @@ class EvaluationBuffer:
     def release(self) -> None:
         """Free a large module's parameters, which are undefined until the next `hold` or `load`."""
         if self.flat.nbytes >= LARGE:
-            self.flat = self._copied = self.flat.new_zeros(1).expand_as(self.flat)
+            self.flat = self._last_copied = self.flat.new_zeros(1).expand_as(self.flat)
             self._bind(self.flat)
 
     def _bind(self, flat: Tensor) -> None:
-        if flat is not self._held:
-            self._held = flat
+        """Make the module's parameters views of `flat`."""
+        if flat is not self._bound:
+            self._bound = flat
             for parameter, view in zip(self.parameters, self.layout.views(flat), strict=True):
                 parameter.data = view
 
@@ -193,23 +199,23 @@ class SerialEvaluator(Evaluator):
         self.buffer.hold(job.snapshot)
         inputs, targets = job.batch or self._train.batch(job.indices)
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
-        found = self._gradients(loss, self.buffer.parameters)
+        tensors = self._gradients(loss, self.buffer.parameters)
         layout, new = self.buffer.layout, self._new
         if job.snapshot.dtype != self.buffer.flat.dtype:
-            found, new = [gradient.to(job.snapshot.dtype) for gradient in found], None
-        if any(map(_is_sparse, found)):
-            job.vector = layout.flatten_sparse(found)
+            tensors, new = [gradient.to(job.snapshot.dtype) for gradient in tensors], None
+        if any(map(_is_sparse, tensors)):
+            job.vector = layout.flatten_sparse(tensors)
         elif new is None or self.buffer.flat.nbytes <= COPIED:
-            job.vector = layout.flatten(found)
+            job.vector = layout.flatten(tensors)
         else:
             pieces = PiecewiseVector(
-                layout=layout, tensors=found, new=lambda: new(self.buffer.flat)
+                layout=layout, tensors=tensors, new=lambda: new(self.buffer.flat)
             )
             job.vector = pieces if pieces.can_stand else pieces.dense()
-        if loss.is_cpu or any(map(_is_sparse, found)):
+        if loss.is_cpu or any(map(_is_sparse, tensors)):
             job.loss = loss.item()
         else:
-            read_losses([job], loss.view(1), nn.utils.get_total_norm(found).view(1))
+            read_losses([job], loss.view(1), nn.utils.get_total_norm(tensors).view(1))
 
 
 class PoolEvaluator(Evaluator):
@@ -231,9 +237,10 @@ class PoolEvaluator(Evaluator):
     ) -> None:
         self._make = lambda: SerialEvaluator(make_module(), loss, train, marks=marks)
         self._threads = threads
-        self._free: SimpleQueue[SerialEvaluator] = SimpleQueue()
-        self._free.put(first := self._make())
-        self._overrides = first.buffer.flat.is_cpu and not is_compiled(first.buffer.module)
+        self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
+        self._idle_evaluators.put(first := self._make())
+        self._uses_kernels = first.buffer.flat.is_cpu and not is_compiled(first.buffer.module)
+        """Whether each thread samples from a private generator; see `thread_kernels`."""
         self._pool = ThreadPoolExecutor(
             threads, "offbeat-gradient", initializer=torch.set_num_threads, initargs=(1,)
         )
@@ -241,6 +248,7 @@ class PoolEvaluator(Evaluator):
         self._dropped: list[Future[Tensor]] = []
         self._started = False
         self._serial: SerialEvaluator | None = None
+        """The backend that computes all jobs one at a time, once the pool has fallen back to it."""
 
     def ask(self, job: PendingGradient) -> None:
         if not self._started:
@@ -260,7 +268,7 @@ class PoolEvaluator(Evaluator):
                 # A method or optimizer that samples continues from here, as in a serial run.
                 torch.set_rng_state(future.result())
                 return
-        # An error in the model itself is raised again here.
+        # After a fallback or a failure, compute the job serially. A model's error is raised here.
         self._pool.submit((self._serial or self._fall_back()).answer, job).result()
 
     def close(self) -> None:
@@ -269,37 +277,38 @@ class PoolEvaluator(Evaluator):
     def _start(self, job: PendingGradient) -> None:
         """Compute the first job alone, to see whether it uses a global generator."""
         self._started = True
-        self._overrides = self._overrides and kernels_available()
+        self._uses_kernels = self._uses_kernels and kernels_available()
         with GlobalRandomState(0).active():
             before = global_random_state()
-            evaluate = self._evaluate_watched if self._overrides else self._evaluate
+            evaluate = self._evaluate_watched if self._uses_kernels else self._evaluate
             future = self._pending[job] = self._pool.submit(evaluate, job)
             is_isolated = future.exception() is None and global_random_state() == before
         if not is_isolated:
             self._fall_back()
             return
         for _ in range(self._threads - 1):
-            self._free.put(self._make())  # On this thread: initialization uses global state.
+            # Build the modules on this thread, because initialization uses global state.
+            self._idle_evaluators.put(self._make())
 
     def _fall_back(self) -> SerialEvaluator:
         wait([f for f in (*self._pending.values(), *self._dropped) if not f.cancel()])
         self._pending.clear()
-        self._free = SimpleQueue()
+        self._idle_evaluators = SimpleQueue()
         self._serial = self._make()
         return self._serial
 
     def _evaluate(self, job: PendingGradient) -> Tensor:
         """Complete the job and return the final state of its generator."""
         generator = torch.Generator().manual_seed(job.seed)
-        evaluator, batch = self._free.get(), job.batch
+        evaluator, batch = self._idle_evaluators.get(), job.batch
         try:
-            # The model may modify its inputs, and the job may have to be repeated.
+            # Copy the batch: the model may modify its inputs, and the job may have to be repeated.
             job.batch = map_tensors(lambda x: x.clone() if type(x) is Tensor else x, batch)
-            with thread_kernels(generator) if self._overrides else nullcontext():
+            with thread_kernels(generator) if self._uses_kernels else nullcontext():
                 evaluator.evaluate_unseeded(job)
         finally:
             job.batch = batch
-            self._free.put(evaluator)
+            self._idle_evaluators.put(evaluator)
         return generator.get_state()
 
     def _evaluate_watched(self, job: PendingGradient) -> Tensor:

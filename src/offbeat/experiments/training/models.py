@@ -46,10 +46,11 @@ class Models:
         self._seed = seed
         self._device = device
         self.notes: list[str] = []
-        two = [self._given(), self._given()]
-        self.are_copies = bool(_own_objects(two[0]) & _own_objects(two[1]))
-        self._ready = [] if self.are_copies else two
-        first, second = ({id(p) for _, p in trained_parameters(module)} for module in two)
+        # Build the model twice, to find out whether the problem reuses any layers or tensors.
+        pair = [self._from_problem(), self._from_problem()]
+        self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
+        self._ready = [] if self.are_copies else pair
+        first, second = ({id(p) for _, p in trained_parameters(module)} for module in pair)
         if first and first == second:
             self.notes.append(
                 "model: the factory returns the same parameters on every call, so all seeds share "
@@ -57,12 +58,12 @@ class Models:
             )
 
     def make(self) -> nn.Module:
-        given = self._ready.pop() if self._ready else self._given()
+        original = self._ready.pop() if self._ready else self._from_problem()
         try:
-            require_trainable(given)
-            module = (_copy_of(given) if self.are_copies else given).to(self._device)
+            require_trainable(original)
+            module = (_copy_of(original) if self.are_copies else original).to(self._device)
             if not self._legacy:
-                _copy_hooks(given, module)
+                _copy_hooks(original, module)
                 self._enter_training_mode(module)
             require_alike(trained_parameters(module))
         except ValueError as error:
@@ -70,6 +71,7 @@ class Models:
         return fuse_conv(module) if self._fuse and not is_compiled(module) else module
 
     def _enter_training_mode(self, module: nn.Module) -> None:
+        """Call `train()`. Add a note, or raise, if that takes a layer out of eval mode."""
         in_eval = {name: layer for name, layer in module.named_modules() if not layer.training}
         module.train()
         require_trainable(module)
@@ -80,7 +82,8 @@ class Models:
             note = f"model: {what} was created in eval mode, and train() was called; {advice}"
             if note not in self.notes:
                 self.notes.append(note)
-        # Only some layers were in eval mode, so they may hold pretrained statistics.
+        # If only some layers were in eval mode (the root is named ""), they were frozen on purpose.
+        # Reject unfreezing them, which would overwrite their pretrained statistics.
         if "" not in in_eval:
             for name in switched:
                 if getattr(in_eval[name], "track_running_stats", False):
@@ -89,19 +92,20 @@ class Models:
                         f"train() unfreezes it; {advice}, or else call train() in the factory"
                     )
 
-    def _given(self) -> nn.Module:
+    def _from_problem(self) -> nn.Module:
         with fork_generators(self._device):
             seed_generators(self._seed, self._device)
             return self._problem.model()
 
 
-def _own_objects(module: nn.Module) -> set[int]:
+def _mutable_object_ids(module: nn.Module) -> set[int]:
     """Return the ids of the objects that training changes: layers, parameters and buffers."""
     trained = [parameter for _, parameter in trained_parameters(module)]
     return {*map(id, module.modules()), *map(id, trained), *map(id, module.buffers())}
 
 
 def _copy_of(module: nn.Module) -> nn.Module:
+    """Return a deep copy whose frozen parameters share memory with the original."""
     frozen = [parameter for parameter in module.parameters() if not parameter.requires_grad]
     same_memory: dict[int, Tensor] = {id(parameter): copy.copy(parameter) for parameter in frozen}
     try:
@@ -115,9 +119,9 @@ def _copy_of(module: nn.Module) -> nn.Module:
 
 def _copy_hooks(original: nn.Module, module: nn.Module) -> None:
     """Copy the parameters' hooks, which `deepcopy` leaves out."""
-    for theirs, own in zip(original.parameters(), module.parameters(), strict=True):
-        if own is not theirs and own.requires_grad:
-            for hook in (GRADIENT_HOOKS.of(theirs) or {}).values():
-                own.register_hook(hook)
-            for hook in (ACCUMULATION_HOOKS.of(theirs) or {}).values():
-                own.register_post_accumulate_grad_hook(hook)
+    for source, target in zip(original.parameters(), module.parameters(), strict=True):
+        if target is not source and target.requires_grad:
+            for hook in (GRADIENT_HOOKS.of(source) or {}).values():
+                target.register_hook(hook)
+            for hook in (ACCUMULATION_HOOKS.of(source) or {}).values():
+                target.register_post_accumulate_grad_hook(hook)

@@ -18,6 +18,7 @@ from ..experiment import Experiment
 
 
 def takes_names(factory: Callable[..., Any]) -> bool:
+    """Return whether a factory takes (name, parameter) pairs instead of plain parameters."""
     return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
 
 
@@ -32,19 +33,22 @@ def make_optimizer(
 
     Pass `by_name=takes_names(experiment.optimizer)` to avoid inspecting the factory for each node.
     """
-    factory, own = experiment.optimizer, dict(named)
+    factory, parameters = experiment.optimizer, dict(named)
     if not (takes_names(factory) if by_name is None else by_name):
-        optimizer = _as_one(factory(list(own.values())))
+        optimizer = _as_one_optimizer(factory(list(parameters.values())))
     else:
-        # The factory always sees the whole model, so none of its selections is empty on a shard.
-        zero = next(iter(own.values())).new_zeros(())
+        # Pass the factory the whole model, so that none of its parameter groups is empty on a
+        # shard. Parameters of other shards are placeholders, which are removed afterwards.
+        zero = next(iter(parameters.values())).new_zeros(())
         whole = [
-            (name, own[name] if name in own else nn.Parameter(zero.expand(shape)))
+            (name, parameters[name] if name in parameters else nn.Parameter(zero.expand(shape)))
             for name, shape in zip(layout.names, layout.shapes, strict=True)
         ]
-        optimizer = _as_one(factory(whole))
-        _remove(optimizer, {parameter for name, parameter in whole if name not in own})
-    if not {p for group in optimizer.param_groups for p in group["params"]} <= {*own.values()}:
+        optimizer = _as_one_optimizer(factory(whole))
+        placeholders = {parameter for name, parameter in whole if name not in parameters}
+        _remove_placeholders(optimizer, placeholders)
+    optimized = {p for group in optimizer.param_groups for p in group["params"]}
+    if not optimized <= {*parameters.values()}:
         raise ValueError("the optimizer factory must use the parameters that are passed to it")
     if experiment.delay_std:
         delay = NormalDelay(mean=experiment.delay, std=experiment.delay_std)
@@ -52,12 +56,12 @@ def make_optimizer(
     return Delayed(optimizer, experiment.delay) if experiment.delay else optimizer
 
 
-def _as_one(made: Any) -> Optimizer:
-    optimizer = Combined(made) if isinstance(made, list | tuple) else made
+def _as_one_optimizer(result: Any) -> Optimizer:
+    optimizer = Combined(result) if isinstance(result, list | tuple) else result
     if not isinstance(optimizer, Optimizer):
         raise ValueError(
             "the optimizer factory must return an optimizer or a list of optimizers, "
-            f"got {type(made).__name__}"
+            f"got {type(result).__name__}"
         )
     for part in optimizer.optimizers if isinstance(optimizer, Combined) else [optimizer]:
         if (name := type(part).__name__) in UNUSABLE:
@@ -65,7 +69,7 @@ def _as_one(made: Any) -> Optimizer:
     return optimizer
 
 
-def _remove(optimizer: Optimizer, placeholders: set[nn.Parameter]) -> None:
+def _remove_placeholders(optimizer: Optimizer, placeholders: set[nn.Parameter]) -> None:
     for parameter in placeholders:
         optimizer.state.pop(parameter, None)
     for group in optimizer.param_groups:

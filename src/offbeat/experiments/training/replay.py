@@ -1,4 +1,8 @@
-"""Bitwise-identical replay of a real run in one process."""
+"""Bitwise-identical replay of a real run in one process.
+
+During a real run, each node writes a *journal* of the order in which it received messages and
+gradients. Replay runs the method again in that order, and recomputes every gradient.
+"""
 
 from __future__ import annotations
 
@@ -37,19 +41,20 @@ def replay_run(experiment: Experiment, journals: Path) -> Run:
             "C compiler"
         )
     if setup.initial.dtype != setup.model_dtype:
-        # Earlier releases kept all vectors in the model's dtype, as their saved model shows.
+        # Use the dtype of the saved model, because earlier releases kept all vectors in the
+        # model's dtype instead of widening them.
         with contextlib.suppress(ValueError):
             setup.initial = setup.initial.to(load_parameters(journals.parent, setup.layout).dtype)
     evaluator = setup.serial_evaluator()
 
-    def computed(node: Node, request: GradientRequest) -> tuple[Values, float]:
+    def compute_gradient(node: Node, request: GradientRequest) -> tuple[Values, float]:
         job = setup.job(node.rank, request)
         evaluator.answer(job)
         return setup.gradient_of(job), job.loss
 
     all_reduce = experiment.cluster.all_reduce
     method = experiment.method
-    replay = executor_type(method)(method, journals, computed, all_reduce=all_reduce)
+    replay = executor_type(method)(method, journals, compute_gradient, all_reduce=all_reduce)
     threads = torch.get_num_threads()
     torch.set_num_threads(experiment.threads)
     began = time.perf_counter()

@@ -1,4 +1,8 @@
-"""One parameter vector that all workers of a machine update in place (Hogwild!)."""
+"""One parameter vector that all workers of a machine update in place (Hogwild!).
+
+In both classes, `version` is the number of steps taken by all workers, from which staleness is
+computed, and `count` records one step.
+"""
 
 from __future__ import annotations
 

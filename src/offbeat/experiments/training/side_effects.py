@@ -1,4 +1,8 @@
-"""Find out what a forward pass does besides computing its outputs."""
+"""Find out what a forward pass does besides computing its outputs.
+
+`validation.py` uses these probes before training, to reject a model that writes to its parameters
+and to find out which gradient backends can run it.
+"""
 
 from __future__ import annotations
 
@@ -52,14 +56,14 @@ def written_parameters(module: nn.Module) -> Generator[list[str]]:
     A write counts even if it changes no value, as clamping often does at initialization.
     """
 
-    def marks() -> dict[str, tuple[int, int]]:
+    def fingerprints() -> dict[str, tuple[int, int]]:
         return {name: (p.data_ptr(), p._version) for name, p in trained_parameters(module)}
 
-    before, written = marks(), list[str]()
+    before, written = fingerprints(), list[str]()
     eager = torch.compiler.set_stance("force_eager") if is_compiled(module) else nullcontext()
     with eager, _VersionedData():
         yield written
-    after = marks()
+    after = fingerprints()
     written += [name for name in before if after.get(name, before[name]) != before[name]]
 
 
@@ -75,12 +79,12 @@ def python_numbers(module: nn.Module) -> dict[str, str]:
 
 def differentiated(loss: Tensor) -> list[Tensor]:
     """Return the tensors whose gradients a backward pass would accumulate."""
-    seen, following, found = set[Any](), [loss.grad_fn], list[Tensor]()
-    while following:
-        node: Any = following.pop()
+    seen, stack, leaves = set[Any](), [loss.grad_fn], list[Tensor]()
+    while stack:
+        node: Any = stack.pop()
         if node is not None and node not in seen:
             seen.add(node)
-            following += [earlier for earlier, _ in node.next_functions]
-            if hasattr(node, "variable"):
-                found.append(node.variable)
-    return found
+            stack += [parent for parent, _ in node.next_functions]
+            if hasattr(node, "variable"):  # An AccumulateGrad node, which belongs to a leaf.
+                leaves.append(node.variable)
+    return leaves

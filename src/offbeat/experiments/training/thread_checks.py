@@ -58,7 +58,7 @@ def is_compiled(module: nn.Module) -> bool:
 def global_generator_forbidden() -> Generator[None]:
     """Raise RuntimeError if this thread calls a method of the default CPU generator.
 
-    Code that saves and restores the generator's state leaves no other trace.
+    It uses a profiler hook, because comparing states would miss code that saves and restores them.
     """
 
     def watch(_frame: object, event: str, function: object) -> None:

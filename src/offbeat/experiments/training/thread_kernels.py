@@ -1,5 +1,8 @@
 """Thread-local operator overrides that give a thread a private random generator.
 
+`PoolEvaluator` computes gradients on several threads, and each must draw the dropout masks that a
+serial run would.
+
 PyTorch has one default CPU generator per process, and dropout takes no `generator` argument. The
 sampling operators beneath it do, so they are intercepted at a dispatch key that only the pool's
 threads enable. Other operators fall through in C++. A `TorchDispatchMode` would instead run Python

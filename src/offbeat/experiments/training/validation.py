@@ -83,23 +83,26 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
         raise ValueError(f"{name}: {error}") from None
     loader = BatchLoader(data, str(_device(module)))
     inputs, _ = loader.read(_minibatch(problem, data.train), seed=0)
-    following, targets = loader.read(_minibatch(problem, data.train, problem.batch_size), seed=0)
-    with _generators_kept(module), GlobalRandomState(0).active():
-        before, at_first = _generators(module), _constants(module)
+    second_inputs, targets = loader.read(
+        _minibatch(problem, data.train, problem.batch_size), seed=0
+    )
+    with _preserving_generators(module), GlobalRandomState(0).active():
+        states_before, constants_before = _generator_states(module), _constants(module)
         other_generators = global_random_state()[1:]
         with written_parameters(module) as written:
             _outputs(problem, module, inputs)
-        draws = not all(map(torch.equal, before, _generators(module)))
+        draws = not all(map(torch.equal, states_before, _generator_states(module)))
         # The first pass may create buffers, such as a mask. They must not change afterwards.
-        by_then, numbers = _constants(module), python_numbers(module)
-        _require_kept(name, at_first, by_then)
+        constants_after_first, numbers = _constants(module), python_numbers(module)
+        _require_unchanged(name, constants_before, constants_after_first)
         with written_parameters(module) as written_later, ValueReads() as reads:
-            outputs = _outputs(problem, module, following)
-        _require_kept(name, by_then, _constants(module))
+            outputs = _outputs(problem, module, second_inputs)
+        _require_unchanged(name, constants_after_first, _constants(module))
         changed = sorted(python_numbers(module).items() - numbers.items())
-        reasons = [f"the forward pass changes {attribute}" for attribute, _ in changed]
+        # Collect the side effects that a program traced with `vmap` would omit.
+        untraceable = [f"the forward pass changes {attribute}" for attribute, _ in changed]
         if global_random_state()[1:] != other_generators:
-            reasons.append("the forward pass draws from Python's or NumPy's generator")
+            untraceable.append("the forward pass draws from Python's or NumPy's generator")
         with torch.no_grad():
             for part in (data.train, data.validation, data.test):
                 _require_classes(problem, module, outputs, part)
@@ -108,29 +111,31 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
                 loss = problem.loss(outputs, targets)
         except Exception as error:
             raise ValueError(
-                f"{name}: the loss cannot compare the model's output{_shape(outputs)} with "
-                f"targets{_shape(targets)}: {_said(error)}"
+                f"{name}: the loss cannot compare the model's output{_shape_text(outputs)} with "
+                f"targets{_shape_text(targets)}: {_error_text(error)}"
             ) from error
     if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
         raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
     if loss.dim() != 0:
         raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be a scalar")
-    trained, branches = trained_parameters(module), reads.found or bool(reasons)
-    reasons += [
+    trained, branches = trained_parameters(module), reads.found or bool(untraceable)
+    untraceable += [
         f"{n or 'the model'} has a gradient hook"
         for n, part in (*trained, *module.named_modules())
         if has_gradient_hooks(part)
     ]
-    used = {id(p): tuple(p.shape) for p in differentiated(loss) if isinstance(p, nn.Parameter)}
-    own = {*map(id, module.parameters())}
+    used_shapes = {
+        id(p): tuple(p.shape) for p in differentiated(loss) if isinstance(p, nn.Parameter)
+    }
+    own_ids = {*map(id, module.parameters())}
     return Behavior(
         draws=draws,
         changed=[attribute for attribute, _ in changed],
-        untraceable=next(iter(reasons), None),
+        untraceable=next(iter(untraceable), None),
         written=written + written_later,
-        unused=[n for n, p in trained if id(p) not in used],
+        unused=[n for n, p in trained if id(p) not in used_shapes],
         branches=branches,
-        foreign=[shape for key, shape in used.items() if key not in own],
+        foreign=[shape for key, shape in used_shapes.items() if key not in own_ids],
     )
 
 
@@ -157,7 +162,7 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
         ValueError: if its forward pass fails.
     """
     inputs, _ = next(data.test.batches(problem.batch_size))
-    with _generators_kept(module), torch.no_grad():
+    with _preserving_generators(module), torch.no_grad():
         _outputs(problem, module, inputs)
 
 
@@ -184,11 +189,11 @@ def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
     except Exception as error:
         raise ValueError(
             f"{type(problem).__name__}: the model cannot take inputs"
-            f"{_shape(inputs)}{mode}: {_said(error)}"
+            f"{_shape_text(inputs)}{mode}: {_error_text(error)}"
         ) from error
 
 
-def _said(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     """Return the message and the location of an error in the user's code."""
     return (str(error) or type(error).__name__) + place_of(error)
 
@@ -200,7 +205,7 @@ def _minibatch(problem: Problem, part: Samples, start: int = 0) -> Tensor:
     return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
 
 
-def _shape(outputs: object) -> str:
+def _shape_text(outputs: object) -> str:
     if isinstance(outputs, dict):
         return f" with keys {list(outputs)}"
     return f" of shape {tuple(outputs.shape)}" if isinstance(outputs, Tensor) else ""
@@ -210,11 +215,11 @@ def _device(module: nn.Module) -> torch.device:
     return next(module.parameters()).device
 
 
-def _generators_kept(module: nn.Module) -> AbstractContextManager[None]:
+def _preserving_generators(module: nn.Module) -> AbstractContextManager[None]:
     return fork_generators(_device(module))
 
 
-def _generators(module: nn.Module) -> list[Tensor]:
+def _generator_states(module: nn.Module) -> list[Tensor]:
     states, device = [torch.get_rng_state()], _device(module)
     if device.type != "cpu":
         states.append(torch.get_device_module(device).get_rng_state(device))
@@ -232,9 +237,9 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
     sample, wrong = beyond
     inputs, targets = part.batch(_minibatch(problem, part, start=sample))
     # Use the CPU: on a GPU, an index out of range would end the process.
-    found, targets = call_model(module, inputs).cpu(), targets.cpu()
+    logits, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:
-        problem.loss(found, targets)
+        problem.loss(logits, targets)
     except Exception as error:
         raise ValueError(
             f"{type(problem).__name__}: targets contain class {wrong} but the model has "
@@ -279,9 +284,9 @@ def _frozen(layer: nn.Module) -> list[tuple[str, Tensor]]:
     return [(name, parameter) for name, parameter in named if not parameter.requires_grad]
 
 
-def _require_kept(name: str, before: dict[str, Tensor], after: dict[str, Tensor]) -> None:
-    for constant in [known for known in before if known in after]:
-        if not _are_equal(before[constant], after[constant]):
+def _require_unchanged(name: str, before: dict[str, Tensor], after: dict[str, Tensor]) -> None:
+    for constant in before:
+        if constant in after and not _are_equal(before[constant], after[constant]):
             raise ValueError(
                 f"{name}: {constant} changes during training but is not trainable, and "
                 "only trainable parameters are synchronized; make it trainable or remove it"

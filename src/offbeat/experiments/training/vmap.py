@@ -115,6 +115,7 @@ class VmapEvaluator(Evaluator):
                 raise self._error
 
     def _make_room(self, like: Tensor) -> None:
+        """Grow the matrix to the next size, or evaluate its rows if it has the largest size."""
         count = len(self._asked)
         if count == self.SIZES[-1]:
             self._evaluate_asked()
@@ -128,6 +129,7 @@ class VmapEvaluator(Evaluator):
         return next(size for size in self.SIZES if size >= count)
 
     def _evaluate_asked(self) -> None:
+        """Compute all pending jobs, with one batch for each minibatch size."""
         asked, self._asked = self._asked, []
         by_size: dict[int, list[int]] = {}
         for row, job in enumerate(asked):
@@ -183,7 +185,7 @@ class VmapEvaluator(Evaluator):
         flat, losses = self._flat(program(parameters, inputs, targets))
         flat = flat.to(self._matrix.dtype)
         if self._unused is not None:
-            flat.add_(0.0)  # Turns -0.0 into 0.0.
+            flat.add_(0.0)  # Turn any -0.0 into 0.0, because -0.0 is the mark `MISSING`.
             for span in self._unused:
                 flat[:, span].masked_fill_(flat[:, span] == 0, MISSING)
         for job, vector in zip(jobs, flat[: len(jobs)].unbind(), strict=True):
@@ -195,15 +197,16 @@ class VmapEvaluator(Evaluator):
         else:
             read_losses(jobs, losses, flat.sum(dim=1))
 
-    def _flat(self, found: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
+    def _flat(self, output: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
         """Return the flat gradients (k, d) and the losses (k,) from a program's output."""
-        named, losses = found
-        rows = [named[name].reshape(len(losses), -1) for name in self.layout.names]
+        by_name, losses = output
+        rows = [by_name[name].reshape(len(losses), -1) for name in self.layout.names]
         return torch.cat(rows, dim=1), losses
 
     def _program(
         self, key: tuple[Any, ...], parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
     ) -> Callable[..., Any]:
+        """Return a traced program for these shapes: a shared one if it is correct, or a new one."""
         key += (self.layout.names, self.layout.shapes)
         try:
             shared = self._shared.get(key)
@@ -237,8 +240,8 @@ class VmapEvaluator(Evaluator):
         expected = self.layout.flatten(gradients(loss, [*last.values()])).float()
 
         def differs(program: Callable[..., Any], tolerance: float) -> bool:
-            found, _ = self._flat(program(parameters, inputs.clone(), targets.clone()))
-            error = (found[-1] - expected).norm().nan_to_num(math.inf, math.inf)
+            actual, _ = self._flat(program(parameters, inputs.clone(), targets.clone()))
+            error = (actual[-1] - expected).norm().nan_to_num(math.inf, math.inf)
             return bool(error > tolerance * expected.norm() + 1e-7)  # False after divergence.
 
         return differs
