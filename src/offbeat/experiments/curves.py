@@ -1,4 +1,8 @@
-"""Recorded metrics as columns, and as charts of training curves."""
+"""Choose and label the metrics of runs, and build charts of their training curves.
+
+`curve_chart` returns a `Chart`, which is plain data that reports render. `plot_curves` draws one
+with Matplotlib, for `Run.plot` and for comparisons.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,13 @@ FRACTIONS = ("accuracy", "train_accuracy")
 """Metrics between 0 and 1, displayed as percentages."""
 
 MONITORED = ("worker_loss", "learning_rate", "compute_seconds", "wait_seconds", "staleness")
-"""Diagnostics that every run of a script records. They are shown only on request."""
+"""Diagnostics recorded by `distribute` and `offbeat launch`. They are shown only on request."""
 
 COMPUTED = ("simulated", "predicted")
 """The modes of runs whose times were not measured."""
 
-_ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
-_NAMES = {
+_MEASURED_ON_SPLIT = ("loss", "accuracy", "perplexity", "bleu")
+_DISPLAY_NAMES = {
     "bleu": "BLEU",
     "consensus": "consensus distance",
     "epoch": "epochs",
@@ -65,17 +69,24 @@ def metric_label(metric: str, split: str = "") -> str:
     """Return a metric's name in words, with the data split that it is measured on."""
     if metric.startswith("train_"):
         return f"training {metric_label(metric.removeprefix('train_'))}"
-    if split == SCRIPT_SPLIT and metric in ("samples", "steps"):  # Its batch size is unknown.
+    if split == SCRIPT_SPLIT and metric in ("samples", "steps"):
+        # The batch size of a user's script is unknown, so both columns count steps.
         return "steps of all workers"
-    name = _NAMES.get(metric, metric.replace("_", " "))
-    return f"{split} {name}" if split and metric in _ON_SPLIT else name
+    name = _DISPLAY_NAMES.get(metric, metric.replace("_", " "))
+    return f"{split} {name}" if split and metric in _MEASURED_ON_SPLIT else name
 
 
 def failure(runs: Sequence[History]) -> str:
     """Return a phrase such as "diverged" or "1 of 3 never updated", or "" if all ended well."""
     errors = [run.error for run in runs if run.error]
     word = "diverged" if all(error.startswith("diverged") for error in errors) else "failed"
-    return tally([run.shortfall.label if run.shortfall else run.error and word for run in runs])
+    labels: list[str | None] = []
+    for run in runs:
+        if run.shortfall:  # It ended without an error, but did not reach its budget or target.
+            labels.append(run.shortfall.label)
+        else:
+            labels.append(word if run.error else None)
+    return tally(labels)
 
 
 def curve_chart(
@@ -92,41 +103,46 @@ def curve_chart(
         ValueError: if a metric or `x` was not recorded.
     """
     runs = [run for group in groups.values() for run in group]
-    known = recorded(row for run in runs for row in run.metrics)
-    if not known:
+    available = recorded(row for run in runs for row in run.metrics)
+    if not available:
         raise ValueError("nothing to plot: no evaluations were recorded")
     for name in (*metrics, x):
-        if name not in known:
-            raise ValueError(f"{name!r} was not recorded; choose from {', '.join(known)}")
+        if name not in available:
+            raise ValueError(f"{name!r} was not recorded; choose from {', '.join(available)}")
     split = runs[0].description.evaluate_on
-    # A metric on the training and test sets has one scale.
-    is_pair = len({name.removeprefix("train_") for name in metrics}) == 1 < len(metrics)
-    common = metric_label(metrics[0].removeprefix("train_"))
+    # A pair such as "loss" and "train_loss" shares one y scale and one axis label.
+    base_names = {name.removeprefix("train_") for name in metrics}
+    is_pair = len(metrics) > 1 and len(base_names) == 1
+    pair_label = metric_label(metrics[0].removeprefix("train_"))
     panels: list[Panel] = []
-    for names in [metrics] if overlay else [[name] for name in metrics]:
-        text = ", ".join(metric_label(name, split) for name in names)
+    metrics_by_panel = [metrics] if overlay else [[name] for name in metrics]
+    for names in metrics_by_panel:
+        panel_label = ", ".join(metric_label(name, split) for name in names)
         log, limits = _y_scale(runs, metrics if is_pair else names)
         series: list[Series] = []
         for label, group in groups.items():
             for name in names:
-                parts = [label] * (len(groups) > 1 or len(names) == 1)
-                parts += [metric_label(name, split)] * (len(names) > 1)
+                # The legend names the group, the metric or both, as needed to tell curves apart.
+                parts = [label] if len(groups) > 1 or len(names) == 1 else []
+                if len(names) > 1:
+                    parts.append(metric_label(name, split))
                 series.append(_series(", ".join(parts), group, name, x, limits))
-        marked = [name for name in names if name in targets]
+        with_target = [name for name in names if name in targets]
         panel = Panel(
-            title=text if is_pair and not overlay else "",
-            y=common if is_pair else text,
+            title=panel_label if is_pair and not overlay else "",
+            y=pair_label if is_pair else panel_label,
             series=series,
             log=log,
             percent=all(name in FRACTIONS for name in names),
             ceiling=ceiling_of(names[0]),
             limits=limits,
-            references={"target": targets[marked[0]]} if marked else {},
+            references={"target": targets[with_target[0]]} if with_target else {},
         )
         panels.append(panel)
-    ends = [end for run in runs if not run.error for r in run.metrics[-1:] if (end := r.get(x)) > 0]
-    kinds = {run.mode if run.mode in COMPUTED else "wall-clock" for run in runs}
-    label = f"{' or '.join(sorted(kinds))} time (s)" if x == "seconds" else metric_label(x, split)
+    last_rows = [run.metrics[-1] for run in runs if run.metrics and not run.error]
+    ends = [row.get(x) for row in last_rows if row.get(x) > 0]
+    clocks = {run.mode if run.mode in COMPUTED else "wall-clock" for run in runs}
+    label = f"{' or '.join(sorted(clocks))} time (s)" if x == "seconds" else metric_label(x, split)
     log = x in AXES and max(ends, default=0) >= _LOG_X * min(ends, default=1)
     return Chart(kind="curve", x=label, panels=panels, log=log)
 
@@ -136,18 +152,21 @@ def _y_scale(
 ) -> tuple[bool, tuple[float, float] | None]:
     """Return whether the axis is logarithmic, and limits if a failed run would flatten the rest."""
 
-    def values(some: Iterable[History]) -> list[float]:
-        found = (row.get(name) for run in some for row in run.metrics for name in names)
+    def finite_values(selected: Iterable[History]) -> list[float]:
+        found = (row.get(name) for run in selected for row in run.metrics for name in names)
         return list(filter(math.isfinite, found))
 
-    every = values(runs) or [0]
-    healthy = values(run for run in runs if not run.error) or every
+    all_values = finite_values(runs) or [0]
+    healthy = finite_values(run for run in runs if not run.error) or all_values
     low, high = min(healthy), max(healthy)
-    zero = 1e-5 if "consensus" in names else 0  # Equal parameters differ by rounding.
-    log = not any(map(higher_is_better, names)) and high > _LOG_Y * low and min(every) > zero
-    if high == low or max(every) < high + (high - low):
+    zero = 1e-5 if "consensus" in names else 0  # A smaller consensus distance is rounding error.
+    log = not any(map(higher_is_better, names)) and high > _LOG_Y * low and min(all_values) > zero
+    if high == low or max(all_values) < high + (high - low):
         return log, None
-    return log, (low / 1.5, high * 3) if log else (low - (high - low) / 20, high + (high - low) / 3)
+    # A failed run rose far above the others. Limit the axis to their range, with a margin.
+    if log:
+        return log, (low / 1.5, high * 3)
+    return log, (low - (high - low) / 20, high + (high - low) / 3)
 
 
 def _series(
@@ -161,7 +180,9 @@ def _series(
         for rows in zip(*curves, strict=False)
     ]
     events: list[Mark] = []
-    if used[0].error and (finite := [mark for mark in marks if math.isfinite(mark.mean)]):
+    # If every seed failed, mark the failure where the curve leaves the axes, or else at its end.
+    finite = [mark for mark in marks if math.isfinite(mark.mean)] if used[0].error else []
+    if finite:
         top = limits[1] if limits else math.inf
         last = next((mark for mark in finite if mark.mean > top), finite[-1])
         events.append(Mark(last.x, [min(last.mean, top)], failure(used)))

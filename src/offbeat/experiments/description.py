@@ -1,4 +1,8 @@
-"""The settings of an experiment as plain data, for reports and comparisons."""
+"""The settings of an experiment as plain data, for reports and comparisons.
+
+A saved run must be readable without importing the user's code. The few values that only that code
+can provide, such as the method's label, are therefore stored in run.json as its *record*.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ BUILTIN = ("offbeat.", "torch.optim.")
 SCRIPT_SPLIT = "training"
 """The `evaluate_on` of a job that trained the user's own script, which has only a training loss."""
 
-_RECORDED = {"label": str, "family": str, "servers": int, "colocated": bool, "problem": str}
+_RECORD_TYPES = {"label": str, "family": str, "servers": int, "colocated": bool, "problem": str}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -71,7 +75,7 @@ class Description:
     def record(self) -> dict[str, Any]:
         """Return the values that only the experiment's code can provide, for run.json."""
         rate = self.learning_rate if math.isfinite(self.learning_rate) else None
-        return {name: getattr(self, name) for name in _RECORDED} | {"learning_rate": rate}
+        return {name: getattr(self, name) for name in _RECORD_TYPES} | {"learning_rate": rate}
 
 
 def has_staleness(family: str, largest: float) -> bool:
@@ -110,7 +114,7 @@ def describe_saved(settings: Config, record: Mapping[str, Any] | None) -> Descri
     config = _canonical(settings)
     record = record or _inferred(config)
     rate = record["learning_rate"]
-    recorded: dict[str, Any] = {name: kind(record[name]) for name, kind in _RECORDED.items()}
+    recorded: dict[str, Any] = {name: kind(record[name]) for name, kind in _RECORD_TYPES.items()}
     workers = int(config["cluster"]["workers"])
     if not (1 <= workers <= MOST_WORKERS and 0 <= recorded["servers"] <= MOST_WORKERS):
         raise ValueError(f"it has {workers} workers and {recorded['servers']} servers")
@@ -148,9 +152,10 @@ def _canonical(config: Any) -> Any:
     if not isinstance(config, dict):
         return config
     result = {key: _canonical(value) for key, value in config.items()}
-    if (made := _builtin(result)) is not None:
-        result["class_path"] = f"{made.__module__}.{made.__name__}"
-        if not dataclasses.is_dataclass(made):  # An optimizer, whose defaults are optional.
+    if (cls := _builtin(result)) is not None:
+        result["class_path"] = f"{cls.__module__}.{cls.__name__}"
+        if not dataclasses.is_dataclass(cls):
+            # An optimizer's defaults may be saved or omitted. Drop them all, except for `lr`.
             rate = {key: value for key, value in _arguments(result).items() if key == "lr"}
             result["init_args"] = rate | _non_default(result)
     return result
@@ -171,14 +176,15 @@ def _arguments(config: Any) -> Config:
 
 
 def _non_default(config: Config) -> Config:
-    made = _builtin(config)
+    """Return the arguments of a setting's class that differ from their defaults."""
+    cls = _builtin(config)
     defaults: Config = {}
-    if made is not None:
-        parameters = inspect.signature(made).parameters
+    if cls is not None:
+        parameters = inspect.signature(cls).parameters
         defaults = {name: p.default for name, p in parameters.items() if p.default is not p.empty}
-        for own in dataclasses.fields(made) if dataclasses.is_dataclass(made) else ():
-            if own.default_factory is not dataclasses.MISSING:
-                defaults[own.name] = own.default_factory()
+        for attribute in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+            if attribute.default_factory is not dataclasses.MISSING:
+                defaults[attribute.name] = attribute.default_factory()
     return {
         key: value
         for key, value in _arguments(config).items()
@@ -189,9 +195,9 @@ def _non_default(config: Config) -> Config:
 def default_of(flat: Mapping[str, Any], name: str) -> Any:
     """Return the default of a built-in setting that a run's dotted settings omit, or None."""
     owner, _, key = name.rpartition(".")
-    made = _builtin({"class_path": flat.get(owner)}) if owner else Experiment
-    found = inspect.signature(made).parameters.get(key) if made else None
-    return found.default if found and isinstance(found.default, int | float) else None
+    cls = _builtin({"class_path": flat.get(owner)}) if owner else Experiment
+    parameter = inspect.signature(cls).parameters.get(key) if cls else None
+    return parameter.default if parameter and isinstance(parameter.default, int | float) else None
 
 
 def config_name(config: Any) -> str:
@@ -209,9 +215,9 @@ def config_label(config: Any) -> str:
     return f"{config_name(config)}({arguments})" if arguments else config_name(config)
 
 
-def _learning_rate(made: Any, arguments: Mapping[str, Any]) -> float:
+def _learning_rate(cls: Any, arguments: Mapping[str, Any]) -> float:
     with suppress(KeyError, TypeError, ValueError):
         if "lr" in arguments:
             return float(arguments["lr"])
-        return float(inspect.signature(made).parameters["lr"].default)
+        return float(inspect.signature(cls).parameters["lr"].default)
     return math.nan

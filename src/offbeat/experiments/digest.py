@@ -1,4 +1,8 @@
-"""Checksums of Python objects and of the user's code, equal from one process to the next."""
+"""Checksums of Python objects and of the user's code, equal from one process to the next.
+
+`inputs.py` stores these checksums with saved results and checkpoints, and compares them on the next
+run. If the user's code or data has changed, they differ, and the saved work is not reused.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +29,7 @@ from ..util.user_code import is_user_file, user_sources
 
 _SCALARS = (type(None), bool, int, float, complex, torch.dtype, torch.device, np.generic)
 _MAIN = ("__main__", "__mp_main__")
+"""The module names of a script or notebook, and of a script in a spawned process."""
 _CLASS_METADATA = ("_abc_impl", "_is_protocol")
 
 
@@ -36,20 +41,23 @@ def crc(*parts: object) -> int:
 class Digester:
     """Computes checksums of objects, following the user's functions to the globals that they use.
 
-    Library code is hashed by name only. Globals and attributes whose names contain "cache" are
-    skipped.
+    The user's functions are hashed by their bytecode, and library code by name only. Globals and
+    attributes whose names contain "cache" are skipped, because they change as the program runs.
 
     Attributes:
-        named: the checksums of the source files and notebook definitions that were reached.
-        is_plain: whether only values that a config file describes completely were reached.
+        named: the checksums of the user's source files, and of the definitions in the main script
+            or notebook, that were reached. An error message uses their names to say what changed.
+        is_plain: whether only values that a config file describes completely were reached. If so,
+            comparing the configs is enough, and the checksum need not be stored.
     """
 
     def __init__(self) -> None:
         self.named = defaultdict[str, set[int]](set)
         self.is_plain = True
-        # Holding the objects keeps their ids from being reused.
         self._seen: dict[tuple[int, bool], tuple[object, int]] = {}
-        self._modules: dict[str, bool] = {}
+        """The checksum of each visited object, which is held so that its id is not reused."""
+        self._user_modules: dict[str, bool] = {}
+        """Whether each visited module is the user's."""
 
     def digest(self, value: Any, *, files: bool = True) -> int:
         """Return a checksum. If `files` is set, a file's path is hashed by the file's contents."""
@@ -63,26 +71,27 @@ class Digester:
         key = id(value), files
         if key not in self._seen:
             self._seen[key] = value, 0  # A placeholder that breaks reference cycles.
-            self._seen[key] = value, crc(*self._parts(value, files))
+            self._seen[key] = value, crc(*self._components(value, files))
             is_in_main = isinstance(value, type | FunctionType) and value.__module__ in _MAIN
             if is_in_main and value.__qualname__.isidentifier():
                 self.named[value.__qualname__].add(self._seen[key][1])
         return self._seen[key][1]
 
-    def _parts(self, value: Any, files: bool) -> Iterable[object]:
-        each = functools.partial(self.digest, files=files)
+    def _components(self, value: Any, files: bool) -> Iterable[object]:
+        """Return the numbers and strings from which the checksum of a non-scalar is computed."""
+        digest_item = functools.partial(self.digest, files=files)
         if isinstance(value, type | FunctionType):
-            return self._definition(value)
+            return self._definition_components(value)
         if isinstance(value, functools.partial):
             return map(self.digest, (value.func, value.args, value.keywords))
         if dataclasses.is_dataclass(value):
-            return [self.digest(type(value)), *self._attributes(given_fields(value))]
+            return [self.digest(type(value)), *self._digest_attributes(given_fields(value))]
         if type(value) in (list, tuple):
-            return map(each, value)
+            return map(digest_item, value)
         if type(value) is dict:
-            return [(each(key), each(item)) for key, item in value.items()]
+            return [(digest_item(key), digest_item(item)) for key, item in value.items()]
         if isinstance(value, set | frozenset):
-            return sorted(map(each, value))
+            return sorted(map(digest_item, value))
         self.is_plain = False
         if isinstance(value, ModuleType):
             return [self._add_sources(value.__name__), value.__name__]
@@ -96,50 +105,54 @@ class Digester:
             return [self.digest(value.__wrapped__)]
         # Objects that cannot be read or pickled, such as locks and open files, are hashed by type.
         with suppress(TypeError, ValueError, RuntimeError, AttributeError, pickle.PickleError):
-            return [self.digest(type(value)), *self._state(value, files)]
+            return [self.digest(type(value)), *self._state_components(value, files)]
         return [self.digest(type(value))]
 
-    def _state(self, value: Any, files: bool) -> Iterable[object]:
+    def _state_components(self, value: Any, files: bool) -> Iterable[object]:
+        """Return the components of an object's data: its bytes, or what `pickle` would save."""
         if isinstance(value, bytes | bytearray):
             return [zlib.crc32(value)]
         if isinstance(value, torch.Tensor):
-            return _tensor(value)
+            return _tensor_components(value)
         if isinstance(value, np.ndarray) and not value.dtype.hasobject:
             data = np.ascontiguousarray(value).reshape(-1).view(np.uint8)
             return [str(value.dtype), value.shape, zlib.crc32(data.data)]
         if type(value).__module__.startswith("offbeat."):
-            # The private attributes of lazy splits change as they are read, except for indices.
+            # Skip private attributes, which change as a lazily loaded data set is read. Keep
+            # private tensors, which hold its sample indices.
             attributes = vars(value).items()
-            return self._attributes(
+            return self._digest_attributes(
                 {k: v for k, v in attributes if k[0] != "_" or isinstance(v, torch.Tensor)}
             )
         reduced = value.__reduce_ex__(4)
         if isinstance(reduced, str):
             return [reduced]
+        # `__reduce_ex__` may omit the last three items, so pad its result with None.
         _, arguments, state, items, pairs = (*reduced, None, None, None)[:5]
-        rest = self.digest([arguments, list(items or ()), list(pairs or ())], files=files)
+        contents = self.digest([arguments, list(items or ()), list(pairs or ())], files=files)
         if isinstance(state, dict):
-            return [rest, *self._attributes(state)]
-        return [rest, self.digest(state, files=files)]
+            return [contents, *self._digest_attributes(state)]
+        return [contents, self.digest(state, files=files)]
 
-    def _attributes(self, values: Mapping[Any, Any]) -> list[object]:
+    def _digest_attributes(self, values: Mapping[Any, Any]) -> list[object]:
         kept = sorted((name for name in values if not _is_cache(name, values[name])), key=str)
         return [(str(name), self.digest(values[name])) for name in kept]
 
-    def _definition(self, value: type | FunctionType) -> Iterator[object]:
+    def _definition_components(self, value: type | FunctionType) -> Iterator[object]:
+        """Yield the name of a class or function and, if it is the user's, its whole definition."""
         yield value.__qualname__
         if isinstance(value, FunctionType):
             # A library's closure, such as a decorator's wrapper, may hold the user's function.
             for cell in value.__closure__ or ():
                 with suppress(ValueError):  # The cell is empty.
-                    if self._is_users(value) or isinstance(cell.cell_contents, FunctionType):
+                    if self._is_user_code(value) or isinstance(cell.cell_contents, FunctionType):
                         yield self.digest(cell.cell_contents, files=False)
-        if not self._is_users(value):
+        if not self._is_user_code(value):
             return
         self.is_plain = False
         if isinstance(value, FunctionType):
             yield self.digest([value.__defaults__, value.__kwdefaults__], files=False)
-            yield from self._code(value.__code__, value.__globals__)
+            yield from self._code_components(value.__code__, value.__globals__)
             return
         yield self.digest(value.__bases__)
         for name, member in vars(value).items():
@@ -147,11 +160,12 @@ class Digester:
             if not (is_special or name in _CLASS_METADATA or _is_cache(name, member)):
                 yield name, self.digest(member, files=False)
 
-    def _code(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+    def _code_components(self, code: CodeType, namespace: Mapping[str, Any]) -> Iterator[object]:
+        """Yield the bytecode, the constants and the checksums of the globals that code reads."""
         yield code.co_code, code.co_names
         for constant in code.co_consts:
             if isinstance(constant, CodeType):
-                yield from self._code(constant, namespace)
+                yield from self._code_components(constant, namespace)
             else:
                 yield self.digest(constant, files=False)
         for instruction in dis.get_instructions(code):
@@ -159,18 +173,20 @@ class Digester:
             if instruction.opname == "IMPORT_NAME":
                 self._add_sources(name)
             elif instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME") and name in namespace:
-                yield self._global(name, namespace)
+                yield self._digest_global(name, namespace)
                 module = namespace[name]
+                # For `module.name` in a module of the user's, also follow `name`.
                 if isinstance(module, ModuleType) and self._add_sources(module.__name__):
                     used = (attribute for attribute in code.co_names if attribute in vars(module))
-                    yield [self._global(attribute, vars(module)) for attribute in used]
+                    yield [self._digest_global(attribute, vars(module)) for attribute in used]
 
-    def _global(self, name: str, namespace: Mapping[str, Any]) -> int:
+    def _digest_global(self, name: str, namespace: Mapping[str, Any]) -> int:
+        """Return the checksum of a global variable, or 0 if it is skipped."""
         value = namespace[name]
         if name.startswith("__") or _is_cache(name, value):
             return 0
         if namespace.get("__name__") not in _MAIN:
-            # Paths derived from `__file__` differ after a project is moved.
+            # Skip absolute paths: those derived from `__file__` differ after a project is moved.
             is_absolute = isinstance(value, str | PurePath) and os.path.isabs(value)
             return 0 if is_absolute else self.digest(value, files=False)
         result = self.digest(value, files=False)
@@ -178,7 +194,7 @@ class Digester:
             self.named[name].add(result)
         return result
 
-    def _is_users(self, value: type | FunctionType) -> bool:
+    def _is_user_code(self, value: type | FunctionType) -> bool:
         module = value.__module__
         if isinstance(value, FunctionType):  # `functools.wraps` replaces `__module__`.
             module = value.__globals__.get("__name__", "")
@@ -186,15 +202,15 @@ class Digester:
 
     def _add_sources(self, module: str) -> bool:
         """Record the files of a module and its imports; return whether it is the user's."""
-        if module not in self._modules:
+        if module not in self._user_modules:
             sources = {} if module in _MAIN else user_sources(module)
             file = getattr(sys.modules.get(module), "__file__", None)
             if module not in _MAIN and file and is_user_file(file):
                 sources[module] = file
             for source in sources.values():
                 self.named[os.path.basename(source)].add(checksum(source))
-            self._modules[module] = module in sources
-        return self._modules[module]
+            self._user_modules[module] = module in sources
+        return self._user_modules[module]
 
 
 def is_file(text: str) -> bool:
@@ -205,10 +221,10 @@ def is_file(text: str) -> bool:
 def given_fields(value: Any) -> dict[str, Any]:
     """Return the fields of a dataclass, without those that hold a constant default."""
     fields = (field for field in dataclasses.fields(value) if not field.metadata.get("derived"))
-    held = ((field, getattr(value, field.name, None)) for field in fields)
+    items = ((field, getattr(value, field.name, None)) for field in fields)
     return {
         field.name: item
-        for field, item in held
+        for field, item in items
         if not (isinstance(item, (*_SCALARS, str)) and repr(item) == repr(field.default))
     }
 
@@ -217,11 +233,11 @@ def _is_cache(name: object, value: object) -> bool:
     return "cache" in str(name).lower() and not (callable(value) or isinstance(value, bool))
 
 
-def _tensor(tensor: torch.Tensor) -> list[object]:
+def _tensor_components(tensor: torch.Tensor) -> list[object]:
     tensor = tensor.detach()
     parts: list[object] = [str(tensor.dtype), tuple(tensor.shape)]
     if tensor.layout != torch.strided:
         sparse = tensor.to_sparse_coo().coalesce()
-        return [*parts, *_tensor(sparse.indices()), *_tensor(sparse.values())]
+        return [*parts, *_tensor_components(sparse.indices()), *_tensor_components(sparse.values())]
     data = tensor.cpu().contiguous().reshape(-1).view(torch.uint8)
     return [*parts, zlib.crc32(data.numpy().data)]

@@ -205,6 +205,7 @@ class Experiment:
                     "or use a method that tolerates node failure (`offbeat methods`)"
                 )
         self.cluster.require_nodes(nodes)
+        # Check the budget now only if that loads no data. `ExperimentSetup` checks it later.
         needs_data = self.full_batch or isinstance(self.problem.batch_size, Default)
         if self.budget.epochs is None and not needs_data:
             self.check_budget()
@@ -267,13 +268,16 @@ class Experiment:
         if self.full_batch:
             return self.epoch_size // self.cluster.workers
         size, workers = self.problem.batch_size, self.cluster.workers
-        if isinstance(size, Default) and 0 < (fitting := self.epoch_size // workers) < size:
-            note(
-                f"using batch size {fitting} instead of {size}, since {workers} workers share "
-                f"{self.epoch_size:,} training samples; set problem.batch_size to override it",
-                once=True,
-            )
-            return fitting
+        if isinstance(size, Default):  # The user did not set it, so it may shrink to fit a shard.
+            shard_size = self.epoch_size // workers
+            if 0 < shard_size < size:
+                note(
+                    f"using batch size {shard_size} instead of {size}, since {workers} workers "
+                    f"share {self.epoch_size:,} training samples; set problem.batch_size to "
+                    "override it",
+                    once=True,
+                )
+                return shard_size
         return int(size)
 
     def compute_times(self, rank: int) -> Iterator[float]:

@@ -1,6 +1,7 @@
 """Identify what determines an experiment's results besides its settings.
 
 Sweeps, comparisons, studies and checkpoints reuse saved work only if these inputs are unchanged.
+A *part* of an experiment is one of its fields, such as the method or the problem.
 """
 
 from __future__ import annotations
@@ -39,21 +40,22 @@ def inputs_of(parts: Iterable[Experiment | Mapping[str, Any]]) -> Inputs:
     These are the files that they name, the user's code with the modules and globals that it uses,
     and the data and initial model of the user's own problems. Built-in parts have no other inputs.
     """
-    found = defaultdict[str, set[int]](set)
+    by_name = defaultdict[str, set[int]](set)
     for name, part in _distinct(parts):
         for path in paths_of(part):
-            found[os.path.basename(os.path.normpath(path))].add(checksum(path))
+            by_name[os.path.basename(os.path.normpath(path))].add(checksum(path))
         digester = Digester()
         digests = [digester.digest(part)]
         if isinstance(part, Problem):
             digests += [digester.digest(source) for source in _factories(part)]
             if isinstance(part, Supervised) or not type(part).__module__.startswith("offbeat."):
-                digests.append(_contents(part, digester))
+                digests.append(_data_and_model_checksum(part, digester))
         if not digester.is_plain:
-            found[name].add(crc(*digests))
+            by_name[name].add(crc(*digests))
         for key, checksums in digester.named.items():
-            found[key] |= checksums
-    return {name: min(s) if len(s) == 1 else crc(*sorted(s)) for name, s in sorted(found.items())}
+            by_name[key] |= checksums
+    # A name may have several checksums, as when experiments use different problems. Combine them.
+    return {name: min(s) if len(s) == 1 else crc(*sorted(s)) for name, s in sorted(by_name.items())}
 
 
 def paths_of(part: Any) -> Iterator[str]:
@@ -81,10 +83,11 @@ def changed_inputs(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str 
 def say_unverified(directory: Path, names: Collection[str]) -> None:
     """Tell the user about inputs that were not recorded when a directory was written."""
     specific = sorted(name for name in names if name not in _PARTS)
-    if shown := specific or ["its data"] * ("problem" in names):
+    unverified = specific or (["its data"] if "problem" in names else [])
+    if unverified:
         say(
-            f"{directory} has no checksums of {_listed(shown)}; its results are reused, so choose "
-            "another directory if you have edited these since"
+            f"{directory} has no checksums of {_listed(unverified)}; its results are reused, so "
+            "choose another directory if you have edited these since"
         )
 
 
@@ -104,7 +107,7 @@ def _distinct(parts: Iterable[Experiment | Mapping[str, Any]]) -> Iterator[tuple
             fields = ((f.name, getattr(group, f.name)) for f in dataclasses.fields(group))
             group = {name: part for name, part in fields if not isinstance(part, str | int)}
         for name, part in group.items():
-            key: object = name, id(part)
+            key: object = name, id(part)  # Compare by identity, but problems by value if possible.
             if isinstance(part, Problem) and part.made_by is None:
                 with suppress(TypeError):  # It is unhashable.
                     key = name, frozenset([part])
@@ -120,11 +123,11 @@ def _factories(problem: Problem) -> Iterator[object]:
             yield pkgutil.resolve_name(import_path(value))
 
 
-def _contents(problem: Problem, digester: Digester) -> int:
+def _data_and_model_checksum(problem: Problem, digester: Digester) -> int:
     """Return a checksum of the data and the initial model, which may come from any file."""
     digester.is_plain = False
     threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # The caller may fork later, which an OpenMP pool does not survive.
+    torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
         with GlobalRandomState(0).active():
             data = digester.digest(problem.data())

@@ -22,7 +22,7 @@ def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[
     """Lock a run directory until the `with` block or the process ends, or raise `error`."""
     path = directory / LOCK
     try:
-        # Anyone who could open the file could also hold the lock.
+        # Make the file private, because anyone who can open it can also hold the lock.
         file = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as failure:
         raise error(
@@ -35,11 +35,11 @@ def claimed(directory: Path, error: type[ValueError] = ValueError) -> Generator[
             yield
         finally:
             with suppress(OSError):
-                path.unlink()  # Other users could not copy the directory otherwise.
+                path.unlink()  # A private file would keep other users from copying the directory.
     finally:
         os.close(file)
         if sys.platform == "win32":
-            # Windows deletes a file only when no process has it open.
+            # Try again after closing it: Windows cannot delete a file that is open.
             with suppress(OSError):
                 path.unlink()
 

@@ -1,4 +1,8 @@
-"""Group runs that differ only in their seed, and name each group by its distinctive settings."""
+"""Group runs that differ only in their seed, and name each group by its distinctive settings.
+
+Reports and comparisons use these names in legends and tables. For example, six runs with two
+learning rates and three seeds become two groups, "AsyncSGD, lr 0.1" and "AsyncSGD, lr 0.01".
+"""
 
 from __future__ import annotations
 
@@ -60,20 +64,22 @@ def group_runs(
         by_problem: whether each problem is shown separately, so that names need not mention it.
     """
     labels = labels or [run.description.label for run in runs]
-    found: dict[str, list[int]] = {}
+    by_settings: dict[str, list[int]] = {}
     for k, run in enumerate(runs):
-        own = {n: v for n, v in settings_of(run).items() if n not in ("seed", *ignored)}
-        found.setdefault(json.dumps([labels[k], own], sort_keys=True, default=str), []).append(k)
+        compared = {n: v for n, v in settings_of(run).items() if n not in ("seed", *ignored)}
+        key = json.dumps([labels[k], compared], sort_keys=True, default=str)
+        by_settings.setdefault(key, []).append(k)
     problems: dict[str, list[list[int]]] = {}
-    for members in found.values():
-        problems.setdefault(problem_key(runs[members[0]]) * by_problem, []).append(members)
+    for members in by_settings.values():
+        problem = problem_key(runs[members[0]]) if by_problem else ""
+        problems.setdefault(problem, []).append(members)
     groups: list[Group] = []
-    for problem, some in problems.items():
-        firsts = [runs[members[0]] for members in some]
-        names, values = _names(firsts, [labels[members[0]] for members in some], tuned)
-        for run, name, members, own in zip(firsts, names, some, values, strict=True):
-            mark = MARKS.get(run.mode)
-            groups.append(Group(f"{name} ({mark})" if mark else name, problem, members, own))
+    for problem, index_lists in problems.items():
+        firsts = [runs[members[0]] for members in index_lists]
+        names, values = _names(firsts, [labels[members[0]] for members in index_lists], tuned)
+        for run, name, members, varied in zip(firsts, names, index_lists, values, strict=True):
+            suffix = MARKS.get(run.mode)
+            groups.append(Group(f"{name} ({suffix})" if suffix else name, problem, members, varied))
     return sorted(groups, key=lambda group: group.members[0])
 
 
@@ -113,20 +119,21 @@ def _names(
     values = _differences(flats, [""] * len(runs), tuned)
     methods = _with_defaults(runs, labels, flats)
     names = list(map(_joined, methods, _differences(flats, methods, tuned)))
-    has_own_names = list(labels) != [run.description.label for run in runs]
-    if has_own_names or len({run.description.method for run in runs}) > 1:
+    has_custom_labels = list(labels) != [run.description.label for run in runs]
+    if has_custom_labels or len({run.description.method for run in runs}) > 1:
         others = _differences(flats, [""] * len(runs), [*tuned, "method"])
-        values = [{"method": name} | own for name, own in zip(methods, others, strict=True)]
-    elif all(any(map(_is_class, own.values())) for own in values):
+        values = [{"method": name} | varied for name, varied in zip(methods, others, strict=True)]
+    elif all(any(map(_is_class, varied.values())) for varied in values):
         # "Ring" and "Complete" are clear without their method, which captions name.
-        names = [_joined("", own) for own in values]
+        names = [_joined("", varied) for varied in values]
     return _with_arguments(names, flats), values
 
 
 def _joined(first: str, values: Mapping[str, str]) -> str:
+    """Join `first` and up to `TOLD` settings into a name, such as "DPSGD, Ring, lr 0.1"."""
     classes_first = sorted(values.items(), key=lambda item: not _is_class(item[1]))
-    told = [value_label(name, text) for name, text in classes_first if text]
-    return ", ".join(filter(None, [first, *told[:TOLD]]))
+    phrases = [value_label(name, text) for name, text in classes_first if text]
+    return ", ".join(filter(None, [first, *phrases[:TOLD]]))
 
 
 def _differences(
@@ -134,32 +141,42 @@ def _differences(
 ) -> list[dict[str, str]]:
     """Return, for each run, the settings in which it differs from other runs of the same kind.
 
+    `flats` has each run's settings by dotted name. Settings under `hidden` are left out.
+
     A class's arguments are compared only between runs that use that class. Non-default numbers that
     those runs share are appended to the class name, as in "SGD(momentum=0.9)".
     """
     names = dict.fromkeys(name for flat in flats for name in flat)
     names = [n for n in names if not any(within(n, field) for field in (*UNNAMED, *hidden))]
-    seen: dict[object, set[str]] = defaultdict(set)
+    values_seen: dict[object, set[str]] = defaultdict(set)
     rows: list[dict[tuple[str, str, str], str]] = []
     for flat, kind in zip(flats, kinds, strict=True):
         rows.append({})
         for name in names:
+            # The classes that the setting belongs to, such as SGD for "optimizer.momentum".
             owners = repr([flat.get(name[: dot.start()]) for dot in re.finditer(r"\.", name)])
             text = rows[-1][name, kind, owners] = _text(flat, name)
-            seen[name, kind, owners].add(text)
-    found = [{key[0]: text for key, text in row.items() if len(seen[key]) > 1} for row in rows]
-    for flat, own in zip(flats, found, strict=True):
-        shared = [name for name in names if name not in own and name != RATE]
-        for owner in (name for name, text in own.items() if _is_class(text)):
+            values_seen[name, kind, owners].add(text)
+    # Keep the settings that have more than one value among comparable runs.
+    differences = [
+        {key[0]: text for key, text in row.items() if len(values_seen[key]) > 1} for row in rows
+    ]
+    for flat, varied in zip(flats, differences, strict=True):
+        shared = [name for name in names if name not in varied and name != RATE]
+        for owner in (name for name, text in varied.items() if _is_class(text)):
             changed = [
-                f"{name.rpartition('.')[2]}={label(value)}"
+                f"{name.rpartition('.')[2]}={label(flat[name])}"
                 for name in shared
-                if name.rpartition(".")[0] == owner
-                if isinstance(value := flat.get(name), int | float)
-                and value != default_of(flat, name)
+                if name.rpartition(".")[0] == owner and _is_non_default_number(flat, name)
             ]
-            own[owner] += f"({', '.join(changed)})" * bool(changed)
-    return found
+            if changed:
+                varied[owner] += f"({', '.join(changed)})"
+    return differences
+
+
+def _is_non_default_number(flat: Mapping[str, Any], name: str) -> bool:
+    value = flat.get(name)
+    return isinstance(value, int | float) and value != default_of(flat, name)
 
 
 def _text(flat: Mapping[str, Any], name: str) -> str:
@@ -173,27 +190,33 @@ def _text(flat: Mapping[str, Any], name: str) -> str:
 def _with_defaults(
     runs: Sequence[History], labels: Sequence[str], flats: Sequence[Mapping[str, Any]]
 ) -> list[str]:
-    """Add to each method's label the default values that other runs of that method change."""
-    found: list[str] = []
-    apart = _differences(flats, [run.description.method for run in runs], ())
-    for run, text, own in zip(runs, labels, apart, strict=True):
-        name, _, given = text.removesuffix(")").partition("(")
-        missing = [
-            f"{key}={value}"
-            for setting, value in own.items()
-            if (key := setting.removeprefix("method.")) != setting and key.isidentifier()
-            if value and not re.search(rf"\b{key}=", given) and text == run.description.label
-        ]
-        found.append(f"{name}({', '.join(filter(None, [given, *missing]))})" if missing else text)
-    return found
+    """Add to each method's label the default values that other runs of that method change.
+
+    Beside "LocalSGD(local_steps=4)", a plain "LocalSGD" thus shows its own `local_steps` too.
+    """
+    extended: list[str] = []
+    differences = _differences(flats, [run.description.method for run in runs], ())
+    for run, text, varied in zip(runs, labels, differences, strict=True):
+        name, _, arguments = text.removesuffix(")").partition("(")
+        missing: list[str] = []
+        if text == run.description.label:  # Leave a custom label as it is.
+            for setting, value in varied.items():
+                key = setting.removeprefix("method.")
+                is_method_argument = key != setting and key.isidentifier()
+                if is_method_argument and value and not re.search(rf"\b{key}=", arguments):
+                    missing.append(f"{key}={value}")
+        extended.append(
+            f"{name}({', '.join(filter(None, [arguments, *missing]))})" if missing else text
+        )
+    return extended
 
 
 def _with_arguments(names: Sequence[str], flats: Sequence[Mapping[str, Any]]) -> list[str]:
     """Append the script arguments that differ between runs that would otherwise share a name."""
     options = [_BETWEEN_OPTIONS.split(str(flat.get("problem.arguments", ""))) for flat in flats]
-    found: list[str] = []
-    for name, own in zip(names, options, strict=True):
+    extended: list[str] = []
+    for name, run_options in zip(names, options, strict=True):
         peers = [each for each, other in zip(options, names, strict=True) if other == name]
-        told = [text for text in own if text and any(text not in each for each in peers)]
-        found.append(", ".join([name, *told[:TOLD]]))
-    return found
+        varied = [text for text in run_options if text and any(text not in each for each in peers)]
+        extended.append(", ".join([name, *varied[:TOLD]]))
+    return extended

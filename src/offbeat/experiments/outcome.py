@@ -1,4 +1,8 @@
-"""Why a run stopped, and whether it fell short of its budget or target."""
+"""Why a run stopped, and whether it fell short of its budget or target.
+
+A run that raised no error may still have a *shortfall*: it was stopped from outside, never updated
+its model, ended before its budget, or missed its target. Tables and legends mark such runs.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ NO_UPDATE, ENDED_SHORT, MISSED_TARGET = "never updated", "ended short", "missed 
 
 HALTS = {"interrupted": "interrupted", "early": "stopped early", UNFINISHED: UNFINISHED}
 """The `stop` values of runs that were stopped externally, and their labels."""
-_STOPS = HALTS | {
+_STOP_TEXTS = HALTS | {
     "samples": "sample budget reached",
     "seconds": "time budget reached",
     "accuracy": "target accuracy reached",
@@ -60,7 +64,7 @@ def shortfall_of(run: History) -> Shortfall | None:
     if not run.metrics or run.description.is_script:
         return None
     last, budget = run.metrics[-1], run.description.config["budget"]
-    accuracy, loss = budget.get("accuracy"), budget.get("train_loss")
+    target_accuracy, target_loss = budget.get("accuracy"), budget.get("train_loss")
     if last.distance_from_start <= _ROUNDING * last.parameter_norm:
         return Shortfall(
             NO_UPDATE,
@@ -68,17 +72,21 @@ def shortfall_of(run: History) -> Shortfall | None:
             "of the initial model; raise the budget until a round ends, or check the learning rate",
         )
     if run.stop in ("accuracy", "train_loss") or any(
-        (accuracy and row.accuracy >= accuracy) or (loss and row.train_loss <= loss)
+        (target_accuracy and row.accuracy >= target_accuracy)
+        or (target_loss and row.train_loss <= target_loss)
         for row in run.metrics
     ):
         return None
-    if (used := _used_share(run)) is not None:
+    if (used := _fraction_if_ended_short(run)) is not None:
         text = f"only {int(100 * used)}% of the budget was used: {_cause(run)}"
         return Shortfall(ENDED_SHORT, text)
-    missed = [f"accuracy {accuracy:g} (it ended at {last.accuracy:.4g})"] if accuracy else []
-    missed += [f"training loss {loss:g} (it ended at {last.train_loss:.4g})"] if loss else []
+    missed: list[str] = []
+    if target_accuracy:
+        missed.append(f"accuracy {target_accuracy:g} (it ended at {last.accuracy:.4g})")
+    if target_loss:
+        missed.append(f"training loss {target_loss:g} (it ended at {last.train_loss:.4g})")
     text = f"the budget ended before the run reached {' or '.join(missed)}"
-    if accuracy and not loss and math.isnan(last.accuracy):
+    if target_accuracy and not target_loss and math.isnan(last.accuracy):
         text = "budget.accuracy has no effect, since the problem has no accuracy"
     return Shortfall(MISSED_TARGET, text) if missed else None
 
@@ -88,9 +96,11 @@ def stop_text(run: History) -> str:
     label = run.shortfall.label if run.shortfall else None
     if label == ENDED_SHORT:
         return f"before the budget was spent: {_cause(run)}"
-    text = _STOPS.get(run.stop, run.stop)
-    if run.stop == "samples" and run.metrics and _shares(run)["epochs"] > _shares(run)["samples"]:
-        text = "epoch budget reached"
+    text = _STOP_TEXTS.get(run.stop, run.stop)
+    if run.stop == "samples" and run.metrics:
+        fractions = _budget_fractions(run)
+        if fractions["epochs"] > fractions["samples"]:
+            text = "epoch budget reached"
     before = {NO_UPDATE: " before the first update", MISSED_TARGET: " before the target"}
     return text + before.get(label or "", "")
 
@@ -98,32 +108,34 @@ def stop_text(run: History) -> str:
 def tally(labels: Sequence[str | None]) -> str:
     """Summarize one label per seed, or None, in a phrase such as "2 of 3 missed the target"."""
     return ", ".join(
-        f"{count} of {len(labels)} " * (count < len(labels)) + label
+        f"{count} of {len(labels)} {label}" if count < len(labels) else label
         for label, count in Counter(filter(None, labels)).items()
     )
 
 
 def shortfall_note(name: str, seeds: Sequence[Shortfall | None]) -> list[str]:
     """Return a note for a caption if any seed of a group fell short, without the advice."""
-    short = [found.text.partition(";")[0] for found in seeds if found]
-    count = f", {len(short)} of {len(seeds)} seeds" * (len(seeds) > 1)
+    short = [shortfall.text.partition(";")[0] for shortfall in seeds if shortfall]
+    count = f", {len(short)} of {len(seeds)} seeds" if len(seeds) > 1 else ""
     return [f"{name}{count}: {text}" for text in short[:1]]
 
 
-def _shares(run: History) -> dict[str, float]:
+def _budget_fractions(run: History) -> dict[str, float]:
     """Return the fraction of each limit that a run used, or 0 if it has no such limit."""
     last, budget = run.metrics[-1], run.description.config["budget"]
     used = {"samples": last.samples, "epochs": last.epoch, "seconds": last.seconds}
     return {name: value / budget[name] if budget.get(name) else 0 for name, value in used.items()}
 
 
-def _used_share(run: History) -> float | None:
+def _fraction_if_ended_short(run: History) -> float | None:
     """Return the fraction of the budget used, or None if less than a whole round was left."""
-    share, gradients = max(_shares(run).values()), len(run.trace.gradients)
+    share, gradients = max(_budget_fractions(run).values()), len(run.trace.gradients)
     if run.stop == "seconds" or not gradients:
         return None
-    # Budgets are rounded down to whole rounds. A truncated trace only widens this allowance.
-    return share if share * (1 + run.description.workers / gradients) < 1 + 1e-9 else None
+    # Budgets are rounded down to whole rounds, so test whether one more gradient per worker would
+    # have fit. A truncated trace has fewer gradients, which only makes the test more lenient.
+    with_another_round = share * (1 + run.description.workers / gradients)
+    return share if with_another_round < 1 + 1e-9 else None
 
 
 def _cause(run: History) -> str:

@@ -1,4 +1,7 @@
-"""Override the settings of a constructed experiment by their dotted names."""
+"""Override the settings of a constructed experiment by their dotted names.
+
+Sweeps, comparisons and studies use this to derive their variants from a base experiment.
+"""
 
 from __future__ import annotations
 
@@ -20,24 +23,27 @@ def replaced(part: Any, changes: Mapping[str, Any]) -> Any:
     Raises:
         ValueError: if a setting name or value is invalid.
     """
-    own = {name: value for name, value in changes.items() if "." not in name}
-    below: dict[str, dict[str, Any]] = {}
+    # For example, "seed" is a direct change, and "cluster.workers" becomes the nested change
+    # `{"cluster": {"workers": ...}}`, which is applied recursively.
+    direct = {name: value for name, value in changes.items() if "." not in name}
+    nested: dict[str, dict[str, Any]] = {}
     for name, value in changes.items():
-        head, dot, rest = name.partition(".")
+        field, dot, rest = name.partition(".")
         if dot:
-            below.setdefault(head, {})[rest] = value
-    bound = isinstance(part, functools.partial)
-    if not bound and (not dataclasses.is_dataclass(part) or isinstance(part, type)):
+            nested.setdefault(field, {})[rest] = value
+    # An optimizer is a `functools.partial`, and the other components are dataclasses.
+    is_partial = isinstance(part, functools.partial)
+    if not is_partial and (not dataclasses.is_dataclass(part) or isinstance(part, type)):
         raise ValueError(f"{label(part)} has no setting {next(iter(changes))!r}")
-    if bound:
-        now: dict[str, Any] = dict(part.keywords)
+    if is_partial:
+        current: dict[str, Any] = dict(part.keywords)
     else:
-        now = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
-        unknown = next((head for head in (*own, *below) if head not in now), None)
+        current = {f.name: getattr(part, f.name) for f in dataclasses.fields(part)}
+        unknown = next((field for field in (*direct, *nested) if field not in current), None)
         if unknown is not None:
             raise ValueError(f"{type(part).__name__} has no setting {unknown!r}")
-    for head, further in below.items():
-        own[head] = replaced(own.get(head, now.get(head)), further)
-    if bound:
-        return functools.partial(part.func, *part.args, **{**now, **own})
-    return dataclasses.replace(part, **own)
+    for field, field_changes in nested.items():
+        direct[field] = replaced(direct.get(field, current.get(field)), field_changes)
+    if is_partial:
+        return functools.partial(part.func, *part.args, **{**current, **direct})
+    return dataclasses.replace(part, **direct)

@@ -29,9 +29,8 @@ def with_progress(
             return train(None)
         run = train(lambda row: show(max(row.samples / samples, row.seconds / seconds), _text(row)))
         if run.metrics and run.stop not in ("error", "interrupted"):
-            show(
-                1, _text(run.metrics[-1])
-            )  # The last whole minibatch may fall short of the budget.
+            # Fill the bar, because the last whole minibatch may fall short of the budget.
+            show(1, _text(run.metrics[-1]))
         return run
 
 

@@ -65,8 +65,10 @@ class Run:
         stop: the reason for stopping.
         error: the error message if the run failed.
         notes: warnings and remarks, one line each.
+        resolved: the choices made for settings left at "auto", which are saved in their place.
         fused_conv: whether the model ran with fused convolutions, which round differently.
-        summary: for a script's job, which workers were slow and how long the others waited.
+        summary: which workers were slow and how long the others waited. Set only for a script's
+            job, which is a run recorded by `distribute` or `offbeat launch`.
     """
 
     experiment: LazyExperiment = LazyExperiment()
@@ -85,11 +87,13 @@ class Run:
     summary: str = ""
 
     def __post_init__(self) -> None:
+        # Give every row the same extra metrics, with NaN where one was not recorded.
         blank = dict.fromkeys((name for row in self.metrics for name in row.extra), math.nan)
         if any(len(row.extra) < len(blank) for row in self.metrics):
             self.metrics = [replace(row, extra={**blank, **row.extra}) for row in self.metrics]
-        if self.stop not in HALTS and (found := self.shortfall) and found.text not in self.notes:
-            self.notes = [*self.notes, found.text]
+        shortfall = None if self.stop in HALTS else self.shortfall
+        if shortfall and shortfall.text not in self.notes:
+            self.notes = [*self.notes, shortfall.text]
 
     @property
     def shortfall(self) -> Shortfall | None:
@@ -103,12 +107,12 @@ class Run:
     @property
     def description(self) -> Description:
         """The experiment's settings as plain data."""
-        held = held_experiment(self)
-        if isinstance(held, SavedExperiment):
-            return held.description
+        experiment = held_experiment(self)
+        if isinstance(experiment, SavedExperiment):
+            return experiment.description
         cached = vars(self).get("_described")
-        if cached is None or cached[0] is not held:
-            cached = vars(self)["_described"] = (held, describe(held))
+        if cached is None or cached[0] is not experiment:
+            cached = vars(self)["_described"] = (experiment, describe(experiment))
         return cached[1]
 
     @property
@@ -162,23 +166,23 @@ class Run:
         return None if index is None else rows[int(index)]
 
     def _repr_html_(self) -> str:
-        about, ends = self.description, self.metrics[:1] + self.metrics[-1:]
-        names = sorted(recorded(ends), key=lambda name: name in AXES)
+        description, first_and_last = self.description, self.metrics[:1] + self.metrics[-1:]
+        names = sorted(recorded(first_and_last), key=lambda name: name in AXES)
         rows = [
-            [metric_label(name, about.evaluate_on)]
-            + [f"{v:,.0f}" if 1e3 <= (v := row.get(name)) < 1e15 else f"{v:.4g}" for row in ends]
+            [metric_label(name, description.evaluate_on)]
+            + [_number_text(row.get(name)) for row in first_and_last]
             for name in names
         ]
         remark = self.shortfall.text if self.shortfall else self.error or ""
-        note = f"{setup_text([(about, self.mode)])} {remark}"
-        return TextTable(about.label, ["", "initial", "final"], rows, note).html()
+        note = f"{setup_text([(description, self.mode)])} {remark}"
+        return TextTable(description.label, ["", "initial", "final"], rows, note).html()
 
     def __repr__(self) -> str:
-        about = self.description
+        description = self.description
         parts = [
-            f"{about.method} on {problem_name(about)}",
+            f"{description.method} on {problem_name(description)}",
             self.mode,
-            f"workers={about.workers}",
+            f"workers={description.workers}",
             f"seconds={self.seconds:.4g}",
         ]
         if self.metrics:
@@ -250,12 +254,17 @@ class Run:
             "evaluations": len(self.metrics),
         }
         if is_script:
-            summary |= {"evaluations": 0, "bytes": None}  # A reader may see the next save's files.
+            # Record no lengths to verify, because a reader may see the files of the next save.
+            summary |= {"evaluations": 0, "bytes": None}
             summary |= {"dtype": str(self.vector.dtype), "summary": self.summary}
         else:
             summary["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
         with whole(directory / "run.json") as path:
             path.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
+
+
+def _number_text(value: float) -> str:
+    return f"{value:,.0f}" if 1e3 <= value < 1e15 else f"{value:.4g}"
 
 
 class MetricsFile:
@@ -268,6 +277,7 @@ class MetricsFile:
     def update(self, rows: Sequence[Metrics]) -> None:
         """Write the latest of `rows`, or all of them on the first call."""
         # A full disk must not stop training. `Run.save` reports the error if it persists.
+        # After a failed write `_names` stays empty, so the next call rewrites the whole file.
         names, self._names = self._names, []
         with suppress(OSError):
             if names and rows[-1].extra.keys() <= {*names}:
@@ -297,17 +307,17 @@ def load_run(directory: Path | str) -> Run:
     """
     folder = Path(directory)
     require_finished(folder)
-    with _readable(folder / "run.json") as path:
+    with _reading(folder / "run.json") as path:
         summary = json.loads(path.read_text(encoding="utf-8"))
         take_format("run", summary, "it")
         names, shapes = summary["layout"]["names"], summary["layout"]["shapes"]
         layout = Layout(tuple(names), tuple(tuple(shape) for shape in shapes))
         sizes = summary["bytes"]
-        ended = {name: summary[name] for name in ("mode", "seconds", "stop", "error", "notes")}
-    with _readable(folder / "experiment.yaml", sizes) as path:
+        outcome = {name: summary[name] for name in ("mode", "seconds", "stop", "error", "notes")}
+    with _reading(folder / "experiment.yaml", sizes) as path:
         description = describe_saved(read_settings(path), summary.get("description"))
         experiment = SavedExperiment(path, description)
-    with _readable(folder / "metrics.csv") as path:
+    with _reading(folder / "metrics.csv") as path:
         if sizes and _is_cut_short(path, sizes[path.name], has_count="evaluations" in summary):
             _require_size(path, sizes[path.name])
         metrics = read_metrics(path)
@@ -315,15 +325,15 @@ def load_run(directory: Path | str) -> Run:
             raise ValueError(f"it has {len(metrics):,} rows, but had {count:,} when saved")
     if not (folder / "trace.npz").exists() and (folder / "cell.json").exists():
         raise ValueError(f"{folder} is from a sweep with --light, which does not save traces")
-    with _readable(folder / "trace.npz", sizes) as path:
+    with _reading(folder / "trace.npz", sizes) as path:
         trace = Trace.load(path)
     state: dict[str, Tensor] = {}
     if description.is_script and ("dtype" in summary or not (folder / FILES[-1]).exists()):
-        with _readable(folder / "run.json"):
+        with _reading(folder / "run.json"):
             dtype = vars(torch)[str(summary.get("dtype", "float32")).removeprefix("torch.")]
             vector = torch.empty(0, dtype=dtype)
     else:
-        with _readable(folder / "model.safetensors", sizes) as path:
+        with _reading(folder / "model.safetensors", sizes) as path:
             state = load_file(path)
             if description.is_script:  # Earlier versions stored the dtype as an empty tensor.
                 vector = state.pop("none")
@@ -338,7 +348,7 @@ def load_run(directory: Path | str) -> Run:
         buffers=state,
         fused_conv=summary.get("fused_conv") is True,
         summary=str(summary.get("summary") or ""),
-        **ended,
+        **outcome,
     )
 
 
@@ -379,7 +389,7 @@ def load_parameters(directory: Path, layout: Layout) -> Tensor:
     Raises:
         ValueError: if the file is missing or corrupt.
     """
-    with _readable(directory / "model.safetensors") as path:
+    with _reading(directory / "model.safetensors") as path:
         stored = load_file(path)
         return layout.flatten([stored[name] for name in layout.names])
 
@@ -396,11 +406,11 @@ def _save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
 def read_metrics(path: Path) -> list[Metrics]:
     """Read a metrics.csv, which a spreadsheet may have saved again."""
     table = read_table(path, header=True)
-    known = {table.find(name): name for name in COLUMNS}
+    standard = {table.find(name): name for name in COLUMNS}
     names = {
-        k: known.get(k, unescape(name))
+        k: standard.get(k, unescape(name))
         for k, name in enumerate(table.names)
-        if k in known or (name and not _has_remarks(table, k))
+        if k in standard or (name and not _is_comment_column(table, k))
     }
     if missing := [name for name in REQUIRED_COLUMNS if name not in names.values()]:
         raise ValueError(f"missing columns {', '.join(missing)}")
@@ -413,7 +423,7 @@ def read_metrics(path: Path) -> list[Metrics]:
     return [Metrics.from_dict(row) for row in rows]
 
 
-def _has_remarks(table: Table, column: int) -> bool:
+def _is_comment_column(table: Table, column: int) -> bool:
     """Return whether a column is text that the user added."""
     if table.is_numeric(column):
         return False
@@ -425,7 +435,8 @@ def _is_cut_short(path: Path, size: int, has_count: bool) -> bool:
     content = path.read_bytes()
     if len(content.removesuffix(b"\r\n")) + 2 >= size or (has_count and content.endswith(b"\n")):
         return False
-    # Spreadsheets write the time of the first evaluation as 0 rather than 0.0.
+    # The file is shorter than when it was saved. It was truncated if it still looks like our own
+    # output, which has CRLF line endings and a first time of "0.0" where a spreadsheet writes "0".
     header, *rows = content.split(b"\r\n")
     if not rows:
         return b"\n" not in header and b"\r" not in header[:-1]
@@ -433,16 +444,16 @@ def _is_cut_short(path: Path, size: int, has_count: bool) -> bool:
 
 
 def _require_size(path: Path, size: int) -> None:
-    sizes = {found := path.stat().st_size}
-    if found != size and path.suffix == ".yaml":  # Git may have converted the line endings.
+    candidates = {actual := path.stat().st_size}
+    if actual != size and path.suffix == ".yaml":  # Git may have converted the line endings.
         text = path.read_bytes().replace(b"\r\n", b"\n")
-        sizes |= {len(text), len(text) + text.count(b"\n")}
-    if size not in sizes:
-        raise ValueError(f"it has {found:,} bytes, but had {size:,} when saved")
+        candidates |= {len(text), len(text) + text.count(b"\n")}
+    if size not in candidates:
+        raise ValueError(f"it has {actual:,} bytes, but had {size:,} when saved")
 
 
 @contextmanager
-def _readable(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[Path]:
+def _reading(path: Path, sizes: Mapping[str, int] | None = None) -> Generator[Path]:
     """Yield `path`, and turn any failure to read it into a ValueError that names the file.
 
     If given, `sizes` holds the saved size of each file, which the file must still have.

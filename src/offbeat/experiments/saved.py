@@ -1,4 +1,8 @@
-"""Saved experiments, whose code is imported only on request and after telling the user."""
+"""Saved experiments, whose code is imported only on request and after telling the user.
+
+Loading a run must not execute code that its files name. `Run.experiment` is therefore a
+`LazyExperiment`, which holds only the settings until it is first read.
+"""
 
 from __future__ import annotations
 
@@ -81,13 +85,14 @@ def announce_imports(path: Path, settings: Config) -> None:
 
 
 def _code_in(value: Any, key: object = None) -> Iterator[str]:
+    """Yield the strings in a config that may cause an import. `key` is the name of `value`."""
     if isinstance(value, dict | list):
         for name, item in value.items() if isinstance(value, dict) else enumerate(value):
             yield from _code_in(item, name)
     elif isinstance(value, str):
-        if is_reference(value):
+        if is_reference(value):  # Such as "my_file.py:MyMethod".
             yield value
-        elif key == "class_path" or key in FIELDS:
+        elif key == "class_path" or key in FIELDS:  # Such as `method: my_package.MyMethod`.
             if "." in value and not value.startswith(BUILTIN):
                 yield value
         elif "class_path" in value or _is_importable(value):

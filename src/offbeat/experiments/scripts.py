@@ -1,4 +1,8 @@
-"""Run directories of jobs that train the user's own script."""
+"""Run directories of jobs that train the user's own script.
+
+`distribute` and `offbeat launch` record such a job as a `Run` without a model, so that reports and
+comparisons can read it like any other run. The four strings below are notes for that `Run`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,7 @@ CONTINUED = (
     "the steps that were lost and repeated; the timeline and the waiting times cover the last one"
 )
 ESTIMATED = "the training loss is an estimate for the consensus; worker_loss is the measured one"
-_RECORDED = ("run.json", *FILES, "workers.csv", "tensorboard", "wandb")
+_JOB_FILES = ("run.json", *FILES, "workers.csv", "tensorboard", "wandb")
 
 
 def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resumed: bool) -> Run:
@@ -68,7 +72,7 @@ def script_run(method: Method, optimizer: Optimizer, workers: int, *, has_resume
         layout=Layout(tuple(map(str, range(len(shapes)))), shapes),
         seconds=0.0,
         stop=UNFINISHED,
-        notes=[RUNNING, *[RESUMED] * has_resumed],
+        notes=[RUNNING, RESUMED] if has_resumed else [RUNNING],
     )
 
 
@@ -88,11 +92,11 @@ def script_directory(folder: Path) -> Generator[Path | None]:
     require_recordable(folder)
     with claimed(folder):
         earlier = None
-        if found := [name for name in _RECORDED if (folder / name).exists()]:
+        if existing := [name for name in _JOB_FILES if (folder / name).exists()]:
             places = (folder / "earlier" / str(number) for number in itertools.count(1))
             earlier = next(place for place in places if not place.exists())
             earlier.mkdir(parents=True)
-            for name in found:
+            for name in existing:
                 (folder / name).rename(earlier / name)
         yield earlier
 
@@ -101,10 +105,8 @@ def earlier_metrics(folder: Path | None, run: Run) -> list[Metrics]:
     """Return the metrics recorded in `folder` if they are from the same script and method."""
     with suppress(ValueError):  # It may have been killed before its first save.
         if folder is not None:
-            about, earlier = run.description, load_run(folder)
-            if (earlier.description.problem, earlier.description.label) == (
-                about.problem,
-                about.label,
-            ):
+            current, earlier = run.description, load_run(folder)
+            saved = earlier.description
+            if saved.problem == current.problem and saved.label == current.label:
                 return earlier.metrics
     return []

@@ -43,12 +43,12 @@ def to_config(value: Any) -> Any:
     so different lambdas compare as different.
     """
     try:
-        return _written(value)
+        return _serialize(value)
     except Unwritable:
         return repr(value)
 
 
-def _written(value: Any) -> Any:
+def _serialize(value: Any) -> Any:
     """Implement `to_config`, without the fallback to `repr`.
 
     Raises:
@@ -57,20 +57,21 @@ def _written(value: Any) -> Any:
     if isinstance(value, Problem) and value.made_by is not None:
         return value.made_by
     if isinstance(value, Experiment | Budget | Cluster):
-        return _fields(value)
+        return _serialize_fields(value)
     if isinstance(value, functools.partial) or (
         isinstance(value, type) and issubclass(value, Optimizer)
     ):
-        made = optimizer_class(value)
-        return {"class_path": reference(made), "init_args": to_config(_bound(value))}
+        cls = optimizer_class(value)
+        return {"class_path": reference(cls), "init_args": to_config(_bound_arguments(value))}
     if type(value) is Split:
         if value not in _SPLITS:
-            _SPLITS[value] = {"class_path": reference(Split), "init_args": _fields(value)}
+            _SPLITS[value] = {"class_path": reference(Split), "init_args": _serialize_fields(value)}
         return copy.deepcopy(_SPLITS[value])
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        # Only a subclass needs its `class_path`. Otherwise the field's type implies it.
         if type(value).__bases__ == (object,):
-            return _fields(value)
-        return {"class_path": reference(type(value)), "init_args": _fields(value)}
+            return _serialize_fields(value)
+        return {"class_path": reference(type(value)), "init_args": _serialize_fields(value)}
     if isinstance(value, Mapping):
         return {key_of(key): to_config(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):
@@ -117,8 +118,8 @@ def scalar(value: Any) -> Any:
         return reference(value)
     # Leave other types, such as bytes or times, to jsonargparse, which also reads them back.
     with warnings.catch_warnings(action="ignore"):
-        said = _value_parser().dump(Namespace(value=value), format="json", skip_unset=False)
-    text = json.loads(said)["value"]
+        dumped = _value_parser().dump(Namespace(value=value), format="json", skip_unset=False)
+    text = json.loads(dumped)["value"]
     if isinstance(text, str) and text.startswith("Unable to serialize"):
         raise Unwritable(value)
     return text
@@ -131,30 +132,32 @@ def _value_parser() -> ArgumentParser:
     return parser
 
 
-def _bound(value: Any) -> dict[str, Any]:
+def _bound_arguments(value: Any) -> dict[str, Any]:
     """Return the arguments of a partial by name, including the positional ones."""
     if not isinstance(value, functools.partial):
         return {}
-    placed: Mapping[str, Any] = {}
+    positional: Mapping[str, Any] = {}
     if value.args:
-        placed = inspect.signature(value.func).bind_partial(*value.args).arguments
-    return {**_bound(value.func), **placed, **value.keywords}
+        positional = inspect.signature(value.func).bind_partial(*value.args).arguments
+    return {**_bound_arguments(value.func), **positional, **value.keywords}
 
 
-def _fields(value: Any) -> dict[str, Any]:
+def _serialize_fields(value: Any) -> dict[str, Any]:
     """Serialize a dataclass's fields. An unwritable field is omitted if it has its default."""
     result: dict[str, Any] = {}
     for field in dataclasses.fields(value):
-        held = getattr(value, field.name)
-        if field.metadata.get("omit_default") and held == field.default:
+        field_value = getattr(value, field.name)
+        if field.metadata.get("omit_default") and field_value == field.default:
             continue
-        if isinstance(held, Default) or (isinstance(value, UserData) and field.name == "_version"):
+        if isinstance(field_value, Default) or (
+            isinstance(value, UserData) and field.name == "_version"
+        ):
             continue
         try:
-            result[field.name] = _written(held)
+            result[field.name] = _serialize(field_value)
         except Unwritable:
-            if not _is_default(held, field):
-                result[field.name] = repr(held)
+            if not _is_default(field_value, field):
+                result[field.name] = repr(field_value)
     return result
 
 

@@ -1,4 +1,7 @@
-"""Describe the set-up of runs in words, for captions and reports."""
+"""Describe the set-up of runs in words, for captions and reports.
+
+An example is "Problem: Digits. Cluster: 4 simulated workers, 10 Gbit/s links. Budget: 2 epochs."
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ _LIMITS = {
     "accuracy": ("accuracy", "accuracy {:g}"),
     "train_loss": ("training loss", "training loss {:g}"),
 }
+"""For each limit of a budget, its name in words and the format of its value."""
 
 
 def problem_name(about: Description) -> str:
@@ -44,17 +48,21 @@ def setup_text(
             there are any, the text also names the method, which a sweep's tables omit.
         labels: the names that the reader sees. If they omit the only method, the text names it.
     """
-    methods = {about.method for about, _ in runs}
-    is_omitted = len(methods) == 1 and any(min(methods) not in name for name in labels)
-    is_varied = len({a.label for a, _ in runs}) > 1 or any(n.startswith("method.") for n in swept)
+    methods = {run.method for run, _ in runs}
+    labels_omit_method = len(methods) == 1 and any(min(methods) not in name for name in labels)
+    # If the method's settings vary, name only its class.
+    method_labels = {run.label for run, _ in runs}
+    method_varies = len(method_labels) > 1 or any(name.startswith("method.") for name in swept)
     parts = {
         "method": [
-            about.method if is_varied else about.label for about, _ in runs if swept or is_omitted
+            run.method if method_varies else run.label
+            for run, _ in runs
+            if swept or labels_omit_method
         ],
-        "problem": [problem_name(about) for about, _ in runs],
-        "cluster": [_cluster(about, mode == "simulated") for about, mode in runs],
-        "partition": [_partition(about) for about, _ in runs],
-        "budget": [_budget(about, swept) for about, _ in runs],
+        "problem": [problem_name(run) for run, _ in runs],
+        "cluster": [_cluster(run, mode == "simulated") for run, mode in runs],
+        "partition": [_partition(run) for run, _ in runs],
+        "budget": [_budget(run, swept) for run, _ in runs],
     }
     for name in swept:
         if not name.startswith(("problem.", "method.", "budget.")):
@@ -65,23 +73,26 @@ def setup_text(
 
 def rates_text(runs: Sequence[Description]) -> str:
     """Describe the learning rate of each optimizer, and mark those that are untuned defaults."""
-    found: dict[str, None] = {}
-    for about in runs:
-        name, rate = config_name(about.config["optimizer"]), about.learning_rate
-        default = default_of(settings(about.config), "optimizer.lr")
-        is_default = rate == (
-            DEFAULTS["optimizer"]["init_args"]["lr"] if name == "SGD" else default
-        )
-        found[f"{rate:g} for {name}" + " (untuned default)" * is_default] = None
-    return f"Learning rate: {', '.join(found)}." * all(math.isfinite(a.learning_rate) for a in runs)
+    phrases: dict[str, None] = {}
+    for description in runs:
+        name, rate = config_name(description.config["optimizer"]), description.learning_rate
+        default = default_of(settings(description.config), "optimizer.lr")
+        if name == "SGD":  # offbeat has its own default learning rate for SGD.
+            default = DEFAULTS["optimizer"]["init_args"]["lr"]
+        suffix = " (untuned default)" if rate == default else ""
+        phrases[f"{rate:g} for {name}{suffix}"] = None
+    if not all(math.isfinite(run.learning_rate) for run in runs):
+        return ""
+    return f"Learning rate: {', '.join(phrases)}."
 
 
-def _cluster(about: Description, simulated: bool) -> str:
+def _cluster(run: Description, simulated: bool) -> str:
     """Describe a cluster. Real runs ignore its links, and its compute times unless injected."""
-    cluster = about.config["cluster"]
-    parts = [f"{about.workers} {'simulated ' * simulated}worker{'s' * (about.workers != 1)}"]
+    cluster = run.config["cluster"]
+    noun = "worker" if run.workers == 1 else "workers"
+    parts = [f"{run.workers} simulated {noun}" if simulated else f"{run.workers} {noun}"]
     factors = sorted(float(f) for f in (cluster.get("slow") or {}).values() if f != 1)
-    if factors and (simulated or about.config.get("inject")):
+    if factors and (simulated or run.config.get("inject")):
         span = " to ".join(dict.fromkeys(f"{f:g}" for f in (factors[0], factors[-1])))
         parts[0] += f" ({len(factors)} of them {span} times slower)"
     if simulated:
@@ -95,21 +106,21 @@ def _cluster(about: Description, simulated: bool) -> str:
         }
         parts += [text for key, text in extras.items() if cluster.get(key)]
     if faults := len(cluster.get("faults") or ()):
-        parts.append(f"{faults} fault{'s' * (faults != 1)}")
+        parts.append("1 fault" if faults == 1 else f"{faults} faults")
     return ", ".join(parts)
 
 
-def _partition(about: Description) -> str:
-    partition = about.config.get("partition")
+def _partition(description: Description) -> str:
+    partition = description.config.get("partition")
     return config_label(partition) if partition else ""
 
 
-def _budget(about: Description, swept: Collection[str]) -> str:
-    budget = about.config.get("budget") or {}
+def _budget(description: Description, swept: Collection[str]) -> str:
+    budget = description.config.get("budget") or {}
     limits = [
-        f"the swept {metric}" if f"budget.{name}" in swept else form.format(value)
+        f"the swept {metric}" if f"budget.{name}" in swept else form.format(budget[name])
         for name, (metric, form) in _LIMITS.items()
-        if (value := budget.get(name))
+        if budget.get(name)
     ]
     text = re.sub(r"^1 epochs", "1 epoch", " or ".join(limits))
-    return text + ", whichever comes first" * (len(limits) > 1)
+    return f"{text}, whichever comes first" if len(limits) > 1 else text
