@@ -1,4 +1,7 @@
-"""Evaluate all replicas of a classifier in the same forward passes."""
+"""Evaluate all replicas of a classifier in the same forward passes.
+
+A *replica* is one of R copies of the model that train together with different optimizer settings.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,14 @@ from ..problems.classification import Classification
 from .layers import forward
 from .model import BATCH_BYTES, StackedModel
 
-_HOOKS = ("evaluate", "evaluation_weight", "accumulators", "derived_metrics", "model_metrics")
+_METRIC_METHODS = (
+    "evaluate",
+    "evaluation_weight",
+    "accumulators",
+    "derived_metrics",
+    "model_metrics",
+)
+"""The methods that a problem must not override if its metrics are to be batched."""
 
 
 class ReplicaEvaluation(Evaluation):
@@ -34,7 +44,7 @@ class ReplicaEvaluation(Evaluation):
 
     def all_columns(self, models: Tensor) -> list[dict[str, float]]:
         """Return `columns` for each row of `models` (R, d)."""
-        if len(models) > 1 and torch.equal(models[1:], models[:-1]):  # As at the start.
+        if len(models) > 1 and torch.equal(models[1:], models[:-1]):  # All equal, as initially.
             return self.all_columns(models[:1]) * len(models)
         split, sample = self._split, self._train_sample
         if not (self._layers and _has_classes(split) and (sample is None or _has_classes(sample))):
@@ -71,7 +81,7 @@ def _has_standard_metrics(problem: Problem) -> bool:
     if isinstance(problem, Supervised) and problem.metrics:
         return False
     base = Supervised if isinstance(problem, Supervised) else Classification
-    return all(getattr(type(problem), name) is getattr(base, name) for name in _HOOKS)
+    return all(getattr(type(problem), name) is getattr(base, name) for name in _METRIC_METHODS)
 
 
 def _has_classes(samples: Samples) -> TypeGuard[Split]:

@@ -1,4 +1,8 @@
-"""Simulate a group as replicas, or one experiment at a time where that fails."""
+"""Simulate a group as replicas, or one experiment at a time where that fails.
+
+*Replicas* are experiments that differ only in their optimizer settings. They can share one
+simulation, with their parameters stacked into one vector, which is faster than running each.
+"""
 
 from __future__ import annotations
 
@@ -77,6 +81,8 @@ class _Stopped(Exception):
 
 
 class _Stoppable(Simulation):
+    """A single simulation that raises `_Stopped`, with its run, when `rule` returns True."""
+
     def __init__(self, experiment: Experiment, rule: Callable[[Sequence[Metrics]], bool]) -> None:
         super().__init__(experiment)
         self._rule = rule
@@ -93,6 +99,7 @@ class _Stoppable(Simulation):
 def _simulate(
     experiment: Experiment, rule: Callable[[Sequence[Metrics]], bool], folder: Path | None
 ) -> Run | str:
+    """Simulate one experiment on its own. Return its run, or the message of its exception."""
     try:
         run = with_checkpoints(lambda drive: _Stoppable(experiment, rule).run(drive), folder)
     except _Stopped as stopped:

@@ -1,4 +1,9 @@
-"""Gradient backend for stacked parameters."""
+"""Gradient backend for stacked parameters.
+
+R *replicas*, which are copies of the model with different optimizer settings, are stacked in one
+vector. They share each minibatch, so one backward pass computes all of their gradients. A replica
+stops *running* when it diverges or is stopped early.
+"""
 
 from __future__ import annotations
 
@@ -82,6 +87,7 @@ class ReplicaEvaluator(Evaluator):
             self._pool.shutdown(cancel_futures=True)
 
     def _compute(self, jobs: Sequence[PendingGradient], running: list[int]) -> None:
+        """Compute several jobs at once. Parameters have shape (jobs, running replicas, ...)."""
         count, layout = len(jobs), self._stack.layout
         snapshots = torch.stack([j.snapshot for j in jobs]) if count > 1 else jobs[0].snapshot[None]
         parts = snapshots.split_with_sizes(layout.sizes, dim=1)
@@ -92,10 +98,10 @@ class ReplicaEvaluator(Evaluator):
             tensors = [tensor.index_select(1, selected) for tensor in tensors]
         parameters = [torch.nn.Parameter(tensor) for tensor in tensors]
         losses = self._model.losses(parameters, *self._batch(jobs))
-        found, losses = gradients(losses.sum(), parameters), losses.detach()
+        grads, losses = gradients(losses.sum(), parameters), losses.detach()
         if selected is not None:
-            losses, *found = (self._padded(values, selected) for values in (losses, *found))
-        flat = torch.cat([gradient.reshape(count, -1) for gradient in found], dim=1)
+            losses, *grads = (self._padded(values, selected) for values in (losses, *grads))
+        flat = torch.cat([gradient.reshape(count, -1) for gradient in grads], dim=1)
         finite = are_finite(losses) and are_finite(flat)
         for job, vector, row in zip(jobs, flat.unbind(), losses.tolist(), strict=True):
             job.vector, job.known_finite, self.losses[job] = vector, finite, row
@@ -108,6 +114,7 @@ class ReplicaEvaluator(Evaluator):
         return torch.stack(inputs), torch.stack(targets)
 
     def _padded(self, values: Tensor, selected: Tensor) -> Tensor:
+        """Expand dimension 1 from the `selected` replicas to all of them, filling in zeros."""
         whole = values.new_zeros(len(values), self._stack.replicas, *values.shape[2:])
         return whole.index_copy_(1, selected, values)
 
@@ -131,8 +138,8 @@ class ReplicaGradients(Gradients):
     def save(self) -> dict[str, Any]:
         self._backend.wait()
         losses = self._backend.losses
-        known = [(request, losses[job]) for request, job in self._jobs.items() if job in losses]
-        return super().save() | {"losses": known}
+        computed = [(request, losses[job]) for request, job in self._jobs.items() if job in losses]
+        return super().save() | {"losses": computed}
 
     def load(self, saved: dict[str, Any]) -> None:
         super().load(saved)
@@ -141,5 +148,6 @@ class ReplicaGradients(Gradients):
     def take(self, request: GradientRequest) -> PendingGradient:
         job = super().take(request)
         self._inspect(request, job, self._backend.losses.pop(job))
+        # Make the simulator's own check pass, so that one diverged replica does not end all.
         job.loss, job.known_finite = 0.0, True
         return job

@@ -1,4 +1,8 @@
-"""Decide which experiments run as replicas of one simulation."""
+"""Decide which experiments run as replicas of one simulation.
+
+Experiments that differ only in their optimizer settings have the same events and minibatches. They
+can therefore be simulated together, as *replicas* whose parameters are stacked in one vector.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +59,7 @@ def group_experiments(experiments: Sequence[Experiment]) -> list[list[int]]:
                 sizes[problem] = _replica_bytes(first)
             if (size := sizes[problem]) is not None:
                 limit = _replica_limit(*size, first.cluster.workers)
+        # Split them evenly into the fewest groups of at most `limit`.
         groups += [part.tolist() for part in np.array_split(members, -(-len(members) // limit))]
     return sorted(groups)
 
@@ -94,9 +99,9 @@ def _is_eligible(experiment: Experiment) -> bool:
 
 def _shared_settings(experiment: Experiment) -> Hashable:
     settings = {field.name: getattr(experiment, field.name) for field in fields(experiment)}
-    bound = partial(experiment.optimizer)
-    fixed = {name: value for name, value in bound.keywords.items() if name not in VARYING}
-    return _key(settings | {"optimizer": (bound.func, bound.args, fixed)})
+    optimizer = partial(experiment.optimizer)
+    fixed = {name: value for name, value in optimizer.keywords.items() if name not in VARYING}
+    return _key(settings | {"optimizer": (optimizer.func, optimizer.args, fixed)})
 
 
 def _key(value: Any) -> Hashable:
@@ -119,7 +124,7 @@ def _key(value: Any) -> Hashable:
 def _replica_bytes(experiment: Experiment) -> tuple[int, int] | None:
     """Return the size of one model and of its working set, or None if it should not be stacked."""
     threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # The caller may fork later, which an OpenMP pool does not survive.
+    torch.set_num_threads(1)  # Start no OpenMP threads, which would break a later fork.
     try:
         with GlobalRandomState(experiment.seed).active():
             size = sum(p.nbytes for _, p in trained_parameters(experiment.problem.model()))

@@ -1,5 +1,7 @@
 """Run many copies of an `nn.Sequential` as batched matrix products and grouped convolutions.
 
+The copies are R replicas of a model, each with its own parameters, applied to k minibatches.
+
 With b samples and G groups, features have shape (G, features, b) and images (b, G * channels, ...).
 There is one group per minibatch up to the first layer with parameters, because replicas share their
 inputs, and one per minibatch and replica after it.
@@ -37,6 +39,7 @@ def stackable_layers(module: nn.Module, dimensions: int) -> list[nn.Module] | No
             return None
         if isinstance(layer, nn.Linear | nn.Conv2d):
             used += [layer.weight, layer.bias]
+    # `forward` consumes the parameters in order, so they must be exactly those of these layers.
     trained = [id(parameter) for _, parameter in trained_parameters(module)]
     if dimensions != 2 or trained != [id(p) for p in used if p is not None]:
         return None
@@ -55,20 +58,20 @@ def forward(
     batches, replicas = parameters[0].shape[:2]
     is_flat = inputs.ndim == 3
     x = inputs.mT if is_flat else inputs.transpose(0, 1).flatten(1, 2)
-    remaining, left = iter(parameters), list(layers)
-    while left:
-        padding = fusable_padding(left[:3]) if fuse else None
-        layer = left.pop(0)
+    remaining_parameters, pending_layers = iter(parameters), list(layers)
+    while pending_layers:
+        padding = fusable_padding(pending_layers[:3]) if fuse else None
+        layer = pending_layers.pop(0)
         if isinstance(layer, nn.Linear | nn.Conv2d):
-            weight = next(remaining)
-            bias = next(remaining).flatten() if isinstance(layer.bias, Tensor) else None
+            weight = next(remaining_parameters)
+            bias = next(remaining_parameters).flatten() if isinstance(layer.bias, Tensor) else None
             if isinstance(layer, nn.Linear):
                 x = _linear(x, weight, bias).view(batches * replicas, -1, samples)
             elif padding is None:
                 x = _convolve(layer, x, weight, bias, groups)
             else:
                 x = conv_relu_pool(x.contiguous(), weight.flatten(0, 2), bias, padding, groups)
-                del left[:2]
+                del pending_layers[:2]  # The fused operation also covered the ReLU and the pooling.
             groups = batches * replicas
         elif not isinstance(layer, nn.Flatten):
             x = layer.forward(x)
@@ -78,6 +81,7 @@ def forward(
 
 
 def _linear(x: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Apply one matrix per group. Replicas that share their inputs are rows of one matrix."""
     groups, features, _ = x.shape
     weight = weight.reshape(groups, -1, features)
     return weight.bmm(x) if bias is None else bias.reshape(groups, -1, 1).baddbmm(weight, x)

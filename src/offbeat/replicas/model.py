@@ -1,4 +1,8 @@
-"""A problem's loss for several minibatches and replicas at once."""
+"""A problem's loss for several minibatches and replicas at once.
+
+*Replicas* are copies of the model that train together with different optimizer settings. In shapes,
+k is the number of minibatches, R the number of replicas and b the batch size.
+"""
 
 from __future__ import annotations
 
@@ -69,16 +73,17 @@ class StackedModel:
         trained = [parameter for _, parameter in trained_parameters(self._module)]
         loss = self._loss(self._module(inputs.clone()), targets.clone())
         expected = setup.layout.flatten(gradients(loss, trained))
-        drop_running_statistics(self._module)  # After a forward pass, which may freeze layers.
-        one = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
-        losses = self.losses(one, inputs[None], targets[None])
-        found = torch.cat([part.flatten() for part in gradients(losses.sum(), one)])
-        if (found - expected).norm() > MISMATCH * expected.norm() + 1e-7:
+        # Do this only after a forward pass, because that may freeze some batch norm layers.
+        drop_running_statistics(self._module)
+        single_replica = [nn.Parameter(parameter.detach()[None, None]) for parameter in trained]
+        losses = self.losses(single_replica, inputs[None], targets[None])
+        actual = torch.cat([part.flatten() for part in gradients(losses.sum(), single_replica)])
+        if (actual - expected).norm() > MISMATCH * expected.norm() + 1e-7:
             raise ValueError("this model's gradients under vmap differ from autograd's")
 
     def losses(self, parameters: Sequence[Tensor], inputs: Tensor, targets: Tensor) -> Tensor:
         """Return losses (k, R) for parameters (k, R, ...), and inputs and targets (k, b, ...)."""
-        # vmap's rule for mse_loss fails unless both arguments are batched.
+        # Repeat the targets per replica: vmap's mse_loss fails unless both arguments are batched.
         repeated = targets[:, None].expand(-1, parameters[0].shape[1], *targets.shape[1:])
         if self.layers is None:
             with warnings.catch_warnings():

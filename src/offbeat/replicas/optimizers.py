@@ -1,4 +1,9 @@
-"""Inner optimizers that update a stacked vector with different settings for each replica."""
+"""Inner optimizers that update a stacked vector with different settings for each replica.
+
+The vector holds several copies of the model, or *replicas* (see `Stack`). For plain SGD, Adam and
+AdamW, `Batched` applies PyTorch's update rule with each hyperparameter as a vector that has one
+value per coordinate. Any other optimizer runs once per replica, in `Separate`.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +36,7 @@ class ReplicaOptimizer(ABC):
         self._scale = 1.0
 
     def scale(self, scale: float) -> None:
+        """Set the factor by which the schedule multiplies the learning rates."""
         self._scale = scale
 
     def step(self, gradient: Tensor, scale: float = 1.0) -> None:
@@ -53,7 +59,8 @@ class ReplicaOptimizer(ABC):
 
     @property
     @abstractmethod
-    def heeds_length(self) -> bool: ...
+    def heeds_length(self) -> bool:
+        """Whether the step is proportional to the gradient's magnitude, as with SGD."""
 
     @abstractmethod
     def reset(self) -> None: ...
@@ -208,7 +215,8 @@ def optimizer_factory(
     factories = [partial(make_optimizer, experiment, model) for experiment in experiments]
     kind = optimizer_class(experiments[0].optimizer)
     if kind in _BATCHED:
-        # PyTorch validates the settings and fills in its defaults.
+        # Build each optimizer on one scalar, so that PyTorch validates its settings and fills in
+        # the defaults.
         scalar = Layout(("x",), ((1,),))
         probes = [ParameterOptimizer(like.new_zeros(1), scalar, make).inner for make in factories]
         groups = [probe.param_groups[0] for probe in probes]
@@ -228,8 +236,8 @@ def save_optimizer(optimizer: ReplicaOptimizer) -> bytes:
     if isinstance(optimizer, Batched):
         return encode((optimizer._scale, (optimizer._buffers, optimizer._steps)))
     assert isinstance(optimizer, Separate)
-    each = vars(optimizer).get("_optimizers", ())  # They are created on first use.
-    return encode((optimizer._scale, [OptimizerState.of(own) for own in each]))
+    optimizers = vars(optimizer).get("_optimizers", ())  # They are created on first use.
+    return encode((optimizer._scale, [OptimizerState.of(single) for single in optimizers]))
 
 
 def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> None:
@@ -237,5 +245,5 @@ def load_optimizer(optimizer: ReplicaOptimizer, data: bytes) -> None:
     if isinstance(optimizer, Batched):
         optimizer._buffers, optimizer._steps = saved
     elif isinstance(optimizer, Separate) and saved:
-        for state, own in zip(saved, optimizer._optimizers, strict=True):
-            state.restore(own)
+        for state, single in zip(saved, optimizer._optimizers, strict=True):
+            state.restore(single)

@@ -1,4 +1,8 @@
-"""Nodes that hold all replicas, and the metrics of each replica."""
+"""Nodes that hold all replicas, and the metrics of each replica.
+
+*Replicas* are copies of the model that train together with different optimizer settings. Each node
+holds all R of them in one vector, so methods run unchanged on a model that is R times as long.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ class ReplicaSetup(ExperimentSetup):
     def __init__(
         self, single: ExperimentSetup, experiments: Sequence[Experiment], running: Sequence[int]
     ) -> None:
-        vars(self).update(vars(single))
+        vars(self).update(vars(single))  # Copy its attributes instead of loading the data again.
         count = len(experiments)
         stacks = [Stack(layout, count) for layout in (single.layout, *single.server_layouts)]
         self.single = single
@@ -64,11 +68,12 @@ class ReplicaSetup(ExperimentSetup):
         progress = progress | {"epoch": progress["samples"] / self.epoch_size}
         columns = self._replica_evaluation.all_columns(models)
         return [
-            (Metrics.from_dict(progress | {"consensus": distance} | own), model)
-            for distance, own, model in zip(distances, columns, models, strict=True)
+            (Metrics.from_dict(progress | {"consensus": distance} | model_columns), model)
+            for distance, model_columns, model in zip(distances, columns, models, strict=True)
         ]
 
     def _consensus(self, nodes: Sequence[Holder]) -> Tensor:
+        """Return, for each replica, the RMS distance of the workers' models from their mean."""
         workers = self._worker_models(nodes)
         if not workers:
             return torch.full((self.stack.replicas,), torch.nan)

@@ -1,4 +1,8 @@
-"""One simulation that yields a run for each replica."""
+"""One simulation that yields a run for each replica.
+
+A *replica* is one experiment's copy of the model. Every node holds all replicas in one stacked
+vector, so they share the events, the minibatches and the trace.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +61,7 @@ class ReplicaSimulation(Simulation):
         self._experiments = experiments
         self._should_stop = should_stop
         self._running = list(range(self.replicas))
+        """The replicas that have not ended. The optimizers and the backend share this list."""
         self._endings: dict[int, dict[str, Any]] = {}
         """For each replica that has ended, the lengths of its trace and fields of its run."""
         self._histories: list[list[Metrics]] = [[] for _ in experiments]
@@ -153,11 +158,13 @@ class ReplicaSimulation(Simulation):
         if not job.known_finite:
             assert isinstance(job.vector, Tensor)
             rows = self._stacked.stack.rows(job.vector)
-            own = PendingGradient(job.snapshot, job.indices, job.seed)
+            replica_job = PendingGradient(job.snapshot, job.indices, job.seed)
             for replica in list(self._running):
-                own.vector, own.loss = rows[replica], losses[replica]
+                replica_job.vector, replica_job.loss = rows[replica], losses[replica]
                 try:
-                    require_finite(own, request.node.rank, request.step, self.clock.now / SECOND)
+                    require_finite(
+                        replica_job, request.node.rank, request.step, self.clock.now / SECOND
+                    )
                 except Diverged as error:
                     self._measure([replica], self._last_change, final=True)
                     self._finish(replica, "error", str(error))
@@ -166,6 +173,7 @@ class ReplicaSimulation(Simulation):
         self._losses.fromlist(losses)
 
     def _result(self, error: str | None) -> Run:
+        """End the remaining replicas, and raise `_AllEnded` so that `run_all` builds the runs."""
         try:
             if self.stop == "interrupted":
                 raise KeyboardInterrupt
@@ -180,6 +188,7 @@ class ReplicaSimulation(Simulation):
         raise _AllEnded
 
     def _finish(self, replica: int, stop: str, error: str | None) -> None:
+        """End a replica, and record how far the shared trace had got at that moment."""
         self._running.remove(replica)
         self._endings[replica] = {
             "lengths": {name: len(rows) for name, rows in self.trace.rows.items()},
@@ -193,6 +202,7 @@ class ReplicaSimulation(Simulation):
     def _run_of(
         self, replica: int, lengths: dict[str, int], kinds: list[str], **fields: Any
     ) -> Run:
+        """Build a replica's run, with the trace up to its end and its own minibatch losses."""
         trace = Trace()
         for kind in kinds:
             trace.kind(kind)

@@ -1,4 +1,7 @@
-"""The layout of several replicas' parameters in one flat vector."""
+"""The layout of several replicas' parameters in one flat vector.
+
+*Replicas* are R copies of a model with d parameters that train together in one simulation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Make stacked vectors cost the simulated network as much as one replica's vectors."""
+"""Make stacked vectors cost the simulated network as much as one replica's vectors.
+
+A stacked vector holds several copies of the model (*replicas*), each of which stands for a separate
+run. Each run's times and byte counts must equal those that it would have on its own.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class Reductions:
         self._all_reduce = all_reduce
         self._read = read
         self._open: dict[Key, dict[int, Tensor]] = {}
+        """The vectors contributed so far to each all-reduce, by rank."""
         self._means: dict[Key, list[Tensor]] = {}
         """Each mean, once for every member that has not received it yet."""
 
