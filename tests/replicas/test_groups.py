@@ -103,7 +103,7 @@ def test_exactly_the_listed_methods_lack_replica_support():
     }
 
 
-def test_subclasses_can_declare_support():
+def test_method_and_optimizer_subclasses_can_declare_replica_support():
     method = subclass(methods.AsyncSGD, supports_replicas=True)()
     optimizer = subclass(LARS, supports_replicas=True)
     assert group_experiments(groupable(method, optimizer=optimizer)) == [[0, 1]]

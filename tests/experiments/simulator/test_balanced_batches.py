@@ -48,7 +48,7 @@ def test_balanced_sizes_minimize_the_step_time():
         ({"optimizer_seconds": 0.5}, 4 / (3 + 1 / 4) + 0.5),
     ],
 )
-def test_step_time(settings, step_seconds):
+def test_step_time_with_balanced_batches_matches_its_closed_form(settings, step_seconds):
     table = simulated(experiment(m.AllReduceSGD(), **settings)).trace.gradients
     starts = table["start_ns"][table["node"] == 0]
     assert np.diff(starts) / 1e9 == pytest.approx([step_seconds] * 3)
@@ -78,7 +78,7 @@ def test_a_real_run_injects_the_balanced_times():
     assert [injector.injected(rank) / 1e9 for rank in range(4)] == pytest.approx([16 / 13] * 4)
 
 
-def test_the_settings_are_saved_only_when_used_and_are_checked():
+def test_balancing_settings_are_saved_only_when_set_and_batch_size_0_is_rejected():
     saved = to_config(experiment(m.AllReduceSGD(), balance_batches=False))["cluster"]
     assert not saved.keys() & {"balance_batches", "timed_batch_size"}
     assert to_config(experiment(m.AllReduceSGD()))["cluster"]["balance_batches"] is True

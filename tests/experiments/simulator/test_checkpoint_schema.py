@@ -57,7 +57,7 @@ def save(simulation, directory):
 
 
 @pytest.mark.parametrize("name", SIMULATIONS)
-def test_format_1_resumes_like_an_uninterrupted_run(released, name):
+def test_checkpoint_in_format_1_resumes_like_an_uninterrupted_run(released, name):
     expected = runs_of(SIMULATIONS[name]())
     directories = sorted(path.parent for path in (released / name).glob("*/checkpoints"))
     results = [resumed(name, directory) for directory in directories]
@@ -72,7 +72,7 @@ def test_format_1_resumes_like_an_uninterrupted_run(released, name):
 
 
 @pytest.mark.parametrize("name", SIMULATIONS)
-def test_all_state_is_stored_and_no_private_name_is(name, tmp_path):
+def test_schema_covers_all_simulator_state_and_stores_no_private_names(name, tmp_path):
     save(simulation := SIMULATIONS[name](), tmp_path)
     for key, part in simulation.parts().items():
         stored = schema.declared(schema.FIELDS, type(part)).values()

@@ -182,7 +182,7 @@ def test_checkpoints_append_only_new_rows_to_the_history(killed):
     assert 0 < after - before < before / 2
 
 
-def test_edited_data_is_refused(tmp_path):
+def test_resume_is_refused_after_the_training_data_changes(tmp_path):
     data = Split(DATA.inputs.clone(), DATA.targets)
     experiment = replace(EXPERIMENT, problem=replace(problem(), train=data))
 

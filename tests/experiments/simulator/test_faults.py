@@ -272,7 +272,7 @@ def test_no_evaluation_is_recorded_after_the_server_crashes():
     assert max(row.seconds for row in run.metrics) <= 0.2
 
 
-def test_a_run_without_workers_ends():
+def test_run_ends_without_an_error_when_all_workers_crash():
     _, run = simulate(SGD(), *(fault("crash", rank, at=0.1) for rank in range(4)))
     assert run.error is None
     assert len(run.trace.gradients) > 10

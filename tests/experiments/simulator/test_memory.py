@@ -86,7 +86,9 @@ def test_memory_optimizations_for_large_models_do_not_change_results(treat_as_la
 
 @pytest.mark.parametrize("count", [1, 2, 5, 19])
 @pytest.mark.parametrize("size", [1 << 15, (1 << 15) + 1, 50_021])
-def test_means_in_parts_are_bitwise_identical(treat_as_large, count, size):
+def test_mean_and_consensus_of_large_models_equal_the_stacked_computation_bitwise(
+    treat_as_large, count, size
+):
     rows = list(torch.randn(count, size, generator=torch.Generator().manual_seed(0)))
     threads = torch.get_num_threads()
     torch.set_num_threads(1)

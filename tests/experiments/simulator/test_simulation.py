@@ -324,7 +324,7 @@ def test_no_evaluation_is_recorded_twice():
     assert len({(row.samples, row.loss) for row in run.metrics}) == len(run.metrics)
 
 
-def test_an_accuracy_ends_the_run_at_the_evaluation_that_reaches_it():
+def test_target_accuracy_ends_the_run_at_the_evaluation_that_reaches_it():
     run = simulated(
         digits(LocalSGD(), budget=Budget(samples=200_000, accuracy=0.5), evaluate_every=256)
     )

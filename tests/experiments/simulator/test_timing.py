@@ -80,7 +80,7 @@ def close(value):
     ],
     ids=lambda method: type(method).__name__,
 )
-def test_a_proxy_is_timed_exactly_like_the_full_model(method):
+def test_small_model_with_cluster_shapes_is_timed_exactly_like_the_full_model(method):
     shapes = ((40, 24), (24, 40))
     steps = max(getattr(method, name, 8) for name in ("local_steps", "period")) + 1
     settings = {"steps": steps, "compute": Lognormal(), "bandwidth": "1MB/s", "latency": "1ms"}
@@ -220,7 +220,7 @@ def test_automatic_bucket_size_trades_latency_against_overlap():
     assert best < single < small
 
 
-def test_only_an_unmodified_gradient_overlaps():
+def test_only_an_unmodified_gradient_overlaps_with_the_backward_pass():
     class Clipped(Method):
         async def step(self, node):
             gradient = await node.gradient()
@@ -258,7 +258,7 @@ WORK = GIGABYTE | {
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_work_adds_to_the_step_time(method, period, extra):
+def test_processing_costs_on_workers_add_to_the_step_time(method, period, extra):
     seconds = step_seconds(method, period, bandwidth="inf", **WORK)
     assert seconds == close(1 + STEP + extra / period)
 
@@ -267,7 +267,7 @@ def test_a_message_leaves_after_the_work_that_produced_it():
     assert step_seconds(m.StochasticGradientPush(), **WORK) == close(1 + STEP + 1 + AVERAGE)
 
 
-def test_costs_scale_from_shapes_to_parameters():
+def test_optimizer_seconds_scale_from_cluster_shapes_to_cluster_parameters():
     settings = {"shapes": ((1000,),), "parameters": 5000, "optimizer_seconds": 0.1}
     assert step_seconds(m.SGD(), workers=1, **settings) == close(1.5)
 
@@ -310,7 +310,7 @@ def test_an_elastic_all_reduce_overlaps_like_a_fixed_one():
     assert elastic == close(step_seconds(m.AllReduceSGD(), backward=0.6, **WORK))
 
 
-def test_a_retry_does_not_overlap_and_a_joining_worker_receives_the_timed_model():
+def test_retried_all_reduce_does_not_overlap_and_a_joining_worker_gets_full_size_state():
     faults = (Fault(kind="crash", rank=3, at=1.2), Fault(kind="join", rank=3, at=4))
     trace = simulate(m.AllReduceSGD(min_workers=2), faults=faults, backward=0.6, **GIGABYTE).trace
     assert trace.steps["at_ns"].min() / 1e9 >= 1.2 + cost("ring", 3, 1e9, 0, 1e9)

@@ -105,7 +105,7 @@ def test_a_sparse_gradient_stays_sparse_and_a_half_precision_norm_does_not_overf
     ("method", "clip_mean"),
     [(AllReduceSGD(), True), (DiLoCo(local_steps=2, outer_warmup=1), False)],
 )
-def test_a_real_run_equals_its_replay_and_its_simulation(method, clip_mean, tmp_path):
+def test_clipped_real_run_equals_its_replay_and_its_simulation(method, clip_mean, tmp_path):
     problem = Quadratic(dimension=64)
     planned = small_experiment(
         method, workers=2, steps=6, problem=problem, clip_norm=0.1, clip_mean=clip_mean
@@ -172,7 +172,7 @@ def final(method, steps):
         ),
     ],
 )
-def test_the_outer_warmup_averages_and_then_ends(method, averaging, steps):
+def test_outer_warmup_equals_plain_averaging_until_it_ends(method, averaging, steps):
     assert (final(method, steps) - final(averaging, steps)).abs().max() < 1e-12
     assert (final(method, steps + 1) - final(averaging, steps + 1)).abs().max() > 1e-4
     check_resume(method)

@@ -64,7 +64,7 @@ def test_fusion_changes_only_rounding_and_leaves_the_users_model_alone(tmp_path)
     assert not offbeat.load_run(tmp_path).fused_conv
 
 
-def test_fused_runs_share_a_simulation():
+def test_replicas_with_fused_convolutions_match_single_runs():
     rates = [partial(torch.optim.SGD, lr=lr) for lr in (0.1, 0.01)]
     first = offbeat.Experiment(method=AsyncSGD(), problem=problem(), optimizer=rates[0], **SHORT)
     experiments = [first, dataclasses.replace(first, optimizer=rates[1])]

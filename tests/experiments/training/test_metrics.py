@@ -55,7 +55,7 @@ def test_very_unequal_shards_are_noted_once(alpha, count):
         (SGD(), 1, {"consensus"}),
     ],
 )
-def test_tables_leave_out_figures_that_are_zero_by_construction(method, workers, absent):
+def test_tables_omit_staleness_and_consensus_where_they_are_always_zero(method, workers, absent):
     run = simulated(small_experiment(method, workers=workers, steps=20))
     lines, columns = dict(summary(run)), runs_view(rankings(run)[0])["columns"]
     assert {"staleness", "consensus"} - lines.keys() == absent

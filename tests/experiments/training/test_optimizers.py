@@ -37,7 +37,7 @@ def listed(named_parameters):
 @pytest.mark.parametrize(
     ("factory", "delay"), [(grouped, 0), (partial(grouped, kind=LAMB), 0), (muon, 0), (listed, 3)]
 )
-def test_one_worker_matches_a_plain_loop(factory, delay, servers):
+def test_one_worker_matches_a_plain_loop_for_each_optimizer_factory(factory, delay, servers):
     problem = Digits()
     run = offbeat.simulate(
         AsyncSGD(servers=servers),

@@ -284,7 +284,7 @@ class Typed(nn.Linear):
         return super().forward(inputs.to(next(self.parameters()).dtype))
 
 
-def test_a_frozen_layer_still_has_its_parameters():
+def test_frozen_layer_can_read_its_parameters_in_the_forward_pass():
     trained(problem(lambda: nn.Sequential(Typed(8, 8).requires_grad_(False), nn.Linear(8, 3))))
 
 
@@ -304,7 +304,7 @@ class Masked(nn.Linear):
 
 @pytest.mark.parametrize("evaluator", ["serial", "vmap", "pool"])
 @pytest.mark.parametrize("declared", [False, True])
-def test_a_buffer_may_be_made_at_the_first_minibatch(evaluator: str, declared: bool):
+def test_model_may_create_a_buffer_in_its_first_forward_pass(evaluator: str, declared: bool):
     run = trained(problem(functools.partial(Masked, declared=declared)), evaluator=evaluator)
     assert run.metrics[-1].loss < run.metrics[0].loss
 
@@ -354,7 +354,7 @@ def hardest(outputs: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(outputs, targets, reduction="none").topk(8).values.mean()
 
 
-def test_a_loss_may_need_a_whole_minibatch():
+def test_loss_that_needs_a_whole_minibatch_passes_the_model_checks():
     trained(problem(functools.partial(nn.Linear, 8, 3), loss=hardest))
 
 

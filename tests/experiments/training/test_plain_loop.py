@@ -277,7 +277,7 @@ def frozen_by_train():
 
 @pytest.mark.parametrize("training", [True, False])
 @pytest.mark.parametrize("model", ["frozen by train", "frozen by forward", "frozen by momentum"])
-def test_reestimation_keeps_frozen_statistics(model, training):
+def test_reestimating_batch_norm_keeps_the_statistics_of_frozen_layers(model, training):
     module = MODELS[model]()
     module.train(training)
     module.requires_grad_(False)
@@ -376,7 +376,7 @@ def test_a_parameter_is_skipped_in_the_steps_that_do_not_use_it():
 
 
 @pytest.mark.parametrize("method", [AllReduceSGD(), AsyncSGD(servers=2), CompressedAllReduceSGD()])
-def test_an_unused_parameter_keeps_its_value_or_is_noted(method):
+def test_unused_parameter_keeps_its_value_or_gets_a_note_under_compression(method):
     experiment = experiment_of(with_spare, cluster=offbeat.Cluster(workers=2))
     run = Simulation(dataclasses.replace(experiment, method=method)).run()
     if isinstance(method, CompressedAllReduceSGD):

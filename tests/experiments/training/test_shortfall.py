@@ -42,7 +42,7 @@ def test_federated_run_without_a_complete_round_is_marked_never_updated(method):
     assert stop_text(run) == "sample budget reached before the first update"
 
 
-def test_a_lost_share_of_the_budget_is_reported_but_rounding_is_not(tmp_path):
+def test_budget_lost_to_a_crash_is_reported_but_rounding_to_whole_rounds_is_not(tmp_path):
     crash = (Fault(kind="crash", rank=1, at=1e-6),)
     simulate(SyncSGD(), crash, samples=1280).save(tmp_path)
     run = load_run(tmp_path)

@@ -34,7 +34,7 @@ class Branching(nn.Linear):
         return super().forward(x if x.sum() > 0 else -x)
 
 
-def test_the_serial_fallback_gets_the_snapshots_of_a_full_batch(monkeypatch):
+def test_fallback_from_a_full_vmap_batch_equals_the_serial_backend(monkeypatch):
     monkeypatch.setattr(VmapEvaluator, "SIZES", (4,))
     monkeypatch.setattr(Digits, "model", lambda _: Branching(64, 10))
     settings = {"cluster": offbeat.Cluster(workers=7), "budget": offbeat.Budget(samples=320)}

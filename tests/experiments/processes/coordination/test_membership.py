@@ -218,7 +218,9 @@ def test_restarts_between_two_checkpoints_are_limited(tmp_path: Path):
         (("unix:b",), "the remaining processes did not resume within"),
     ],
 )
-def test_a_restore_times_out(addresses: tuple[str, ...], text: str, tmp_path: Path):
+def test_restoring_the_processes_after_a_restart_times_out(
+    addresses: tuple[str, ...], text: str, tmp_path: Path
+):
     coordinator = restarting(tmp_path)
     coordinator.members.all[1].addresses = addresses
     coordinator.recovery.advance()

@@ -89,7 +89,7 @@ def test_a_non_finite_worker_is_restored_and_a_disconnected_one_replaced(tmp_pat
     assert_replays(run, out)
 
 
-def test_without_faults_the_result_is_bitwise_identical():
+def test_min_workers_does_not_change_the_result_of_a_run_without_faults():
     runs = [run_processes(planned(DiLoCo(min_workers=least))) for least in (None, 2)]
     assert runs[1].error is None
     assert torch.equal(runs[0].vector, runs[1].vector)
@@ -119,7 +119,7 @@ def test_a_killed_worker_rejoins_and_the_run_replays(method, where, checkpoint, 
         torch.testing.assert_close(states[1:], states[:-1], rtol=0, atol=0)
 
 
-def test_survivors_finish_without_a_worker_and_damaged_verdicts_are_reported(tmp_path):
+def test_survivors_finish_after_a_kill_and_replay_reports_a_damaged_verdicts_file(tmp_path):
     late = (Fault(kind="join", rank=2, at=1e6),)
     run = run_killed(
         planned(AllReduceSGD(min_workers=1), faults=late),
@@ -167,7 +167,7 @@ def test_below_the_minimum_the_run_saves_a_checkpoint_and_resumes(tmp_path, monk
     assert_replays(resumed, tmp_path)
 
 
-def test_the_command_times_out_and_resumes_with_a_new_worker(tmp_path):
+def test_run_command_times_out_below_min_workers_and_resumes_with_a_new_worker(tmp_path):
     out, join = str(tmp_path / "run"), "--cluster.faults=[{kind: join, rank: 1, at: %s}]"
     method = ["--method", "DiLoCo", "--method.min_workers", "2", "--budget.samples", "2048"]
     assert main(["run", *method, join % 9999, "--patience", "0.1", "--out", out]) == 1

@@ -63,7 +63,7 @@ from tests.support.runtime import Members, coordinator, lifecycle, run_processes
     "name",
     [*ARITHMETIC_VARIANTS, "BackupSyncSGD", "RoundRobinSGD", "StaleSynchronousSGD", "FedAvg"],
 )
-def test_a_method_spends_its_budget_and_replays(name: str, tmp_path: Path):
+def test_each_method_uses_its_sample_budget_in_a_real_run_and_replays(name: str, tmp_path: Path):
     # At this learning rate, even gradients that a busy machine makes very stale do no harm.
     planned = experiment(METHODS[name](), lr=0.02, schedule=Cosine(total=3200))
     run = run_processes(planned, tmp_path)

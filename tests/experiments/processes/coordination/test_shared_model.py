@@ -167,7 +167,9 @@ def test_sharded_optimizer_updates_only_its_shard():
 
 
 @pytest.mark.parametrize(("optimizer", "workers"), [("fused", 3), ("AdamW", 2)])
-def test_a_run_equals_the_simulated_one_and_replays(optimizer: str, workers: int, tmp_path: Path):
+def test_run_with_a_shared_model_equals_the_simulated_one_and_replays(
+    optimizer: str, workers: int, tmp_path: Path
+):
     same = experiment(workers=workers, optimizer=optimizer, steps=6, threads=1)
     assert may_share(ExperimentSetup(same))
     run = run_processes(same, tmp_path)

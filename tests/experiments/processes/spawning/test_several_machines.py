@@ -270,7 +270,7 @@ def as_ranks(*options: str, cwd: Path, port: int) -> list[tuple[int, str, str]]:
     return [rank.finish() for rank in ranks]
 
 
-def test_two_ranks_complete_a_run(port: int, tmp_path: Path, monkeypatch):
+def test_two_ranks_started_by_a_launcher_complete_a_run(port: int, tmp_path: Path, monkeypatch):
     monkeypatch.setenv("OFFBEAT_SECRET", SECRET)
     monkeypatch.setenv("OFFBEAT_TLS", str(member(authority(tmp_path, "ca"), "a").cert.parent))
     options = ["--method", "AllReduceSGD", *SMALL, "--out", "run"]
