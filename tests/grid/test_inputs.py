@@ -246,7 +246,7 @@ def test_a_study_reruns_after_an_edit_and_keeps_both_results(settings, name, bef
 
 
 @pytest.mark.usefixtures("no_report")
-def test_a_study_saved_without_inputs_resumes_and_is_then_tracked(monkeypatch, capsys):
+def test_a_study_saved_without_input_checksums_resumes_and_detects_later_edits(monkeypatch, capsys):
     settings = {"problem": "CSV", "problem.path": table().path}
     with monkeypatch.context() as patch:
         patch.setattr("offbeat.studies.cells.Cell.inputs", {})
@@ -257,7 +257,7 @@ def test_a_study_saved_without_inputs_resumes_and_is_then_tracked(monkeypatch, c
     assert study(settings)[0] == 1
 
 
-def test_a_sweep_saved_without_inputs_resumes_and_is_then_tracked(capsys):
+def test_a_sweep_saved_without_input_checksums_resumes_and_detects_later_edits(capsys):
     experiment, path = dataclasses.replace(BASE, problem=table()), Path("out/sweep.yaml")
     rows = sweep(experiment, SEEDS, "out")
     manifest = yaml.safe_load(path.read_text())

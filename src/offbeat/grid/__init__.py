@@ -1,4 +1,4 @@
-"""The executor of comparisons, sweeps and studies. A cell is one of their runs."""
+"""Execute the many runs of a comparison, sweep or study. Each of these runs is called a cell."""
 
 from .backends import BackendError, Ray
 from .ray_cluster import connected

@@ -1,4 +1,4 @@
-"""Where batches run: the local process pool, and the settings of the Ray backend."""
+"""Run batches of simulations on a local process pool, and hold the settings of the Ray backend."""
 
 from __future__ import annotations
 
@@ -99,17 +99,17 @@ def _one_gpu_each(batches: Sequence[Batch]) -> list[dict[str, str]]:
 @contextmanager
 def local_pool(jobs: int) -> Generator[Submit]:
     """Run batches on up to `jobs` processes, which start when there is parallel work."""
-    share: ParallelMap | None = None
+    pool_map: ParallelMap | None = None
     with ExitStack() as stack:
 
         def submit(batches: Sequence[Batch]) -> Finished:
-            nonlocal share
-            if share is None:
+            nonlocal pool_map
+            if pool_map is None:
                 if len(batches) == 1:
                     return run_here(batches)
                 imports = {n for b in batches for e in b.experiments for n in e.problem.imports}
                 imports |= {type(batch.tasks[0]).__module__ for batch in batches}
-                share = stack.enter_context(parallel_map(jobs, imports, _one_gpu_each(batches)))
-            return zip(batches, share(Batch.run, batches), strict=True)
+                pool_map = stack.enter_context(parallel_map(jobs, imports, _one_gpu_each(batches)))
+            return zip(batches, pool_map(Batch.run, batches), strict=True)
 
         yield submit

@@ -1,9 +1,10 @@
 """Skip optimizer settings that are far behind after the first quarter of the budget.
 
-Each candidate first runs that quarter with one seed. It gets its full runs only if it has reduced
-the loss at least half as much as the leader among candidates that differ only in optimizer
-settings. A leader that later fails or loses that progress is replaced by the next best. Decisions
-wait for all screening runs of a round, so they do not depend on which finishes first.
+Each candidate (one choice of optimizer settings) is first screened: it runs that quarter with one
+seed. It gets its full runs only if it has reduced the loss at least half as much as the leader
+among candidates that differ only in optimizer settings. A leader that later fails or loses that
+progress is replaced by the next best. Decisions wait for all screening runs of a round, so they do
+not depend on which finishes first.
 """
 
 from __future__ import annotations
@@ -126,7 +127,9 @@ class EarlyStopping:
         }
         for screening, losses in run(list(screenings)):
             screenings[screening].losses = losses
-        while chosen := {t: c for c in waiting if not c.reason_to_stop() for t in c.tasks}:
+        # Repeat, because a full run can disqualify the leader and so admit more candidates.
+        while admitted := [candidate for candidate in waiting if not candidate.reason_to_stop()]:
+            chosen = {task: candidate for candidate in admitted for task in candidate.tasks}
             waiting = [candidate for candidate in waiting if candidate.tasks[0] not in chosen]
             for task, result in run(list(chosen)):
                 assert isinstance(task, TrialTask)
@@ -137,18 +140,19 @@ class EarlyStopping:
                 yield task, task.stopped(candidate.reason_to_stop() or STOPPED)
 
     def _candidates(self, tasks: Sequence[TrialTask[Any]]) -> list[_Candidate]:
-        found: dict[Hashable, _Candidate] = {}
+        """Group the tasks into candidates, and add each candidate to the list of its rivals."""
+        candidates: dict[Hashable, _Candidate] = {}
         for task in tasks:
             if task.experiment is None:
                 continue
             config = to_config(task.experiment) | {"seed": None}
-            own = repr(config.pop("optimizer"))
-            common = task.search, repr(config), optimizer_class(task.experiment.optimizer)
-            if (common, own) not in found:
-                found[common, own] = _Candidate([], self._rivals[common])
-                self._rivals[common].append(found[common, own])
-            found[common, own].tasks.append(task)
-        return list(found.values())
+            optimizer = repr(config.pop("optimizer"))
+            contest = task.search, repr(config), optimizer_class(task.experiment.optimizer)
+            if (contest, optimizer) not in candidates:
+                candidates[contest, optimizer] = _Candidate([], self._rivals[contest])
+                self._rivals[contest].append(candidates[contest, optimizer])
+            candidates[contest, optimizer].tasks.append(task)
+        return list(candidates.values())
 
     def _screening(self, task: Task[Any]) -> _Screening:
         experiment = task.experiment
@@ -167,6 +171,7 @@ class EarlyStopping:
 
 
 def _digest(task: Task[Any], experiment: Experiment) -> str:
+    """Return the folder name of a screening run, which changes with its settings or files."""
     config = to_config(experiment)
     sources = [file.read_bytes() for file in files_of(config)]
     described = task.folder and task.folder.name, without_folders(config), sources

@@ -1,4 +1,8 @@
-"""Run the cells of a grid: reuse saved ones, group replicas, and distribute the rest."""
+"""Run the cells of a comparison, sweep or study, reusing the ones that are already saved.
+
+A cell is one run, described by a `Task`. Cells that differ only in optimizer settings are replicas,
+which share one simulation. Each such group goes to a process pool or to Ray as a `Batch`.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ class Executor:
         self._progress = progress
         self._stopping = EarlyStopping(directory)
         self._parents = set[Path]()
-        self._files: dict[str, int] = {}
+        self._data_checksums: dict[str, int] = {}
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
@@ -71,7 +75,7 @@ class Executor:
 
     def run(self, tasks: Sequence[Task[Result]]) -> Iterator[tuple[Task[Result], Result]]:
         """Yield each task with its result, in any order."""
-        return self._reported(self._run(tasks))
+        return self._with_progress(self._run(tasks))
 
     def run_trials(
         self, tasks: Sequence[TrialTask[Result]]
@@ -79,9 +83,9 @@ class Executor:
         """Like `run`, but with early stopping if it is enabled."""
         if not self.execution.early_stopping:
             return self.run(tasks)
-        return self._reported(self._stopping.run(tasks, self._run))
+        return self._with_progress(self._stopping.run(tasks, self._run))
 
-    def _reported(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
+    def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
             yield task, result
             self._progress(task.name)
@@ -91,13 +95,14 @@ class Executor:
             self._parents.add(parent)
             drop_partial(parent)
         # Tasks with the same folder are the same cell, which runs once.
-        twins: dict[object, list[Task[Any]]] = {}
+        by_folder: dict[object, list[Task[Any]]] = {}
         for task in tasks:
-            twins.setdefault(task.folder or task, []).append(task)
-        for task, result in self._run_distinct([same[0] for same in twins.values()]):
-            yield from ((twin, result) for twin in twins[task.folder or task])
+            by_folder.setdefault(task.folder or task, []).append(task)
+        for task, result in self._run_distinct([same[0] for same in by_folder.values()]):
+            yield from ((twin, result) for twin in by_folder[task.folder or task])
 
     def _run_distinct(self, tasks: Sequence[Task[Any]]) -> Iterator[tuple[Task[Any], Any]]:
+        """Yield the saved results first, and then run every batch that has an unsaved task."""
         missing = set[Task[Any]]()
         for task in tasks:
             if task.folder is None or (saved := task.load(task.folder)) is None:
@@ -106,11 +111,13 @@ class Executor:
                 yield task, saved
         if not missing:
             return
-        problems = {id(e.problem): e.problem for task in tasks if (e := task.experiment)}
-        for path in {path for part in problems.values() for path in paths_of(part)}:
-            self._files.setdefault(path, checksum(path))
+        # Record the checksums of the data files, so that a batch can detect later edits.
+        experiments = [task.experiment for task in tasks if task.experiment]
+        problems = {id(experiment.problem): experiment.problem for experiment in experiments}
+        for path in {path for problem in problems.values() for path in paths_of(problem)}:
+            self._data_checksums.setdefault(path, checksum(path))
         batches = [
-            Batch(group, [task for task in group if task in missing], self._files)
+            Batch(group, [task for task in group if task in missing], self._data_checksums)
             for group in self._groups(tasks)
             if not missing.isdisjoint(group)
         ]
@@ -120,6 +127,7 @@ class Executor:
             yield from zip(batch.missing, results, strict=True)
 
     def _groups(self, tasks: Sequence[Task[Any]]) -> list[list[Task[Any]]]:
+        """Group the tasks that can share a simulation."""
         experiments = [task.experiment for task in tasks if task.experiment is not None]
         if not self.execution.replicas or len(experiments) < len(tasks):
             return [[task] for task in tasks]

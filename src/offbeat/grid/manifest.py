@@ -1,4 +1,8 @@
-"""The manifest that identifies a sweep or comparison, so that no other reuses its directory."""
+"""Keep a sweep or comparison from resuming in a directory that holds different results.
+
+Its first run writes a manifest: a YAML file with the settings, the library versions, and checksums
+of the inputs (the user's code and data). Later runs must match it, and lock it while they run.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -
     with path.open("r+", encoding="utf-8") as file:
         if not hold(file.fileno()):
             raise ValueError(f"another process is running the {path.stem} in {path.parent}")
-        if inputs and not has_inputs:
+        if inputs and not has_inputs:  # Add the checksums that an old manifest lacks.
             file.seek(0, os.SEEK_END)
             file.write(f"\n{yaml12.dump({'inputs': inputs})}")
             file.flush()
@@ -63,17 +67,20 @@ def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -
 def read_flat(path: Path) -> Settings:
     """Return the settings in a YAML file by their dotted names."""
     try:
-        found = yaml12.load(read_text(path))
-        if not isinstance(found, dict):
+        document = yaml12.load(read_text(path))
+        if not isinstance(document, dict):
             raise ValueError("expected a mapping of settings")
-        take_format("grid", found, "it")
-        return settings(_canonical(found))
+        take_format("grid", document, "it")
+        return settings(_canonical(document))
     except (OSError, ValueError, AttributeError, yaml.YAMLError) as error:
         raise ValueError(f"cannot read {path}: {' '.join(str(error).split())}") from error
 
 
 def with_saved_data_version(experiment: Experiment, path: Path) -> Experiment:
-    """Return the experiment with the data version of the manifest at `path`, if there is one."""
+    """Return the experiment with the data version of the manifest at `path`, if there is one.
+
+    The data version selects how data is split and encoded, which must not change on resuming.
+    """
     if experiment.data_version is None or not path.is_file():
         return experiment
     saved = read_flat(path)
@@ -98,25 +105,25 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
     has_inputs = any(within(name, "inputs") for name in saved)
     # Up to version 0.2.0, only the source files that the settings name had a checksum.
     prefix = "inputs." if has_inputs else "files."
-    known = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
-    names = [
+    before = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
+    changed_names = [
         name
         for name in (differing_beyond_addresses if has_inputs else differing)(saved, requested)
         if name != release and not (within(name, "files") or within(name, "inputs"))
     ]
     if has_inputs:
-        change = changed_inputs(known, inputs)
-    else:
-        change = changed_inputs(inputs | known, known | inputs)
-    what = None
-    if names:
-        what = f"a different {kind}: {_difference(saved, requested, names)}"
+        change = changed_inputs(before, inputs)
+    else:  # Fill each side from the other, to compare only the files that both have.
+        change = changed_inputs(inputs | before, before | inputs)
+    conflict = None
+    if changed_names:
+        conflict = f"a different {kind}: {_difference(saved, requested, changed_names)}"
     elif change:
-        what = f"a {kind} from before {change}"
-    if what:
-        raise ValueError(f"{directory} contains {what}; choose another directory")
+        conflict = f"a {kind} from before {change}"
+    if conflict:
+        raise ValueError(f"{directory} contains {conflict}; choose another directory")
     if not has_inputs:
-        say_unverified(directory, inputs.keys() - known.keys())
+        say_unverified(directory, inputs.keys() - before.keys())
     if saved.get(release) != requested[release]:
         say(
             f"{directory} was started with offbeat {shown(saved, release)}; finished cells are "
@@ -126,6 +133,7 @@ def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
 
 
 def _flat(config: Settings) -> Settings:
+    """Return the settings as `read_flat` would after saving them, so that they can be compared."""
     return settings(_canonical(yaml12.load(yaml12.dump(config))))
 
 

@@ -1,4 +1,4 @@
-"""Run batches as Ray tasks, and save their cells on this machine."""
+"""Run batches of simulations on Ray, and save the files that they return on this machine."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class _Driver:
         self._code = ray.put(pickle.dumps(UserCode()))
         self._tensors: dict[int, tuple[Tensor, Any]] = {}
         self._pending: dict[Any, tuple[Batch, RemoteCall]] = {}
-        self._checked: list[dict[str, float]] = []
+        self._checked_resources: list[dict[str, float]] = []
         # With Ray Client, the head node's own address need not be reachable from here.
         is_client = ray.util.client.ray.is_connected()
         self._head: str | None = None if is_client else ray.get_runtime_context().gcs_address
@@ -89,9 +89,9 @@ class _Driver:
 
     def _start(self, batch: Batch) -> None:
         needed = resources(self._settings, batch)
-        if needed not in self._checked:
+        if needed not in self._checked_resources:
             self._check_capacity(needed)
-            self._checked.append(needed)
+            self._checked_resources.append(needed)
         call = RemoteCall(run_remotely, batch)
         for tensor in call.tensors:  # In-memory data is uploaded once, not with every batch.
             if id(tensor) not in self._tensors:
@@ -102,6 +102,7 @@ class _Driver:
         self._pending[function.remote(self._code, call.request, *tensors)] = batch, call
 
     def _check_capacity(self, needed: dict[str, float]) -> None:
+        """If no node has these resources, raise on a local cluster and warn on any other."""
         nodes = [node for node in self._ray.nodes() if node["Alive"]]
         if any(all(n["Resources"].get(k, 0) >= v for k, v in needed.items()) for n in nodes):
             return
@@ -111,6 +112,7 @@ class _Driver:
         say(f"{problem}; waiting for one to join the cluster")
 
     def _collect(self, reference: Any) -> tuple[Batch, list[Any]]:
+        """Save the files of a finished batch and return its results, or raise its error."""
         batch, call = self._pending.pop(reference)
         errors = self._ray.exceptions
         try:
@@ -120,7 +122,7 @@ class _Driver:
             if isinstance(cause, ValueError | BackendError):
                 raise cause from None
             reason = f"{type(cause).__name__}: {str(cause).strip()}".splitlines()[0]
-            advice = "; install it on every node" * isinstance(cause, ImportError)
+            advice = "; install it on every node" if isinstance(cause, ImportError) else ""
             name = batch.missing[0].name
             raise BackendError(f"Ray could not run {name}: {reason}{advice}") from error
         for task in batch.missing:

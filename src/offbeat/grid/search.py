@@ -57,15 +57,16 @@ class Score:
     @classmethod
     def of(cls, costs: Sequence[float], failed: int, ties: Sequence[float] = ()) -> Self:
         """Summarize one cost per seed."""
-        known = [cost for cost in costs if cost < math.inf]
-        mean = [statistics.fmean(known)] if known else []
-        return cls(failed, len(costs) - len(known), (*mean, *ties))
+        finite = [cost for cost in costs if cost < math.inf]
+        mean = [statistics.fmean(finite)] if finite else []
+        return cls(failed, len(costs) - len(finite), (*mean, *ties))
 
     def __float__(self) -> float:
         """Return a number that preserves the order of scores, which is all that TPE uses."""
         if self.failed or not self.costs:
             return math.inf
-        return 2000 * self.missed + math.asinh(self.costs[0])  # |asinh| < 711 for finite floats.
+        # One missed seed outweighs any cost, because |asinh| < 711 for finite floats.
+        return 2000 * self.missed + math.asinh(self.costs[0])
 
 
 @dataclass(kw_only=True)
@@ -106,7 +107,7 @@ class Search:
         grid = math.prod(map(len, self._lists.values())) if self.space else 0
         if self.coordinates:
             return min(grid, self.samples or grid, 4 * len(self.space))
-        return grid and (self.samples or grid)
+        return (self.samples or grid) if grid else 0
 
     @property
     def selected(self) -> Values:
@@ -169,6 +170,7 @@ class Search:
         return is_varied and not at_edge(self.selected[name], tried)
 
     def _sample(self) -> Iterator[list[Values]]:
+        """Yield one trial per round from Optuna's TPE sampler, and report its score back."""
         import optuna  # Takes a second to import.
 
         def quietly(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -195,7 +197,8 @@ def run_searches(
 ) -> None:
     """Advance all searches together, so that the trials of a round can run in parallel."""
     for proposals in itertools.zip_longest(*(search.rounds() for search in searches)):
-        asked = [(s, v) for s, some in zip(searches, proposals, strict=True) for v in some or ()]
+        by_search = zip(searches, proposals, strict=True)  # A finished search proposes None.
+        asked = [(search, values) for search, proposed in by_search for values in proposed or ()]
         for (search, values), result in zip(asked, score(asked), strict=True):
             search.scores.append((values, result))
 
@@ -214,8 +217,8 @@ def _extended(values: list[float], edge: float) -> list[float]:
     if edge <= 0 or inner <= 0:
         return values
     value = edge * edge / inner
-    whole = all(isinstance(v, int) for v in values)
-    return sorted({*values, max(1, round(value)) if whole else _rounded(value)})
+    are_integers = all(isinstance(v, int) for v in values)
+    return sorted({*values, max(1, round(value)) if are_integers else _rounded(value)})
 
 
 def _suggest(trial: Any, name: str, values: list[Any] | Range) -> Any:

@@ -1,4 +1,8 @@
-"""Send the user's code to a machine that shares no file system, and get cell files back."""
+"""Run a batch of simulations on a Ray node that shares no file system with this machine.
+
+The driver sends a `UserCode` snapshot, from which the node imports the user's modules. The node
+calls `run_remotely`, which returns the output files as bytes, and the driver calls `save_files`.
+"""
 
 from __future__ import annotations
 
@@ -51,6 +55,7 @@ class UserCode(MetaPathFinder):
             for name, module in list(sys.modules.items())
             if type(module) is ModuleType and (file := vars(module).get("__file__"))
         }
+        # Skip whole packages that contain compiled extensions, which cannot be sent as source.
         skipped = {"offbeat", "__main__", "__mp_main__"} | {
             name.partition(".")[0]
             for name, file in files.items()
@@ -111,7 +116,7 @@ def run_remotely(batch: Batch) -> tuple[list[Any], Files]:
             paths = [path for path in Path(scratch).rglob("*") if path.is_file()]
             files[folder] = {p.relative_to(scratch).as_posix(): p.read_bytes() for p in paths}
 
-    # Otherwise data that is missing on one node would be saved as a failure of the cell.
+    # Load the data first, so that a node that lacks it raises instead of saving a failed run.
     for experiment in batch.experiments[:1]:
         try:
             experiment.problem.data()

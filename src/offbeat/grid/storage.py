@@ -1,4 +1,4 @@
-"""Atomic storage of cells, each in its own folder."""
+"""Save each cell (one run of a comparison, sweep or study) atomically, in its own folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The units of work: a task produces one cell, and a batch of tasks runs in one process."""
+"""The units of work that `Executor` runs for comparisons, sweeps and studies.
+
+A `Task` describes one run, called a cell, and how to save and load its result. A `Batch` holds
+replicas: tasks that differ only in optimizer settings, and are simulated together in one process.
+"""
 
 from __future__ import annotations
 
