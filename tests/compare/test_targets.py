@@ -98,7 +98,7 @@ def trials(rate, *times, accuracy=0.9):
     ]
 
 
-def test_selection_prefers_reliability_then_time_then_final_value():
+def test_best_rate_prefers_more_seeds_reaching_the_target_then_time_then_final_value():
     assert best_rate(trials(0.1, 4, 4, accuracy=0.99) + trials(0.3, 2, 2)) == 0.3
     assert best_rate(trials(0.1, 1, None) + trials(0.3, 9, 9)) == 0.3
     assert best_rate(trials(0.1, None) + trials(0.3, None, accuracy=0.91)) == 0.3

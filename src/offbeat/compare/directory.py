@@ -1,4 +1,8 @@
-"""Create or resume the output directory of a comparison, and write its tables."""
+"""Create or resume the output directory of a comparison, and write its tables.
+
+The manifest, comparison.yaml, records the settings, so that only the same comparison can resume. A
+directory from before manifests existed is checked against its CSV tables instead.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,9 @@ def opened(
         return
     _require_distinct_folders(plan)
     path = directory / MANIFEST
-    is_used = any(not file.name.startswith(PART) for file in directory.glob("*"))
-    earlier = (
-        _trials_in_tables(plan, directory, tune, rates) if is_used and not path.exists() else []
+    has_files = any(not file.name.startswith(PART) for file in directory.glob("*"))
+    old_trials = (
+        _trials_in_tables(plan, directory, tune, rates) if has_files and not path.exists() else []
     )
     finals = (plan.final(name, rates[0], 0).experiment for name in plan.entries)
     shared = to_config(plan.final(next(iter(plan.entries)), rates[0], 0).experiment)
@@ -82,7 +86,7 @@ def opened(
     is_empty = False
     try:
         with claimed(path, manifest, filter(None, finals)):
-            for trial in earlier:
+            for trial in old_trials:  # Save them as finished tasks, so that they are not rerun.
                 if folder := plan.trial(trial.label, trial.rate, trial.seed).folder:
                     with saving(folder) as partial:
                         write_result(partial, to_config(trial))
@@ -90,7 +94,7 @@ def opened(
                 yield
             finally:
                 for name in (TRIALS, SCREENING):
-                    with suppress(OSError):
+                    with suppress(OSError):  # Removes the folder only if it is empty.
                         (directory / name).rmdir()
                 is_empty = list(directory.iterdir()) == [path]
     finally:
@@ -131,7 +135,8 @@ def _trials_in_tables(
     tried = sorted({trial.rate for trial in trials})
     is_grid = all({trial.rate for trial in e.trials} == set(rates) for e in entries.values())
     in_range = tried and rates[0] <= tried[0] and tried[-1] <= rates[-1]
-    if not {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}[tune]:
+    matches_search = {"grid": is_grid, "optuna": in_range and not is_grid, "none": not tried}
+    if not matches_search[tune]:
         listed = ", ".join(f"{rate:g}" for rate in tried)
         raise different(f"it was tuned over {listed}" if tried else "it was not tuned")
     if any(trial.seed not in tuning_seeds(plan.seeds) for trial in trials):

@@ -59,11 +59,11 @@ class Entry:
         runs: the final runs, one per seed, evaluated on the test set.
         target: the value of `metric` to reach.
         error: the reason for a missing or incomplete result.
-        varying: this entry's values of the settings that are allowed to differ.
+        varying: this entry's value of each setting that differs between entries, as text.
         metric: the name of the target's metric.
         mode: whether lower ("min") or higher ("max") values of `metric` are better.
         key: if the comparison varied settings, the name of this entry's folders and trials.
-        varied: the names in `varying` that were compared rather than tuned.
+        varied: the names in `varying` that define the entry. Tuning chose the other values.
     """
 
     label: str
@@ -131,10 +131,10 @@ class Entry:
 
     def mean(self) -> dict[str, float]:
         """Return the mean of `row` over seeds; time to target is NaN if any seed missed it."""
-        if not (found := self.summaries()):
+        if not (summaries := self.summaries()):
             return {}
-        means = {key: summary.mean for key, summary in found.items()}
-        return means | {"staleness_max": max(found["staleness_max"].values)}
+        means = {key: summary.mean for key, summary in summaries.items()}
+        return means | {"staleness_max": max(summaries["staleness_max"].values)}
 
     def spread(self) -> dict[str, float]:
         """Return the sample standard deviation of `row` over seeds; NaN with one seed."""
@@ -149,7 +149,8 @@ class Entry:
 def entry_names(entries: Sequence[Entry]) -> list[str]:
     """Return the name of each entry in tables and legends."""
     ran = [entry for entry in entries if entry.runs]
-    tuned = [RATE] * any(entry.key for entry in entries)
+    # If settings were varied, names show those settings and omit the tuned learning rate.
+    tuned = [RATE] if any(entry.key for entry in entries) else []
     groups = group_runs(
         [e.runs[0] for e in ran], [e.label for e in ran], tuned=tuned, by_problem=False
     )
@@ -163,9 +164,9 @@ def final_metrics(run: Run) -> Metrics:
     A script's custom metrics keep their last value, since the rank that logs them may finish early.
     """
     rows = run.metrics if run.description.is_script and not run.error else []
-    held = {k: v for row in rows for k, v in row.extra.items() if not math.isnan(v)}
+    last_logged = {k: v for row in rows for k, v in row.extra.items() if not math.isnan(v)}
     last = (run.metrics or [_UNEVALUATED])[-1]
-    return replace(last, extra={**last.extra, **held})
+    return replace(last, extra={**last.extra, **last_logged})
 
 
 def evaluation_at(run: Run, seconds: float) -> Metrics:

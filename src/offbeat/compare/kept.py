@@ -1,4 +1,8 @@
-"""Read the tuning results and failures stored in a comparison's directory."""
+"""Read a saved comparison's tuning trials, failures and target from its CSV tables.
+
+Run directories do not record these, so `compare_runs` and the reports add them from here. "Kept" in
+a name means stored in these tables.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +39,18 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             value=None if goal.metric == "accuracy" else _number(row, f"validation_{goal.metric}"),
             mode=goal.mode,
             seconds_to_target=_number(row, "seconds_to_target"),
-            settings=tuple(_tuned(row).items()),
+            settings=tuple(_tuned_settings(row).items()),
         )
         for row in _rows(
             folder / "grid.csv", "rate", "seed", "validation_loss", "validation_accuracy", "error"
         )
     ]
-    errors = {_key(row): row.get("error") for row in rows if not row.get("seed")}
+    errors = {_entry_name(row): row.get("error") for row in rows if not row.get("seed")}
     entries: dict[str, Entry] = {}
     for row in rows:
-        label, seed, rate = _key(row), row.get("seed"), row.get("rate")
-        varied, folded = row.get("varied", "").split(), {k.lower(): v for k, v in row.items()}
+        label, seed, rate = _entry_name(row), row.get("seed"), row.get("rate")
+        varied = row.get("varied", "").split()
+        lowercase_row = {name.lower(): text for name, text in row.items()}
         entry = Entry(
             label=row.get("method") or "",
             key=row.get("entry", ""),
@@ -57,8 +62,9 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
             runs=[],
             target=math.nan,
             error=errors.get(label) or None,
-            varying={name: folded.get(name, "") for name in varied} | _tuned(row),
+            varying={name: lowercase_row.get(name, "") for name in varied} | _tuned_settings(row),
         )
+        # A run's folder name includes its seed only if the comparison had several.
         for text in (label, f"{label} seed {seed}") if seed else (label,):
             entries.setdefault(file_name(text), entry)
     return entries
@@ -69,19 +75,19 @@ def kept_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
 
     An entry without runs is included only if `runs` contains every run of its comparison.
     """
-    given = {run.resolve(): run for run in runs}
-    known: dict[Path, Entry] = {}
-    without: list[Entry] = []
-    for folder in dict.fromkeys(place.parent for place in given):
+    by_resolved_path = {run.resolve(): run for run in runs}
+    by_run: dict[Path, Entry] = {}
+    without_runs: list[Entry] = []
+    for folder in dict.fromkeys(resolved.parent for resolved in by_resolved_path):
         entries = kept_entries(folder)
-        known |= {
-            run: entries[place.name]
-            for place, run in given.items()
-            if place.parent == folder and place.name in entries
+        by_run |= {
+            run: entries[resolved.name]
+            for resolved, run in by_resolved_path.items()
+            if resolved.parent == folder and resolved.name in entries
         }
-        if entries and given.keys() >= set(run_directories(folder)):
-            without += [e for e in entries.values() if e.rate is None and e.error]
-    return known, without
+        if entries and by_resolved_path.keys() >= set(run_directories(folder)):
+            without_runs += [e for e in entries.values() if e.rate is None and e.error]
+    return by_run, without_runs
 
 
 def kept_target(runs: Iterable[Path]) -> Target | None:
@@ -100,11 +106,11 @@ def _target(folder: Path) -> Target | None:
         raise ValueError(f"{table}: {error}") from error
 
 
-def _key(row: dict[str, str]) -> str:
+def _entry_name(row: dict[str, str]) -> str:
     return row.get("entry") or row.get("method") or ""
 
 
-def _tuned(row: dict[str, str]) -> dict[str, str]:
+def _tuned_settings(row: dict[str, str]) -> dict[str, str]:
     return {k: v for k, v in row.items() if k.startswith(("method.", "optimizer.")) and v}
 
 

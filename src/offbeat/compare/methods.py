@@ -103,13 +103,14 @@ def compare(
         if len(named) < len(methods):
             raise ValueError("two methods have the same name; pass a dict keyed by display name")
         methods = named
-    found = candidates(methods, as_started(experiment, directory), varying or {})
-    own = learning_rate(experiment)
-    tried_rates = (own,) if tune == "none" else tuple(sorted(set(rates)))
+    contenders = candidates(methods, as_started(experiment, directory), varying or {})
+    base_rate = learning_rate(experiment)
+    tried_rates = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
     _check(methods, tried_rates, seeds, trials)
     if extend is None:
         can_extend = tune == "grid" and len(tried_rates) > 1
-        extend = EXTEND * (can_extend and any("optimizer" in c.values for c in found.values()))
+        varies_optimizer = any("optimizer" in each.values for each in contenders.values())
+        extend = EXTEND if can_extend and varies_optimizer else 0
     if extend < 0 or (extend and (tune != "grid" or len(tried_rates) < 2)):
         raise ValueError(
             f"extend is {extend}; it must not be negative, and needs a grid of two or more rates"
@@ -118,14 +119,15 @@ def compare(
     _check_objective(goal, tune, tune_for)
     for name, word in (("accuracy", "accuracy"), ("train_loss", "loss")):
         # If a run stops at a target, its final value shows only how far it overshot.
-        for limit in filter(None, (getattr(c.experiment.budget, name) for c in found.values())):
+        limits = (getattr(each.experiment.budget, name) for each in contenders.values())
+        if limit := next(filter(None, limits), None):
             raise ValueError(
                 f"budget.{name} is {limit:g}, but methods are compared at equal budgets; use "
                 f"--target to measure the time to that {word}"
             )
     execution = Execution(jobs, backend, replicas, early_stopping)
     plan = Plan(
-        entries=found,
+        entries=contenders,
         seeds=seeds,
         goal=goal,
         timed=tune_for == "time",
@@ -133,19 +135,19 @@ def compare(
     )
     if over and tune == "none":
         raise ValueError(f"cannot tune {next(iter(over))} when tune is none; use grid or optuna")
-    others = spaces(over or {}, found)
-    for name, space in others.items():  # Invalid combinations raise before anything runs.
+    other_spaces = spaces(over or {}, contenders)
+    for name, space in other_spaces.items():  # Invalid combinations raise before anything runs.
         for seed, *values in itertools.product(seeds, *space.values()):
-            plan.final(name, own, seed, tuple(zip(space, values, strict=True)))
-    grids = equal_grids(tried_rates, others) if tune == "grid" else {}
-    tried: dict[str, list[Trial]] = {name: [] for name in found}
-    chosen: dict[str, float | None] = dict.fromkeys(found)
-    settings: dict[str, Settings] = dict.fromkeys(found, ())
-    outcomes: dict[str, list[Run | str]] = {name: [] for name in found}
+            plan.final(name, base_rate, seed, tuple(zip(space, values, strict=True)))
+    grids = equal_grids(tried_rates, other_spaces) if tune == "grid" else {}
+    tried: dict[str, list[Trial]] = {name: [] for name in contenders}
+    best_rates: dict[str, float | None] = dict.fromkeys(contenders)
+    best_settings: dict[str, Settings] = dict.fromkeys(contenders, ())
+    outcomes: dict[str, list[Run | str]] = {name: [] for name in contenders}
     search = functools.partial(rate_search, trials=trials, extend=extend, seed=seeds[0])
     searches = {
-        name: search(name, tune, grids.get(name, tried_rates), others=others[name])
-        for name in found
+        name: search(name, tune, grids.get(name, tried_rates), others=other_spaces[name])
+        for name in contenders
     }
     total = sum(each.size * len(tuning_seeds(seeds)) + len(seeds) for each in searches.values())
     interrupted = False
@@ -156,20 +158,21 @@ def compare(
             Executor(execution, plan.directory, advance) as executor,
         ):
             run_searches([*searches.values()], functools.partial(_score, plan, executor, tried))
-            for name in found:
+            for name in contenders:
                 if best := best_trial(tried[name]):
-                    chosen[name], settings[name] = best.rate, best.settings
+                    best_rates[name], best_settings[name] = best.rate, best.settings
                 elif tune == "none":
-                    chosen[name] = learning_rate(found[name].experiment)
+                    best_rates[name] = learning_rate(contenders[name].experiment)
             finals = [
-                plan.final(name, rate, seed, settings[name])
-                for name, rate in chosen.items()
+                plan.final(name, rate, seed, best_settings[name])
+                for name, rate in best_rates.items()
                 if rate is not None
                 for seed in seeds
             ]
             _collect(finals, executor.run(finals), outcomes)
     except KeyboardInterrupt:
         interrupted = True
+    # Each outcome is a run, or the message of the error that prevented it.
     goal = goal.resolve([o for some in outcomes.values() for o in some if isinstance(o, Run)])
     entries = [
         Entry(
@@ -177,17 +180,17 @@ def compare(
             key=name if candidate.values else "",
             varied=tuple(candidate.values),
             family=candidate.method.family,
-            rate=chosen[name],
-            at_edge=chosen[name] is not None and "rate" in searches[name].edges,
-            varying={**candidate.values, **shown(settings[name])},
+            rate=best_rates[name],
+            at_edge=best_rates[name] is not None and "rate" in searches[name].edges,
+            varying={**candidate.values, **shown(best_settings[name])},
             trials=tried[name],
             runs=[o for o in outcomes[name] if not isinstance(o, str)],
             target=goal.value,
             metric=goal.metric,
             mode=goal.mode,
-            error=_reason(chosen[name], tried[name], outcomes[name], interrupted, len(seeds)),
+            error=_reason(best_rates[name], tried[name], outcomes[name], interrupted, len(seeds)),
         )
-        for name, candidate in found.items()
+        for name, candidate in contenders.items()
     ]
     comparison = Comparison(
         entries=entries,
@@ -223,9 +226,12 @@ def _score(
     seeds = tuning_seeds(plan.seeds)
     tasks = [
         plan.trial(
-            s.label, values["rate"], seed, tuple(v for v in values.items() if v[0] != "rate")
+            search.label,
+            values["rate"],
+            seed,
+            tuple((name, value) for name, value in values.items() if name != "rate"),
         )
-        for s, values in proposals
+        for search, values in proposals
         for seed in seeds
     ]
     trials = _collect(tasks, executor.run_trials(tasks), tried)
@@ -266,8 +272,8 @@ def learning_rate(experiment: Experiment) -> float:
     settings: Mapping[str, Any] = getattr(experiment.optimizer, "keywords", {})
     if "lr" in settings:
         return float(settings["lr"])
-    made = optimizer_class(experiment.optimizer)
-    return float(inspect.signature(made).parameters["lr"].default)
+    optimizer = optimizer_class(experiment.optimizer)
+    return float(inspect.signature(optimizer).parameters["lr"].default)
 
 
 def check_goals(target: float | str, seconds: float | None) -> Target:

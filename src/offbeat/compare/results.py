@@ -1,4 +1,4 @@
-"""The results of a comparison."""
+"""`Comparison`, the result of `compare` and `compare_runs`, with its tables and plots."""
 
 from __future__ import annotations
 
@@ -64,9 +64,9 @@ class Comparison:
         parts = [f"methods={len(self.entries)}", f"seeds={self.seeds}"]
         if self.has_target:
             parts.append(f"target={str(self.goal)!r}")
-        arrived = [e for e in self.entries if e.runs and e.reached == len(e.runs)]
-        if arrived:
-            fastest = min(arrived, key=lambda entry: entry.mean()["seconds_to_target"])
+        always_reached = [e for e in self.entries if e.runs and e.reached == len(e.runs)]
+        if always_reached:
+            fastest = min(always_reached, key=lambda entry: entry.mean()["seconds_to_target"])
             parts.append(f"fastest={fastest.key or fastest.label!r}")
         if self.interrupted:
             parts.append("interrupted=True")
@@ -123,7 +123,8 @@ class Comparison:
         counts = Counter(entry.label for entry in self.entries)
         entries: list[Entry] = []
         for entry, name in zip(self.entries, entry_names(self.entries), strict=True):
-            if counts[entry.label] > 1 or entry.key:  # Columns show the other settings.
+            if counts[entry.label] > 1 or entry.key:
+                # Keep only the leading `Method(arguments)`, since columns show the other settings.
                 call = re.match(rf"{re.escape(entry.label)}\(.*?\)(?=, |$)", name)
                 name = call[0] if call and entry.runs else entry.label
             entries.append(replace(entry, label=name))
@@ -166,14 +167,14 @@ class Comparison:
     @property
     def runs(self) -> dict[str, list[Run]]:
         """The final runs by method. Repeated labels get their distinguishing settings appended."""
-        found: dict[str, list[Run]] = {}
+        by_name: dict[str, list[Run]] = {}
         counts = Counter(entry.label for entry in self.entries)
         for name, entry in zip(entry_names(self.entries), self.entries, strict=True):
             if entry.runs:
-                found.setdefault(name if counts[entry.label] > 1 else entry.label, []).extend(
+                by_name.setdefault(name if counts[entry.label] > 1 else entry.label, []).extend(
                     entry.runs
                 )
-        return found
+        return by_name
 
     def _at_common_time(self, run: Run) -> dict[str, float]:
         if self.seconds is None:

@@ -59,41 +59,41 @@ def compare_runs(
     goal = check_goals(DEFAULT_TARGET if target is None else target, seconds)
     if isinstance(directories, (str, Path)):
         directories = [directories]
-    found = [_read(where) for where in _directories(directories)]
-    if not found:
+    loaded = [_read(where) for where in _directories(directories)]
+    if not loaded:
         raise ValueError("no runs to compare; pass at least one run directory")
     if target is None:
-        goal = kept_target(saved.where for saved in found) or goal
+        goal = kept_target(saved.where for saved in loaded) or goal
     if goal.metric != "accuracy":
-        goal.require(*(row for saved in found for row in saved.run.metrics))
-    goal = goal.resolve([saved.run for saved in found])
-    first = found[0]
-    named = set[str]().union(*(saved.flat for saved in found))
+        goal.require(*(row for saved in loaded for row in saved.run.metrics))
+    goal = goal.resolve([saved.run for saved in loaded])
+    first = loaded[0]
+    setting_names = set[str]().union(*(saved.flat for saved in loaded))
     for field in varying:
-        if not any(within(name, field) for name in named):
+        if not any(within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    known, without = kept_of(saved.where for saved in found)
-    _require_alike(found, [*varying, *(name for entry in known.values() for name in entry.varying)])
-    groups = _groups(found)
+    kept, without_runs = kept_of(saved.where for saved in loaded)
+    _require_alike(loaded, [*varying, *(name for entry in kept.values() for name in entry.varying)])
+    groups = _groups(loaded)
     if not any(within("seed", field) for field in varying):
         _require_same_seeds(groups)
-    differ = [
+    varied_names = [
         name
-        for name in dict.fromkeys(n for s in found for n in differing(first.flat, s.flat))
+        for name in dict.fromkeys(n for s in loaded for n in differing(first.flat, s.flat))
         if name != "seed" and any(within(name, field) for field in varying)
     ]
-    entries = [_entry(group, differ, goal, known.get(group[0].where)) for group in groups]
-    entries += without
+    entries = [_entry(group, varied_names, goal, kept.get(group[0].where)) for group in groups]
+    entries += without_runs
     noted = [
         name
         for name in NOTED
-        if len({str(saved.flat.get(name)) for saved in found}) > 1 and name not in differ
+        if len({str(saved.flat.get(name)) for saved in loaded}) > 1 and name not in varied_names
     ]
     return Comparison(
         entries=entries,
         experiment=held_experiment(first.run),
         rates=(),
-        seeds=tuple(dict.fromkeys(saved.run.description.seed for saved in found)),
+        seeds=tuple(dict.fromkeys(saved.run.description.seed for saved in loaded)),
         target=goal.value,
         metric=goal.metric,
         mode=goal.mode,
@@ -109,7 +109,7 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
     Raises:
         ValueError: if a directory is missing or has no runs, or a run is given twice.
     """
-    found: list[Path] = []
+    runs: list[Path] = []
     for text in given:
         folder = Path(text)
         if not folder.is_dir():
@@ -117,12 +117,12 @@ def _directories(given: Sequence[Path | str]) -> list[Path]:
         here = run_directories(folder)
         if not here:
             raise ValueError(f"no runs found in {folder}")
-        found += here
-    places = [folder.resolve() for folder in found]
-    for k, folder in enumerate(found):
-        if places[k] in places[:k]:
+        runs += here
+    resolved = [folder.resolve() for folder in runs]
+    for k, folder in enumerate(runs):
+        if resolved[k] in resolved[:k]:
             raise ValueError(f"{folder} is given twice")
-    return found
+    return runs
 
 
 def _read(where: Path) -> _Saved:
@@ -132,28 +132,30 @@ def _read(where: Path) -> _Saved:
     return _Saved(where=where, run=run, flat=settings_of(run))
 
 
-def _require_alike(found: Sequence[_Saved], varying: Sequence[str]) -> None:
-    first = found[0]
-    told: dict[str, str] = {}
-    for saved in found[1:]:
+def _require_alike(loaded: Sequence[_Saved], varying: Sequence[str]) -> None:
+    """Raise ValueError if the runs differ in a setting outside `FREE`, `NOTED` and `varying`."""
+    first = loaded[0]
+    differences: dict[str, str] = {}
+    for saved in loaded[1:]:
         for name in differing(first.flat, saved.flat):
             if not any(within(name, field) for field in (*FREE, *NOTED, *varying)):
                 one, other = shown(first.flat, name), shown(saved.flat, name)
-                told.setdefault(
+                differences.setdefault(
                     name, f"{name} is {one} in {first.where} and {other} in {saved.where}"
                 )
-    if told:
-        more = f"; and {len(told) - LISTED} more" if len(told) > LISTED else ""
+    if differences:
+        listed = "; ".join(list(differences.values())[:LISTED])
+        more = f"; and {len(differences) - LISTED} more" if len(differences) > LISTED else ""
         raise ValueError(
-            f"these runs are not comparable: {'; '.join(list(told.values())[:LISTED])}{more} (if "
-            f"intended, pass --varying {next(iter(told))})"
+            f"these runs are not comparable: {listed}{more} (if "
+            f"intended, pass --varying {next(iter(differences))})"
         )
 
 
-def _groups(found: Sequence[_Saved]) -> list[list[_Saved]]:
+def _groups(loaded: Sequence[_Saved]) -> list[list[_Saved]]:
     """Group the runs that differ only in their seed and in the `NOTED` settings."""
-    runs = [saved.run for saved in found]
-    groups = [[found[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
+    runs = [saved.run for saved in loaded]
+    groups = [[loaded[k] for k in group.members] for group in group_runs(runs, ignored=NOTED)]
     for group in groups:
         by_seed: dict[int, Path] = {}
         for saved in group:
@@ -176,15 +178,15 @@ def _require_same_seeds(groups: Sequence[Sequence[_Saved]]) -> None:
 
 
 def _entry(
-    group: Sequence[_Saved], differ: Sequence[str], goal: Target, kept: Entry | None
+    group: Sequence[_Saved], varied_names: Sequence[str], goal: Target, kept: Entry | None
 ) -> Entry:
     """Return the entry for a group of runs. `kept` is its entry in a saved comparison, if any."""
     runs = [saved.run for saved in group]
-    about, flat = runs[0].description, group[0].flat
+    description, flat = runs[0].description, group[0].flat
     return Entry(
-        label=kept.label if kept else about.label,
-        family=about.family,
-        rate=about.learning_rate,
+        label=kept.label if kept else description.label,
+        family=description.family,
+        rate=description.learning_rate,
         at_edge=kept is not None and kept.at_edge,
         trials=kept.trials if kept else [],
         runs=runs,
@@ -192,7 +194,7 @@ def _entry(
         metric=goal.metric,
         mode=goal.mode,
         error=next(filter(None, map(incomplete, runs)), kept and kept.error),
-        varying={**(kept.varying if kept else {}), **{n: shown(flat, n) for n in differ}},
+        varying={**(kept.varying if kept else {}), **{n: shown(flat, n) for n in varied_names}},
         key=kept.key if kept else "",
         varied=kept.varied if kept else (),
     )

@@ -62,6 +62,7 @@ def score_rate(trials: Sequence[Trial]) -> Score:
     """Score a learning rate by time to target, then metric and loss. Ties favor the lower one."""
     times = [math.inf if t.seconds_to_target is None else t.seconds_to_target for t in trials]
     failed = sum(not math.isfinite(trial.score[0]) for trial in trials)
+    # `Trial.score` is (metric, -loss), where higher is better. Negate both to get costs.
     value, loss = (-statistics.fmean(trial.score[k] for trial in trials) for k in range(2))
     if trials[0].value is None and not value:  # The problem has no accuracy.
         value = loss
@@ -83,6 +84,7 @@ def best_trial(trials: Iterable[Trial]) -> Trial | None:
     groups: dict[object, dict[int, Trial]] = {}
     for trial in trials:
         groups.setdefault((trial.rate, *shown(trial.settings).items()), {})[trial.seed] = trial
-    scored = [(score_rate(own := [*group.values()]), own[0]) for group in groups.values()]
-    usable = [pair for pair in scored if not pair[0].failed]
+    by_point = [list(by_seed.values()) for by_seed in groups.values()]
+    scored = [(score_rate(seeds), seeds[0]) for seeds in by_point]
+    usable = [(score, trial) for score, trial in scored if not score.failed]
     return min(usable, key=lambda pair: pair[0])[1] if usable else None

@@ -1,4 +1,8 @@
-"""The settings that a comparison varies, or tunes together with the learning rate."""
+"""The settings that a comparison varies, or tunes together with the learning rate.
+
+A varied setting (`varying=`) gives each method one result per value. For a tuned setting (`over=`),
+only the best value is reported.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ _FIXED = {
     "seed": "results are averaged over the seeds, so list its values as seeds",
     "evaluate_on": "it tunes on the validation set and reports on the test set",
 }
+"""The settings that cannot be varied, with the advice for the error message."""
 
 
 class Variant(Protocol):
@@ -63,8 +68,10 @@ def candidates(
     if isinstance(varying, Mapping):
         for name, values in varying.items():
             _require_distinct(name, values)
-        chosen = [tuple(zip(names, row, strict=True)) for row in product(*varying.values())]
-        variants = [(shown(own), replaced(experiment, dict(own))) for own in chosen]
+        combinations = [tuple(zip(names, row, strict=True)) for row in product(*varying.values())]
+        variants = [
+            (shown(settings), replaced(experiment, dict(settings))) for settings in combinations
+        ]
     else:
         variants = [(variant.values, variant.experiment) for variant in varying]
     return {
@@ -123,19 +130,19 @@ def spaces(over: Mapping[str, Sequence[Any]], entries: Mapping[str, Candidate]) 
         arguments = inspect.signature(optimizer_class(entry.experiment.optimizer)).parameters
         return head == "optimizer" and rest in arguments.keys() - {"lr", "params"}
 
-    found: dict[str, Space] = {name: {} for name in entries}
+    by_entry: dict[str, Space] = {name: {} for name in entries}
     for setting, values in over.items():
         if any(setting in entry.values for entry in entries.values()):
             raise ValueError(f"{setting} is both tuned and varied; remove one of them")
-        if not (having := [name for name, entry in entries.items() if has(entry, setting)]):
+        if not (applies_to := [name for name, entry in entries.items() if has(entry, setting)]):
             raise ValueError(
                 f"cannot tune {setting}; name a setting of a method or the optimizer, such as "
                 "method.local_steps or optimizer.momentum, and give learning rates as rates"
             )
         _require_distinct(setting, values)
-        for name in having:
-            found[name][setting] = list(values)
-    return found
+        for name in applies_to:
+            by_entry[name][setting] = list(values)
+    return by_entry
 
 
 def equal_grids(rates: Sequence[float], found: Mapping[str, Space]) -> dict[str, list[float]]:

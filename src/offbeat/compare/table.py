@@ -1,4 +1,4 @@
-"""The table of results that the terminal, reports, LaTeX and notebooks show."""
+"""The table of results of a comparison, which the terminal, reports, LaTeX and notebooks show."""
 
 from __future__ import annotations
 
@@ -66,8 +66,9 @@ class ResultsTable:
         self._summaries = [entry.summaries() for entry in entries]
         methods = [(e, run.description.method) for e in entries for run in e.runs[:1]]
         preferred = [e for name in BASELINES for e, method in methods if method == name]
-        named = [entry for entry in entries if entry.label == baseline]
-        self.baseline = next(iter([*named, *preferred, *(e for e, _ in methods), *entries]))
+        requested = [entry for entry in entries if entry.label == baseline]
+        with_runs = [entry for entry, _ in methods]
+        self.baseline = next(iter([*requested, *preferred, *with_runs, *entries]))
         finals = [final_metrics(run) for run in self.runs if run.metrics]
         self.own = [name for name in own_metrics(finals) if name != measure]
         names = dict.fromkeys([measure, "loss", "accuracy", *recorded(finals)])
@@ -90,13 +91,16 @@ class ResultsTable:
         Raises:
             ValueError: if a column does not exist.
         """
-        for name in set(columns or ()) - self.columns.keys():
+        if unknown := set(columns or ()) - self.columns.keys():
+            name = next(iter(unknown))
             raise ValueError(f"unknown column {name!r}; choose from {', '.join(self.columns)}")
         names = ["lr", self.measure, "loss", *self.own]
         if any(entry.reached for entry in self.entries):
-            names += ["seconds_to_target", *["speedup"] * (len(self.entries) > 1)]
+            names.append("seconds_to_target")
+            if len(self.entries) > 1:
+                names.append("speedup")
         is_ambiguous = len({entry.label for entry in self.entries}) < len(self.entries)
-        stub = self.varying if is_ambiguous or not columns else []
+        stub = self.varying if is_ambiguous or not columns else []  # These columns identify a row.
         names = self.filled(*stub, *(columns or [*names, "sent"]))
         rows = [
             [entry.label, *(self.columns[name].cells[k][0] for name in names)]
@@ -104,12 +108,16 @@ class ResultsTable:
         ]
         head = ["method", *(self.columns[name].title for name in names)]
         text = " ".join(cell for row in rows for cell in row[1:])
-        said = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
+        sentences = [self.setup, self.seeds_note, *(f"{note}." for note in self.shortfall_notes)]
         if self.goal and any(name.endswith(("target", "speedup")) for name in names):
-            said += [f"Target: {self.goal.describe(self.split)}.", *notes]
-        said += [f"Speedups refer to {self.baseline.label}."] * ("speedup" in names)
-        said += [f"{EDGE}."] * ("*" in text) + [f"{self.ended_note}."] * ("†" in text)
-        note = " ".join(filter(None, said))
+            sentences += [f"Target: {self.goal.describe(self.split)}.", *notes]
+        if "speedup" in names:
+            sentences.append(f"Speedups refer to {self.baseline.label}.")
+        if "*" in text:
+            sentences.append(f"{EDGE}.")
+        if "†" in text:
+            sentences.append(f"{self.ended_note}.")
+        note = " ".join(filter(None, sentences))
         return Table("Final results", head, rows, note, 1 + len(stub))
 
     @property
@@ -122,7 +130,7 @@ class ResultsTable:
     def seeds_note(self) -> str:
         """The note that explains ±, or "" for a single seed."""
         seeds = max(len(entry.runs) for entry in self.entries)
-        return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+        return f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
 
     @property
     def shortfall_notes(self) -> list[str]:
@@ -144,25 +152,28 @@ class ResultsTable:
 
     def summary(self, entry: Entry, key: str) -> Summary:
         """Return an entry's statistics over seeds for a column of `Entry.row` or a metric."""
-        found = next(s for e, s in zip(self.entries, self._summaries, strict=True) if e is entry)
+        by_key = next(s for e, s in zip(self.entries, self._summaries, strict=True) if e is entry)
         finals = (row.get(key) for run in entry.runs for row in run.metrics[-1:])
-        return found[key] if key in found else Summary(finals)
+        return by_key[key] if key in by_key else Summary(finals)
 
     def _column(self, title: str, cell: Callable[[Entry], Cell]) -> Column:
         return Column(title, [cell(entry) if entry.runs else _BLANK for entry in self.entries])
 
     def _metric(self, name: str) -> Column:
-        cells = _measured(name, [self.summary(entry, name) for entry in self.entries])
+        """Return a metric's column. The main metric and the loss also show how runs failed."""
+        cells = _metric_cells(name, [self.summary(entry, name) for entry in self.entries])
         for k, entry in enumerate(self.entries):
-            ended = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
-            if ended.endswith("diverged") and name in (self.measure, "loss"):
-                cells[k] = (ended, math.nan)
-            elif (entry.error or ended) and entry.runs and name == self.measure:
-                text = f"{cells[k][0]}, {ended or 'failed'}".removeprefix(f"{NONE}, ")
+            ending = "interrupted" if entry.error == "interrupted" else failure(entry.runs)
+            if ending.endswith("diverged") and name in (self.measure, "loss"):
+                cells[k] = (ending, math.nan)
+            elif (entry.error or ending) and entry.runs and name == self.measure:
+                text = f"{cells[k][0]}, {ending or 'failed'}".removeprefix(f"{NONE}, ")
                 cells[k] = (text, cells[k][1])
         return Column(metric_label(name, self.split), cells)
 
     def _costs(self) -> dict[str, Column]:
+        """Return the columns of the learning rate, time, traffic, staleness and consensus."""
+
         def column(
             title: str,
             key: str,
@@ -170,10 +181,10 @@ class ResultsTable:
             applies: Callable[[Run], bool] = bool,
         ) -> Column:
             def cell(entry: Entry) -> Cell:
-                found = self.summary(entry, key)
-                value = max(found.values) if key == "staleness_max" else found.mean
-                shown = math.isfinite(value) and any(map(applies, entry.runs))
-                return (text(value), value) if shown else _BLANK
+                summary = self.summary(entry, key)
+                value = max(summary.values) if key == "staleness_max" else summary.mean
+                is_shown = math.isfinite(value) and any(map(applies, entry.runs))
+                return (text(value), value) if is_shown else _BLANK
 
             return self._column(title, cell)
 
@@ -211,19 +222,19 @@ class ResultsTable:
             return {}
 
         def seconds(entry: Entry) -> Cell:
-            found = self.summary(entry, "seconds_to_target")
-            if reached := len(found.finite.values):
+            summary = self.summary(entry, "seconds_to_target")
+            if reached := len(summary.finite.values):
                 text = f"{reached} of {len(entry.runs)} seeds"
-                return duration(found) if reached == len(entry.runs) else text, found.mean
+                return duration(summary) if reached == len(entry.runs) else text, summary.mean
             return "not reached", math.nan
 
         def samples(entry: Entry) -> Cell:
-            found = self.summary(entry, "samples_to_target")
-            return _BLANK if math.isnan(found.mean) else (found.text(",.0f"), found.mean)
+            summary = self.summary(entry, "samples_to_target")
+            return _BLANK if math.isnan(summary.mean) else (summary.text(",.0f"), summary.mean)
 
         def speedup(entry: Entry) -> Cell:
-            base, own = (self.summary(e, "seconds_to_target").mean for e in (self.baseline, entry))
-            return (f"{base / own:.2f}\u00d7", base / own) if base > 0 < own else _BLANK
+            base, mean = (self.summary(e, "seconds_to_target").mean for e in (self.baseline, entry))
+            return (f"{base / mean:.2f}\u00d7", base / mean) if base > 0 and mean > 0 else _BLANK
 
         unit = metric_label("samples", self.split)
         return {
@@ -235,16 +246,15 @@ class ResultsTable:
     def _at_common_time(self) -> dict[str, Column]:
         if (seconds := self.seconds) is None:
             return {}
-        found = [
+        summaries = [
             Summary(evaluation_at(run, seconds).get(self.measure) for run in entry.runs)
             for entry in self.entries
         ]
-        cells = [
-            (text + "†" * any(run.metrics[-1].seconds < seconds for run in entry.runs), value)
-            for entry, (text, value) in zip(
-                self.entries, _measured(self.measure, found), strict=True
-            )
-        ]
+        cells = _metric_cells(self.measure, summaries)
+        for k, entry in enumerate(self.entries):
+            if any(run.metrics[-1].seconds < seconds for run in entry.runs):
+                text, value = cells[k]
+                cells[k] = (text + "†", value)
         return {"at": Column(f"{metric_label(self.measure)} at {_seconds(seconds)} s", cells)}
 
 
@@ -254,27 +264,27 @@ def duration(seconds: Summary) -> str:
     return seconds.text(f".{decimals}f")
 
 
-def _measured(metric: str, column: Sequence[Summary]) -> list[Cell]:
+def _metric_cells(metric: str, column: Sequence[Summary]) -> list[Cell]:
     """Format a metric with equally many decimals in each row, unless magnitudes differ widely."""
     typical = statistics.median([abs(s.mean) for s in column if 1e-4 <= abs(s.mean) < 1e6] or [1])
 
-    def text(found: Summary) -> str:
+    def text(stats: Summary) -> str:
         if metric in FRACTIONS:
-            return found.text(".1%")
-        if found.mean and not 1e-4 <= abs(found.mean) < 1e6:
-            return found.text(".3g")
-        size = min(max(typical, abs(found.mean) / 100), 100 * abs(found.mean) or typical)
-        return found.text(f",.{max(0, 3 - math.floor(math.log10(size)))}f")
+            return stats.text(".1%")
+        if stats.mean and not 1e-4 <= abs(stats.mean) < 1e6:
+            return stats.text(".3g")
+        # Show four digits of the column's median, unless this value is over 100 times off.
+        size = min(max(typical, abs(stats.mean) / 100), 100 * abs(stats.mean) or typical)
+        return stats.text(f",.{max(0, 3 - math.floor(math.log10(size)))}f")
 
-    return [_BLANK if math.isnan(found.mean) else (text(found), found.mean) for found in column]
+    return [_BLANK if math.isnan(stats.mean) else (text(stats), stats.mean) for stats in column]
 
 
 def _rate(entry: Entry) -> Cell:
     if entry.rate is None or not entry.runs:
         return "interrupted" if entry.error == "interrupted" else "failed", math.nan
-    return (
-        _BLANK if math.isnan(entry.rate) else (f"{entry.rate:g}{'*' * entry.at_edge}", entry.rate)
-    )
+    star = "*" if entry.at_edge else ""
+    return _BLANK if math.isnan(entry.rate) else (f"{entry.rate:g}{star}", entry.rate)
 
 
 def _megabytes(count: float) -> str:

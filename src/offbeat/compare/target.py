@@ -71,8 +71,8 @@ class Target:
                 f"target is {given!r}; expected an accuracy such as 0.9, or a metric and a "
                 "finite value such as loss=0.3 or 'f1>=0.8'"
             )
-        known = MODES.get(metric)
-        mode = "min" if "<" in relation else "max" if ">" in relation else known
+        usual_mode = MODES.get(metric)
+        mode = "min" if "<" in relation else "max" if ">" in relation else usual_mode
         if mode is None and higher_is_better(metric):
             mode = "max"
         if mode is None:
@@ -80,8 +80,8 @@ class Target:
                 f"target is {given!r}; cannot tell whether higher or lower {metric} is better: "
                 f"use '{metric}>=VALUE' or '{metric}<=VALUE'"
             )
-        if known is not None and mode != known:
-            better = "lower" if known == "min" else "higher"
+        if usual_mode is not None and mode != usual_mode:
+            better = "lower" if usual_mode == "min" else "higher"
             raise ValueError(
                 f"target is {given!r}, but {better} {metric} is better; use {metric}={number}"
             )
@@ -128,6 +128,7 @@ class Target:
         bests: list[float] = []
         for run in runs:
             scores = self._scores(run)[1]
+            # Count a value only if it lasts for three evaluations, as `first` does.
             held = list(filter(math.isfinite, sustained(scores)))
             if held and max(held) > scores[0] and not incomplete(run):
                 bests.append(max(held))
@@ -150,10 +151,9 @@ class Target:
     def _scores(self, run: Run) -> tuple[list[Metrics], list[float]]:
         """Return the evaluations that have the metric, and its values with higher being better."""
         rows = [row for row in run.metrics if not math.isnan(row.get(self.metric))]
+        scores = [self.sign * row.get(self.metric) for row in rows]
         # The extra -inf keeps a failed run from meeting the target with its last evaluations.
-        return rows, [self.sign * row.get(self.metric) for row in rows] + [-math.inf] * bool(
-            run.error
-        )
+        return rows, [*scores, -math.inf] if run.error else scores
 
 
 def incomplete(run: Run) -> str | None:

@@ -37,7 +37,7 @@ class Plan:
     def trial(self, label: str, rate: float, seed: int, settings: Settings = ()) -> TuningRun:
         """Return the task of a tuning run, which is evaluated on the validation set."""
         experiment = self._experiment(label, rate, seed, "validation", settings)
-        if not self.timed:  # Only the last evaluation counts.
+        if not self.timed:  # Only the last evaluation counts, so skip the intermediate ones.
             experiment = dataclasses.replace(experiment, evaluate_every=1 << 61)
         others = "".join(f",{file_name(f'{k}={v}')}" for k, v in shown(settings).items())
         name = f"{file_name(label)}{others},lr={float(rate)},seed={seed}"
@@ -85,13 +85,14 @@ def run_label(label: str, seed: int, seeds: Sequence[int]) -> str:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Targeted:
-    """Raises MissingMetric before training if the target's metric is not recorded."""
+    """A task mixin that raises MissingMetric before training if the target's metric is missing."""
 
     goal: Target
     timed: bool = False
 
     def should_stop(self, metrics: Sequence[Metrics]) -> bool:
-        # An accuracy target is the default, so a problem without accuracy falls back to its loss.
+        # Check only the first evaluation. Accuracy, the default target, may be missing unless
+        # tuning for time, because such a problem is ranked by its loss.
         if len(metrics) == 1 and (self.timed or self.goal.metric != "accuracy"):
             self.goal.require(metrics[0])
         return False
@@ -105,6 +106,7 @@ class TuningRun(_Targeted, TrialTask[Trial]):
 
     def load(self, folder: Path) -> Trial | None:
         saved = read_result(folder)
+        # Rerun unless the file has exactly the fields of `Trial`; `settings` is optional.
         if not isinstance(saved, dict) or {*saved, "settings"} != vars(self.blank).keys():
             return None
         results = {name: saved[name] for name in saved.keys() - {"rate", "settings"}}
