@@ -154,7 +154,7 @@ def test_labels_are_escaped_in_markdown():
     assert markdown(["a|b $1 *c* d_e"], []).startswith(r"| a\|b \$1 \*c\* d_e |")
 
 
-def test_commas_inside_brackets_and_quotes_do_not_split():
+def test_swept_values_are_not_split_at_commas_inside_brackets_or_quotes():
     def values_of(text):
         return named_values("--over", f"name={text}")[1]
 
@@ -166,7 +166,7 @@ def test_commas_inside_brackets_and_quotes_do_not_split():
     assert values_of("[null, 0.5]") == ["null", "0.5"]
 
 
-def test_the_python_interface_takes_objects():
+def test_grid_accepts_method_and_optimizer_objects_as_swept_values():
     over = {"method": [AsyncSGD(), LocalSGD(local_steps=2)], "method.colocated": [False]}
     with pytest.raises(ValueError, match="LocalSGD has no setting 'colocated'"):
         grid(BASE, over)

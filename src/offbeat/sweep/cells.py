@@ -91,20 +91,20 @@ def check_cells(cells: Sequence[Cell]) -> list[Cell]:
     Raises:
         ValueError: if two cells describe the same experiment.
     """
-    made: dict[str, Cell] = {}
-    named: list[Cell] = []
+    by_config: dict[str, Cell] = {}
+    unique: list[Cell] = []
     names = set[str]()
     for cell in cells:
         text = json.dumps(cell.config, sort_keys=True, default=str)
-        twin = made.setdefault(text, cell)
+        twin = by_config.setdefault(text, cell)
         if twin is not cell:
-            raise ValueError(f"{_told(twin)} and {_told(cell)} are the same experiment")
+            raise ValueError(f"{_label(twin)} and {_label(cell)} are the same experiment")
         name, k = cell.name, 2
         while name.lower() in names:
             name, k = f"{cell.name}-{k}", k + 1
         names.add(name.lower())
-        named.append(cell if name == cell.name else dataclasses.replace(cell, name=name))
-    return named
+        unique.append(cell if name == cell.name else dataclasses.replace(cell, name=name))
+    return unique
 
 
 def cell_name(values: Mapping[str, str]) -> str:
@@ -114,5 +114,5 @@ def cell_name(values: Mapping[str, str]) -> str:
     return re.sub(r"-+(?=,|$)", "", plain).strip("-.")[:NAME_LENGTH]
 
 
-def _told(cell: Cell) -> str:
+def _label(cell: Cell) -> str:
     return ", ".join(f"{name}={value}" for name, value in cell.values.items())

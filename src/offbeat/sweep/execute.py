@@ -1,4 +1,4 @@
-"""Sweep execution: simulate unfinished cells and save each one atomically."""
+"""Run a sweep: simulate each combination of settings (a cell) that is not saved yet."""
 
 from __future__ import annotations
 
@@ -121,8 +121,11 @@ def run_cells(
 
 
 def as_started(cells: Sequence[Cell], directory: Path) -> Sequence[Cell]:
-    """Return the cells with the data version of the sweep in `directory`, if there is one."""
-    newest = max((cell.experiment for cell in cells), key=lambda own: own.data_version or 0)
+    """Return the cells with the data version of the sweep in `directory`, if there is one.
+
+    The data version selects how data is split and encoded, which must not change on resuming.
+    """
+    newest = max((cell.experiment for cell in cells), key=lambda each: each.data_version or 0)
     version = with_saved_data_version(newest, directory / MANIFEST).data_version
     return [replace(cell, experiment=cell.experiment.with_data_version(version)) for cell in cells]
 
@@ -145,6 +148,8 @@ def _require_same_order(directory: Path, over: list[str]) -> None:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _CellTask(TrialTask[Row]):
+    """Saves one cell's run directory and final metrics, and returns them as a `Row`."""
+
     values: Mapping[str, str]
     light: bool
 
@@ -152,7 +157,7 @@ class _CellTask(TrialTask[Row]):
         path = folder / RESULT
         if not path.is_file():
             return None
-        # A file that is swept over may have been edited.
+        # Compare the settings again, because a file that is swept over may have been edited.
         if change := changed_settings(folder, to_config(self.experiment)):
             raise ValueError(
                 f"{folder} was run with different settings: {change}; delete it to rerun the "

@@ -49,26 +49,28 @@ def pivot(
             )
     if rows is not None and rows == columns:
         raise ValueError(f"--rows and --columns are both {rows}")
-    free = [name for name in [*(n for n in over if n != SEED), SEED] if name in over]
-    first = rows or next((name for name in free if name != columns), None)
-    if first is None:
+    candidates = sorted(over, key=lambda name: name == SEED)  # The seed is the last choice.
+    row_setting = rows or next((name for name in candidates if name != columns), None)
+    if row_setting is None:
         raise ValueError(f"--columns {columns} leaves no swept field for the rows")
-    rest = [name for name in free if name != first]
-    second = columns or (rest[0] if rest and (rest[0] != SEED or first == SEED) else None)
-    further = [name for name in over if name not in (first, second, SEED)]
+    rest = [name for name in candidates if name != row_setting]
+    # By default, average over the seeds rather than give each a column.
+    default = rest[0] if rest and (rest[0] != SEED or row_setting == SEED) else None
+    column_setting = columns or default
+    fixed_settings = [name for name in over if name not in (row_setting, column_setting, SEED)]
     tables: dict[tuple[str, ...], dict[tuple[str, str], list[Row]]] = {}
     for row in results:
-        table = tables.setdefault(tuple(row.values[name] for name in further), {})
-        at = (row.values[first], row.values[second] if second else "")
-        table.setdefault(at, []).append(row)
+        table = tables.setdefault(tuple(row.values[name] for name in fixed_settings), {})
+        position = (row.values[row_setting], row.values[column_setting] if column_setting else "")
+        table.setdefault(position, []).append(row)
     return [
         Pivot(
-            fixed=dict(zip(further, key, strict=True)),
-            rows=first,
-            columns=second,
-            row_values=over[first],
-            column_values=over[second] if second else [""],
-            groups={at: Group(rows=found) for at, found in table.items()},
+            fixed=dict(zip(fixed_settings, key, strict=True)),
+            rows=row_setting,
+            columns=column_setting,
+            row_values=over[row_setting],
+            column_values=over[column_setting] if column_setting else [""],
+            groups={position: Group(rows=seeds) for position, seeds in table.items()},
         )
         for key, table in tables.items()
     ]
@@ -93,8 +95,8 @@ def _value_text(group: Group, measure: str) -> str:
         if all(map(is_stopped, errors)):
             return "stopped"
         word = "diverged" if all(e.startswith("diverged") for e in errors) else "failed"
-        whole = group.failed == len(group.rows)
-        return word if whole else f"{group.failed} of {len(group.rows)} {word}"
+        all_failed = group.failed == len(group.rows)
+        return word if all_failed else f"{group.failed} of {len(group.rows)} {word}"
     mean, spread = group.mean, group.spread
     if any(math.isnan(row.accuracy) for row in group.rows):
         # If other problems in the table have an accuracy, the title does not mention the loss.

@@ -33,7 +33,7 @@ class Row:
         extra: the problem's own metrics, such as r2 or perplexity.
         others: the remaining columns of metrics.csv, such as train_loss.
         stop: the reason for stopping, in words.
-        shortfall: the label of `Run.shortfall`, or "".
+        shortfall: how a run without an error fell short, such as "missed the target", or "".
     """
 
     cell: str
@@ -53,8 +53,8 @@ class Row:
 
     def get(self, metric: str) -> float:
         """Return the final value of any metric, or NaN."""
-        own = getattr(self, metric) if metric in MEASURED else self.others.get(metric, math.nan)
-        return self.extra.get(metric, own)
+        value = getattr(self, metric) if metric in MEASURED else self.others.get(metric, math.nan)
+        return self.extra.get(metric, value)
 
     @property
     def measured(self) -> float:

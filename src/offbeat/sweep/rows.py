@@ -39,16 +39,21 @@ class Rows(list[Row]):
     def describe(self, read: Callable[[Row], Description]) -> None:
         """Set the attributes, given a function that returns the settings of a cell."""
         swept = list(self[0].values)
-        unlike = {tuple(v for k, v in r.values.items() if within(k, "optimizer")): r for r in self}
-        about = list(map(read, unlike.values()))
-        self.split, self.rates = about[0].evaluate_on, "" if RATE in swept else rates_text(about)
-        self.setup = f"{setup_text([(about[0], 'simulated')], swept)} {self.rates}".strip()
+        # Read one cell per choice of optimizer, since each may have its own learning rate.
+        by_optimizer = {
+            tuple(value for name, value in row.values.items() if within(name, "optimizer")): row
+            for row in self
+        }
+        descriptions = list(map(read, by_optimizer.values()))
+        self.split = descriptions[0].evaluate_on
+        self.rates = "" if RATE in swept else rates_text(descriptions)
+        self.setup = f"{setup_text([(descriptions[0], 'simulated')], swept)} {self.rates}".strip()
 
     @property
     def shortfall(self) -> str:
         """A sentence that counts the runs that fell short, or ""."""
         counts = Group(rows=self).shortfall
-        return counts and f"The results include runs that fell short: {counts}."
+        return f"The results include runs that fell short: {counts}." if counts else ""
 
     def to_dataframe(self) -> DataFrame:
         """Return one row per cell, with the columns of sweep.csv. Swept values are text."""
@@ -70,22 +75,26 @@ class Rows(list[Row]):
             name for name in (*MEASURED, *OTHERS) if not all(math.isnan(r.get(name)) for r in self)
         ]
         known = dict.fromkeys([main, "loss", *extras, *names])
-        for name in set(metrics or ()) - known.keys():
+        if unknown := set(metrics or ()) - known.keys():
+            name = next(iter(unknown))
             raise ValueError(f"{name!r} was not recorded; choose from {', '.join(known)}")
         charts: dict[str, Chart] = {}
         tables: dict[str, Table] = {}
         for metric in metrics or dict.fromkeys([main, "loss", *extras]):
             stem = "sweep" if metric == main else f"sweep-{metric}"
             charts[stem] = self.chart(metric)
-            tables |= self.tables(metric, stem) if metrics or metric == main else {}
+            if metrics or metric == main:
+                tables |= self.tables(metric, stem)
         swept = [setting_label(name) for name in self[0].values if name != SEED]
         return Exhibits(charts, tables, f"Sweep over {', '.join(swept) or SEED}")
 
     @property
     def axis(self) -> str | None:
         """The first swept setting other than the seed that has several values, all numbers."""
-        over = columns_of(self).items()
-        return next((n for n, v in over if n != SEED and v[1:] and _numbers(v)), None)
+        for name, values in columns_of(self).items():
+            if name != SEED and len(values) > 1 and _numbers(values):
+                return name
+        return None
 
     def _repr_html_(self) -> str | None:
         return "".join(table.html() for table in self.exhibits().tables.values()) if self else None
@@ -94,16 +103,16 @@ class Rows(list[Row]):
         """Return the pivot tables of a metric, by the names of their files."""
         pivots, tables = self._pivots(metric), dict[str, Table]()
         measure = "accuracy" if metric in FRACTIONS else "loss"
-        for k, found in enumerate(pivots, 1):
-            columns = [_column(found, v) or metric_label(metric) for v in found.column_values]
+        for k, each in enumerate(pivots, 1):
+            columns = [_column_label(each, v) or metric_label(metric) for v in each.column_values]
             rows = [
-                [row] + [text_of(found.groups.get((row, v)), measure) for v in found.column_values]
-                for row in found.row_values
+                [row] + [text_of(each.groups.get((row, v)), measure) for v in each.column_values]
+                for row in each.row_values
             ]
             rows = [[cell.replace(" ±", " ± ") for cell in row] for row in rows]
-            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed(found)]))
-            table = Table(title, [setting_label(found.rows), *columns], rows, self._caption(found))
-            tables[stem + f"-{k}" * (len(pivots) > 1)] = table
+            title = ", ".join(filter(None, [f"Final {self._quantity(metric)}", _fixed_text(each)]))
+            table = Table(title, [setting_label(each.rows), *columns], rows, self._caption(each))
+            tables[f"{stem}-{k}" if len(pivots) > 1 else stem] = table
         return tables
 
     def chart(self, metric: str) -> Chart:
@@ -111,16 +120,17 @@ class Rows(list[Row]):
         pivots, scale = self._pivots(metric), 100 if metric in FRACTIONS else 1
         panels = [
             Panel(
-                title=_fixed(found),
+                title=_fixed_text(table),
                 y=self._quantity(metric),
-                series=[_series(found, column, scale) for column in found.column_values],
+                series=[_series(table, column, scale) for column in table.column_values],
                 ceiling=scale if ceiling_of(metric) else None,
             )
-            for found in pivots
+            for table in pivots
         ]
         means = [
             m.mean for p in panels for s in p.series for m in s.marks if not math.isnan(m.mean)
         ]
+        # Use logarithmic axes for positive values that span a wide range.
         if scale == 1 and max(means, default=0) > 50 * min(means, default=0) > 0:
             panels = [replace(panel, log=True) for panel in panels]
         numbers = _numbers(pivots[0].row_values)
@@ -135,46 +145,55 @@ class Rows(list[Row]):
         )
 
     def _pivots(self, metric: str) -> list[Pivot]:
-        """Return a metric's pivots, passing it as `accuracy` if it is a fraction, else `loss`."""
+        """Return a metric's pivot tables.
+
+        `pivot` tabulates only accuracy or loss, so the metric is copied into `accuracy` if it is a
+        fraction, and into `loss` otherwise.
+        """
         if metric in FRACTIONS:
             return pivot([replace(row, accuracy=row.get(metric)) for row in self], self.axis)
         return pivot([replace(r, accuracy=math.nan, loss=r.get(metric)) for r in self], self.axis)
 
     def _quantity(self, metric: str) -> str:
-        return metric_label(metric, self.split) + " (%)" * (metric in FRACTIONS)
+        return metric_label(metric, self.split) + (" (%)" if metric in FRACTIONS else "")
 
-    def _caption(self, found: Pivot) -> str:
-        seeds = max(len(group.rows) for group in found.groups.values())
-        spread = f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+    def _caption(self, table: Pivot) -> str:
+        seeds = max(len(group.rows) for group in table.groups.values())
+        spread = f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
         return " ".join(filter(None, [self.setup, spread, self.shortfall]))
 
 
-def _fixed(found: Pivot) -> str:
-    return ", ".join(starmap(value_label, found.fixed.items()))
+def _fixed_text(table: Pivot) -> str:
+    return ", ".join(starmap(value_label, table.fixed.items()))
 
 
-def _column(found: Pivot, value: str) -> str:
-    return value_label(found.columns, value) if found.columns else ""
+def _column_label(table: Pivot, value: str) -> str:
+    return value_label(table.columns, value) if table.columns else ""
 
 
 def _numbers(texts: Sequence[str]) -> list[float]:
     """Return the values if all are finite numbers, and otherwise none."""
     with suppress(ValueError):
-        return list(map(float, texts)) * all(math.isfinite(float(text)) for text in texts)
+        numbers = list(map(float, texts))
+        return numbers if all(map(math.isfinite, numbers)) else []
     return []
 
 
-def _series(found: Pivot, column: str, scale: float) -> Series:
+def _series(table: Pivot, column: str, scale: float) -> Series:
+    """Return one column of a pivot table as a series, marking the runs that fell short."""
+
     def value(row: Row) -> float:
-        return math.nan if row.error else scale * row.accuracy if scale > 1 else row.loss
+        if row.error:
+            return math.nan
+        return scale * row.accuracy if scale > 1 else row.loss
 
     marks: list[Mark] = []
     events: list[Mark] = []
-    for x, row in zip(
-        _numbers(found.row_values) or found.row_values, found.row_values, strict=True
-    ):
-        if group := found.groups.get((row, column)):
+    positions = _numbers(table.row_values) or table.row_values
+    for x, row in zip(positions, table.row_values, strict=True):
+        if group := table.groups.get((row, column)):
             marks.append(Mark(x, list(map(value, group.rows))))
             labels = dict.fromkeys(row.shortfall for row in group.rows if row.shortfall)
-            events += [replace(marks[-1], note=f"a run {' or '.join(labels)}")] if labels else []
-    return Series(_column(found, column), marks, events=events)
+            if labels:
+                events.append(replace(marks[-1], note=f"a run {' or '.join(labels)}"))
+    return Series(_column_label(table, column), marks, events=events)
