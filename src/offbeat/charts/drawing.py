@@ -25,7 +25,7 @@ _CHARACTERS_PER_INCH = 16
 _NARROWEST_ENTRY = 0.6  # The minimum width of a legend entry, in inches.
 
 Handles = dict[str, Any]
-"""Legend handles by label."""
+"""Legend handles by label: of the series, or of the symbols (`keys`) that mark failures."""
 
 
 def draw(chart: Chart, figure: Figure | None = None) -> Figure:
@@ -42,7 +42,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
     figure.set_layout_engine("constrained")
     legend: Handles = {}
     keys: Handles = {}
-    first: dict[tuple[str, str], Axes] = {}
+    first_axes: dict[tuple[str, str], Axes] = {}
     with mpl.rc_context(STYLE):
         for index, panel in enumerate(panels, 1):
             axes = figure.add_subplot(rows, columns, index)
@@ -57,7 +57,7 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
                 continue
             legend |= _plot(axes, chart, panel, keys)
             _scale(axes, chart, panel, room)
-            if (shared := first.setdefault((panel.y, panel.group), axes)) is not axes:
+            if (shared := first_axes.setdefault((panel.y, panel.group), axes)) is not axes:
                 axes.sharey(shared)
                 axes.autoscale(axis="y")
                 if panel.has_log_y and not (panel.percent or panel.limits):
@@ -65,9 +65,11 @@ def draw(chart: Chart, figure: Figure | None = None) -> Figure:
                     _log_ticks(axes.yaxis, *axes.get_ylim())
             if limits := panel.limits or chart.limits:
                 axes.set_ylim(*limits)
-        lines = _legend(figure, legend | keys, width)
+        legend_lines = _legend(figure, legend | keys, width)
     slanted = any(text.get_rotation() for text in figure.axes[0].get_xticklabels()[:1])
-    figure.set_size_inches(width, height + (0.16 * lines + 0.4 * rows * slanted) * (not chart.size))
+    # Add height for the legend and for slanted tick labels, unless the user chose the size.
+    extra = 0 if chart.size else 0.16 * legend_lines + 0.4 * rows * slanted
+    figure.set_size_inches(width, height + extra)
     return figure
 
 
@@ -94,11 +96,14 @@ def _arranged(chart: Chart) -> tuple[list[Panel], int]:
     panels = chart.panels
     if _has_many_categories(chart):
         return panels, 1
-    ours = [panel for panel in panels if panel.group == panels[0].group]
-    if 2 * len(ours) == len(panels) and panels[: len(ours)] == ours:
-        return [p for pair in zip(ours, panels[len(ours) :], strict=True) for p in pair], 2
-    alike = sum(panel.y == panels[0].y for panel in panels)
-    is_triple = not (chart.is_map and chart.x) and len(panels) % 3 == 0 and alike != 2
+    # If there are two equal groups, such as measured and published, show them side by side.
+    first_group = [panel for panel in panels if panel.group == panels[0].group]
+    if 2 * len(first_group) == len(panels) and panels[: len(first_group)] == first_group:
+        pairs = zip(first_group, panels[len(first_group) :], strict=True)
+        return [panel for pair in pairs for panel in pair], 2
+    # Use three columns if they fill every row, except for pairs and for maps with an x label.
+    same_quantity = sum(panel.y == panels[0].y for panel in panels)
+    is_triple = not (chart.is_map and chart.x) and len(panels) % 3 == 0 and same_quantity != 2
     return panels, 3 if is_triple else min(2, len(panels))
 
 
@@ -159,18 +164,19 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
     """
     positions, categorical = panel.positions, chart.is_categorical(panel)
     low, high = _range(each for each in chart.panels if each.y == panel.y)
-    # Bars must start at zero, which would hide the differences between close values.
-    bars = chart.kind == "bar" and not low > high / 2 > 0
+    # Draw points instead of bars if the values are close, because bars must start at zero.
+    are_close = high / 2 > 0 and low > high / 2
+    bars = chart.kind == "bar" and not are_close
     width = (0.8 if bars else 0.5) / max(1, len(panel.series))
     handles: Handles = {}
-    failed = 0
+    cross_rows = 0
     for slot, series in enumerate(panel.series):
         if not (marks := chart.marks_of(panel, series)):
             continue
         index = offset + chart.names.index(series.name)
         style = style_of(index)
-        # Matplotlib omits labels that start with an underscore.
-        name = " " * series.label.startswith("_") + series.label
+        # Prepend a space, because Matplotlib omits labels that start with an underscore.
+        name = f" {series.label}" if series.label.startswith("_") else series.label
         x = np.array([positions.index(m.x) if categorical else m.x for m in marks], dtype=float)
         y, band = np.array([m.mean for m in marks]), np.array([*map(panel.band, marks)]).T
         error = np.nan_to_num(abs(band - y))
@@ -195,8 +201,8 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         else:
             line: Any = _line(style) | ({} if chart.kind == "line" else {"linestyle": "none"})
             spread = error if error.any() else None
-            whole = np.where(partial, np.nan, y)
-            handle = axes.errorbar(x, whole, spread, marker=style.marker, elinewidth=0.8, **line)
+            complete = np.where(partial, np.nan, y)
+            handle = axes.errorbar(x, complete, spread, marker=style.marker, elinewidth=0.8, **line)
             axes.plot(x[partial], y[partial], style.marker, color=style.color, mfc="white")
         if partial.any() and chart.kind != "curve":
             keys[PARTIAL] = Line2D([], [], ls="", marker="s", color=GREY, mfc="white")
@@ -207,12 +213,15 @@ def _plot(axes: Axes, chart: Chart, panel: Panel, keys: Handles, offset: int = 0
         places = dict(zip((mark.x for mark in marks), x, strict=True))
         # Points and bars get rings around their events, since a marker would hide a cross.
         _mark_events(axes, series, style, keys, places, rings=chart.kind != "curve")
-        if len(missing := x[np.isnan(y) | partial]) and chart.kind != "curve":
-            top = np.full(len(missing), 1.03 + 0.04 * failed)
+        # Put a cross above the axes wherever a seed has no value, in one row per series.
+        missing = x[np.isnan(y) | partial]
+        if len(missing) and chart.kind != "curve":
+            top = np.full(len(missing), 1.03 + 0.04 * cross_rows)
             above = axes.get_xaxis_transform()
             axes.plot(missing, top, "x", color=style.color, transform=above, clip_on=False)
-            failed += chart.kind != "bar"
-            axes.set_title(axes.get_title(), pad=12 + 6 * failed)
+            if chart.kind != "bar":  # Bars are offset sideways, so their crosses share a row.
+                cross_rows += 1
+            axes.set_title(axes.get_title(), pad=12 + 6 * cross_rows)
             keys[MISSING] = Line2D([], [], ls="", marker="x", color=GREY)
     for name, height in panel.references.items():
         keys[name] = axes.axhline(height, color="#333333", linestyle=(0, (6, 3)), linewidth=0.7)
@@ -252,7 +261,7 @@ def _scale(axes: Axes, chart: Chart, panel: Panel, room: int) -> None:
                 axes.set_xscale("log")
                 _log_ticks(axes.xaxis, min(positive), max(positive))
             else:
-                # A tick inside the linear part would overlap the one at zero.
+                # Show zero with a linear part that ends at the first tick, so that none overlap.
                 decade = 10.0 ** math.floor(math.log10(min(positive)))
                 linear = min(positive) if chart.discrete else decade
                 axes.set_xscale("symlog", linthresh=linear, linscale=0.3)

@@ -39,13 +39,13 @@ def plotly_figure(chart: Chart) -> Spec:
         data = [_map(chart, panel)]
     else:
         data = [trace for series in panel.series for trace in _traces(chart, panel, series)]
-    named = 0 if chart.is_map else sum(bool(series.marks) for series in panel.series)
+    legend_entries = 0 if chart.is_map else sum(bool(series.marks) for series in panel.series)
     layout = {
         "xaxis": x,
         "yaxis": y,
         "shapes": [_reference(*item) for item in panel.references.items()],
-        "height": 340 + 19 * named,
-        "showlegend": named > 0,
+        "height": 340 + 19 * legend_entries,
+        "showlegend": legend_entries > 0,
         "legend": {"orientation": "h", "x": 0, "y": 1.02, "yanchor": "bottom", "maxheight": 0.6},
         "hoverlabel": {"namelength": -1},
         "paper_bgcolor": "rgba(0,0,0,0)",
@@ -71,6 +71,7 @@ def _axis(title: str, *, log: bool, values: Iterable[Position]) -> Spec:
         return axis
     positive = [float(value) for value in values if 0 < float(value) < math.inf] or [1]
     decades = math.log10(max(positive)) - math.log10(min(positive))
+    # The tick step is in decades. "D2" is Plotly's code for ticks at 1, 2 and 5.
     step = math.ceil(decades / 8) if decades > 2 else "D2" if decades > 0.7 else None
     return axis | {"type": "log", "dtick": step, "tickformat": ".3~g"}
 

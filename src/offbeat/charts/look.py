@@ -1,4 +1,4 @@
-"""The user's choices for the appearance of a chart."""
+"""Apply the user's scales, labels and size to charts, for `offbeat.plot` and exports."""
 
 from __future__ import annotations
 
@@ -37,6 +37,7 @@ class Look:
             replace(
                 panel,
                 y=panel.y if self.ylabel is None else self.ylabel,
+                # Keep different quantities on separate scales, even if they get the same label.
                 group=panel.group if self.ylabel is None else panel.group + panel.y,
                 log=self.yscale == "log" if self.yscale else panel.log,
                 limits=None if self.yscale == "log" and not panel.log else panel.limits,
@@ -52,19 +53,23 @@ def renaming(names: Sequence[str], labels: Labels | None) -> dict[str, str]:
     """Return the new name of each series. Raises ValueError if `labels` does not fit them."""
     labels = [labels] if isinstance(labels, str) else labels or {}
     if not isinstance(labels, Mapping):
-        heads = list(dict.fromkeys(name.partition(", ")[0] for name in names))
-        if len(labels) == len(heads) < len(names):  # One label per prefix, such as LARS and LAMB.
-            new = dict(zip(heads, labels, strict=True))
+        prefixes = list(dict.fromkeys(name.partition(", ")[0] for name in names))
+        # Also accept one label per prefix, such as LARS and LAMB.
+        if len(labels) == len(prefixes) and len(prefixes) < len(names):
+            new = dict(zip(prefixes, labels, strict=True))
             labels = [_renamed(name, new) for name in names]
         if len(labels) != len(names):
             listed = "; ".join(names) or "the only series"
             raise ValueError(f"expected {len(names)} labels, for {listed}; got {len(labels)}")
         labels = dict(zip(names, labels, strict=True))
     # A sweep's series can also be given as a setting, such as "cluster.workers=4".
-    for old in (old for old in labels.keys() - set(names) if "=" in old):
-        found = [n for n in names if f" {n}".endswith(f" {old.partition('=')[2]}")]
-        labels = {(found or [k])[0] if k == old else k: new for k, new in labels.items()}
-    for name in labels.keys() - set(names):
+    for setting in labels.keys() - set(names):
+        if "=" in setting:
+            value = setting.partition("=")[2]
+            series = next((name for name in names if f" {name}".endswith(f" {value}")), setting)
+            labels = {series if old == setting else old: label for old, label in labels.items()}
+    if unknown := labels.keys() - set(names):
+        name = next(iter(unknown))
         raise ValueError(f"no series is named {name!r}; choose from {'; '.join(names)}")
     renamed = {name: str(labels.get(name, name)) for name in names}
     if len(set(renamed.values())) < len(names):
@@ -79,14 +84,15 @@ def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
         return exhibits
     old = list(map(position_text, first.names))
     is_single = isinstance(labels, str) or (isinstance(labels, Sequence) and len(labels) == 1)
-    if old == [""] and not is_single:  # A single label names the series.
+    # With one unnamed series, several labels rename its categories and a single label names it.
+    if old == [""] and not is_single:
         old = [x for x in first.panels[0].positions if isinstance(x, str)] or old
     names = renaming(old, labels)
     # Charts against a numeric setting shorten a name such as "LARS, batch size 32" to "LARS".
     names = {o.partition(", ")[0]: n.partition(", ")[0] for o, n in names.items()} | names
 
     def text(value: str) -> str:
-        return value and _renamed(value, names)
+        return _renamed(value, names) if value else value
 
     def marks(found: list[Mark]) -> list[Mark]:
         return [replace(m, x=text(m.x)) if isinstance(m.x, str) else m for m in found]
@@ -98,6 +104,7 @@ def relabeled(exhibits: Exhibits, labels: Labels | None) -> Exhibits:
     def chart(one: Chart) -> Chart:
         panels = [replace(panel, series=list(map(series, panel.series))) for panel in one.panels]
         title = text(one.title) if one.is_map else one.title
+        # An analysis has titles such as "From NAME (0) to each run (1)".
         title = re.sub(r"(?<=^From ).*(?= \(0\))", lambda start: text(start[0]), title)
         return replace(one, title=title, panels=one.panels if one.is_map else panels)
 

@@ -51,6 +51,7 @@ _NUMBER = re.compile(r"(-?[\d,]+)(\.\d+)?([%*\u00d7\u2020]*(?: ± [\d.,]+\u2020?
 
 def latex_text(text: str) -> str:
     """Escape text for LaTeX."""
+    # Turn the sign of a number into a minus, and keep LaTeX from joining "--" into a dash.
     text = re.sub(r"(?<![^\s(=])-(?=\d)", "\u2212", " ".join(text.split()))
     return re.sub("-(?=-)", "-{}", text.translate(_LATEX))
 
@@ -89,7 +90,8 @@ def latex_document(
             rf"\caption{{{_caption(caption, '')}}}\label{{fig:{_key(name)}}}",
             r"\end{figure}",
         ]
-        lines += [r"\clearpage"] * (count % 12 == 0)  # LaTeX limits the number of waiting floats.
+        if count % 12 == 0:  # Flush the floats, because LaTeX limits how many can wait.
+            lines.append(r"\clearpage")
     return "\n".join([*lines, r"\end{document}"]) + "\n"
 
 
@@ -129,15 +131,17 @@ def _latex_column(title: str, cells: list[str]) -> list[str]:
     title = re.sub(r"^[a-z](?=[a-z-]*( |$))", lambda first: first[0].upper(), title)
     lines = textwrap.wrap(title, max(width, 12), break_long_words=False)
     head = r"\\".join(map(latex_text, lines))
-    head = rf"\begin{{tabular}}[b]{{@{{}}{side}@{{}}}}{head}\end{{tabular}}" if lines[1:] else head
+    if len(lines) > 1:
+        head = rf"\begin{{tabular}}[b]{{@{{}}{side}@{{}}}}{head}\end{{tabular}}"
     if width > _WRAPPED and not numbers:
         box = r"\parbox[t]{5.5cm}{\raggedright %s\strut\smallskip}"
         return [side, head, *(box % latex_text(cell) for cell in cells)]
 
     def padded(cell: str, part: int) -> str:
+        """Return one part of a number, padded invisibly to the longest such part in the column."""
         text, longest = numbers[cell][part], max((n[part] for n in numbers.values()), key=len)
         shown, hidden = (each.translate(_LATEX) for each in (text, longest[len(text) :]))
-        return shown + rf"\phantom{{{hidden}}}" * bool(hidden)
+        return rf"{shown}\phantom{{{hidden}}}" if hidden else shown
 
     texts = [
         latex_text(numbers[c][0]) + padded(c, 1) + padded(c, 2) if c in numbers else latex_text(c)

@@ -1,4 +1,8 @@
-"""Charts and tables as plain data. All strings are literal text, never markup."""
+"""Charts and tables as plain data, which the other modules of this package render.
+
+A `Chart` has panels, a `Panel` has series, and a `Series` has marks (data points). `Exhibits` is
+the set of all charts and tables of one report. All strings are literal text, never markup.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +95,7 @@ class Series:
 
     @property
     def label(self) -> str:
-        return position_text(self.name) + f" ({self.note})" * bool(self.note)
+        return position_text(self.name) + (f" ({self.note})" if self.note else "")
 
 
 @dataclass(frozen=True, kw_only=True)
