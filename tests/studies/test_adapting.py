@@ -95,7 +95,7 @@ def test_setting_epochs_changes_both_the_budget_and_the_schedule(path, options):
     )
 
 
-def test_a_part_runs_with_its_prerequisites_and_claims(path):
+def test_selecting_a_study_part_keeps_its_prerequisites_and_only_their_claims(path):
     study = load_study(path, parts="main")
     assert (list(study.parts), len(study.claims)) == (["tuned", "main"], 2)
     assert study.changes[-1] == "1 of 3 claims are about those runs and are left out."

@@ -39,7 +39,7 @@ def test_every_study_is_valid_and_has_enough_seeds_at_larger_scales(name, scale)
     assert all(len(study.seeds_of(study.part_of(claim.of))) >= 3 for claim in study.claims)
 
 
-def test_stale_error_finds_an_identity_hessian():
+def test_the_stale_error_probe_gives_a_cosine_of_one_if_the_hessian_is_the_identity():
     """With one batch and condition number 1, the gradient changes by exactly the step."""
     problem = LeastSquares(dimension=8, samples=32, condition=1, batch_size=32)
     run = simulate(SGD(), problem, cluster=Cluster(workers=1), budget=Budget(samples=32))

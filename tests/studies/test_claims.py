@@ -41,7 +41,7 @@ def finding(columns, relation="lower", **keys):
     return decide(measured(*columns), Claim.model_validate(claim))
 
 
-def test_verdict_and_sentence_flip_with_the_data():
+def test_a_claim_holds_and_then_does_not_hold_when_its_two_samples_are_swapped():
     low, high = [1.0, 1.1, 0.9], [2.1, 2.0, 1.9]
     assert finding([low, high]).sentence == (
         "Held: “Delay hurts”; loss was 1 (delay 0) against 2 (delay 1); "
@@ -104,7 +104,7 @@ def test_verdict_for_each_relation_margin_and_factor(relation, keys, verdict):
     assert finding([[1, 1, 1], [1.9, 2, 2.1], [3, 3, 3]], relation, **keys).verdict is verdict
 
 
-def test_sentence_counts_runs_without_a_value():
+def test_the_verdict_sentence_counts_runs_that_diverged_or_missed_the_target():
     sentence = finding([[1, 1, inf], [2, DIVERGED, DIVERGED]]).sentence
     assert "1 [1 of 3 not reached]" in sentence
     assert "2 [2 of 3 diverged]" in sentence
@@ -113,7 +113,7 @@ def test_sentence_counts_runs_without_a_value():
     assert "median difference (90% interval 1 or less)" in finding([stable, unstable]).sentence
 
 
-def test_sentence_explains_a_missing_verdict():
+def test_the_verdict_sentence_explains_why_a_claim_is_inconclusive():
     assert "values are missing on every seed" in finding([[nan] * 3] * 2).sentence
     assert "no seed reached the target" in finding([[inf] * 3] * 2).sentence
     assert "needs 3 seeds" in finding([[1], [2]]).sentence
@@ -134,7 +134,7 @@ def test_caveats_of_referenced_runs_qualify_the_verdict():
     assert relative.sentence.endswith("Caveats: lr at the edge.")
 
 
-def test_intervals_match_scipy():
+def test_confidence_intervals_of_the_mean_trimmed_mean_and_median_match_scipy():
     def interval(values):
         return estimate(values).lower, estimate(values).upper
 

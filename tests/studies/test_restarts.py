@@ -22,7 +22,9 @@ def test_training_with_restarts_matches_the_simulator_without_faults():
 @pytest.mark.parametrize(
     ("kind", "kept", "workers"), [("leave", 7 * 3, 2), ("crash", 4 * 3, 2), ("join", 7 * 2, 3)]
 )
-def test_only_a_crash_rolls_back(kind, kept, workers):
+def test_training_with_restarts_loses_steps_after_a_crash_but_not_after_a_leave_or_join(
+    kind, kept, workers
+):
     history = train_with_restarts(experiment(Fault(kind=kind, rank=0, at=0.075)), 0.05, 4).history
     resumed = next(row for row in history if row["seconds"] > 0.075)
     assert (resumed["seconds"], resumed["samples"]) == (0.125, 4 * kept)

@@ -87,7 +87,9 @@ claims:
         assert (table.time < table.seconds).all()
 
 
-def test_tuned_values_are_reused_scaled_and_plotted(write, tmp_path):
+def test_a_later_part_scales_the_tuned_learning_rate_of_an_earlier_part_and_is_plotted(
+    write, tmp_path
+):
     (tmp_path / "paper.csv").write_text("workers,boost,accuracy\n4,1,0.9\n4,2,0.8\n")
     (tmp_path / "own_probe.py").write_text("def size(run, k):\n  return {'d': k * len(run.vector)}")
     text = """

@@ -43,7 +43,7 @@ def text_of(study):
 
 
 @pytest.mark.parametrize("name", study_names())
-def test_no_number_is_stale_after_changing_every_variable(name):
+def test_study_text_contains_no_default_value_after_every_variable_is_changed(name):
     for scale in ("quick", "laptop", "paper"):
         study = templates(name, scale)
         defaults = {k: v for k, v in constants(study).items() if type(v) in (int, float)}

@@ -1,4 +1,8 @@
-"""Combine the layers of a study's settings into the settings of one run."""
+"""Compute the settings of each run (cell) of a study, and the key under which it is cached.
+
+A run's settings merge several layers. In increasing priority, they come from the study, values
+reused from an earlier part, the part, each axis of its grid, tuning, and the user's overrides.
+"""
 
 from __future__ import annotations
 
@@ -112,23 +116,24 @@ class Planner:
         """Return a reported run, or a validation run with the values of `trial`."""
         study, part = self.study, self.study.parts[name]
         runner = runner_named(part.runner)
-        own = self.layers(name, point)
+        point_layers = self.layers(name, point)
         source = self.reuse_source(name, point)
         reused = self.tuned(*source) if source else {}
         tuned = self.tuned(name, point) if trial is None else trial
-        layers = [study.settings, self._settings_in(name, reused), *own]
+        layers = [study.settings, self._settings_in(name, reused), *point_layers]
         layers.append(self._settings_in(name, tuned))
         if trial is not None:
             layers += [part.tune.settings, runner.validation]
         overrides = self._settings_in(name, study.overrides)
         variables: dict[str, Any] = {"seed": seed}
-        for layer in (study.settings, *own):
+        for layer in (study.settings, *point_layers):
             variables |= mapping_in(layer, "let")
         variables |= study.variables
         variables |= {short(key): value for key, value in (reused | point | tuned).items()}
         variables = {key: unquoted(value) for key, value in variables.items()}
         settings: Settings = {}
-        varied = {*point, *tuned, *(key for layer in own[1:] for key in layer)}
+        # Track the settings that depend on the grid point or on tuning.
+        varied = {*point, *tuned, *(key for layer in point_layers[1:] for key in layer)}
         for layer in (*layers, overrides):
             for key in sorted(layer.keys() - {"tune", "reuse", "let"}):
                 used = set[str]()
@@ -137,16 +142,18 @@ class Planner:
                 if not used.isdisjoint(map(short, (*point, *tuned))):
                     varied.add(key)
                 if isinstance(value, str) and is_call(value):
+                    # `Method(x=1)` replaces a `method.x` from a lower layer.
                     for argument in config_of(value).get("init_args", {}):
                         settings.pop(f"{key}.{argument}", None)
                 settings[canonical(key)] = value
         if "seed" in settings:
             raise StudyError("a study sets the seed of each run; use `seeds` to set their number")
         settings = {key: value for key, value in settings.items() if value is not None}
-        if replaced := tuple(f"{key}." for key in overrides):
-            # Dropping a setting that varies would make the labels false.
+        if overridden_prefixes := tuple(f"{key}." for key in overrides):
+            # An overridden class may lack settings that the study gives its own, so drop those.
+            # Keep any that vary, because the labels of the results would otherwise be false.
             fixed = settings.keys() - overrides.keys() - varied
-            optional = {key for key in fixed if key.startswith(replaced)}
+            optional = {key for key in fixed if key.startswith(overridden_prefixes)}
             optional |= overrides.keys() & {"problem.data_dir"}  # Synthetic problems have none.
             settings = runner.without_unsupported(settings, optional)
         return Cell(

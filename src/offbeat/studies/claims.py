@@ -1,4 +1,9 @@
-"""Decide claims from differences that are paired by seed."""
+"""Decide whether a study's runs support its claims, and explain each verdict in words.
+
+A claim compares a measure at two grid points, with a constant, or along a trend. Each comparison
+gives one difference per seed, from which `effects.estimate` computes a confidence interval. The
+verdict depends on whether that interval lies inside or outside the range that the claim allows.
+"""
 
 from __future__ import annotations
 
@@ -77,9 +82,8 @@ class Finding:
     @property
     def label(self) -> str:
         """The verdict in words, marked as provisional if there are caveats."""
-        text = self.verdict + f" larger than {self.negligible}" * (
-            self.verdict is Verdict.NO_EFFECT
-        )
+        size = f" larger than {self.negligible}" if self.verdict is Verdict.NO_EFFECT else ""
+        text = self.verdict + size
         return f"{text} (provisional)" if self.caveats else text
 
     @property
@@ -100,7 +104,7 @@ class Finding:
                 text += f" If the estimate is right, about {rounded:g} seeds would decide."
             elif not self.weakest.advice:
                 text += f" If the estimate is right, even {MAX_SEEDS:,} seeds would not decide."
-        more = f"; and {len(self.caveats) - 3} more" * (len(self.caveats) > 3)
+        more = f"; and {len(self.caveats) - 3} more" if len(self.caveats) > 3 else ""
         return f"{text} Caveats: {'; '.join(self.caveats[:3])}{more}." if self.caveats else text
 
     @property
@@ -112,18 +116,18 @@ class Finding:
 
 def comparisons(study: Study, claim: Claim) -> list[Group]:
     """Return the comparisons that a claim selects."""
-    part, found = study.part_of(claim.of), select(study, claim.of)
+    part, selected = study.part_of(claim.of), select(study, claim.of)
     if isinstance(claim.than, dict):
         than = {"part": part} | claim.than
-        pairs = [[(part, p), (than["part"], q)] for p in found for q in select(study, than, p)]
+        pairs = [[(part, p), (than["part"], q)] for p in selected for q in select(study, than, p)]
         if pairs := [pair for pair in pairs if pair[0] != pair[1]]:
             return pairs
         raise StudyError("`of` and `than` select the same runs")
     if claim.along is None:
-        return [[(part, point)] for point in found]
+        return [[(part, point)] for point in selected]
     axis = axis_of(study.parts[part], claim.along) or "arm"
     groups: dict[str, Group] = {}
-    for point in found:
+    for point in selected:
         groups.setdefault(repr(point | {axis: None}), []).append((part, point))
     if any(len(group) < 2 for group in groups.values()):
         raise StudyError(f"a trend along {claim.along} needs two or more values of {axis}")
@@ -137,16 +141,17 @@ def decide(data: Measurements, claim: Claim) -> Finding:
     checks: list[Check] = []
     caveats: list[str] = []
     for group in comparisons(data.study, claim):
-        seeds = min(len(data.runs(*member)) for member in group)
+        seeds = min(len(data.runs(*point)) for point in group)
         with np.errstate(invalid="ignore"):
             differences, evidence = compare(data, claim, group)
             evidence = f"{measure.label} {evidence}"
-            check = _check(claim, effect := estimate(differences), seeds, evidence, measure.unit)
+            effect = estimate(differences)
+            check = _check(claim, effect, seeds, evidence, measure.unit)
         if check.verdict is Verdict.INCONCLUSIVE and not math.isfinite(effect.upper - effect.lower):
             check = replace(check, advice=_advice(data, group, claim.measure))
         checks.append(check)
-        caveats += [text for member in group for text in data.caveats(*member, claim.measure)]
-        shortfalls = {run.record.shortfall for member in group for run in data.runs(*member)}
+        caveats += [text for point in group for text in data.caveats(*point, claim.measure)]
+        shortfalls = {run.record.shortfall for point in group for run in data.runs(*point)}
         caveats += [
             f"some runs {text}" for text in sorted(shortfalls - {MISSED_TARGET}, key=str) if text
         ]
@@ -171,7 +176,7 @@ def decide(data: Measurements, claim: Claim) -> Finding:
 
 def _advice(data: Measurements, group: Group, measure: str) -> str:
     """Return advice on how to get the values that a comparison lacks."""
-    runs = [run for member in group for run in data.runs(*member)]
+    runs = [run for part_point in group for run in data.runs(*part_point)]
     lacking = [run for run in runs if not math.isfinite(data.value(run, measure))]
     if not lacking or any(run.record.status == "failed" for run in lacking):
         return ""
@@ -201,11 +206,13 @@ def remedy(study: Study, run: Observation, measure: str = "") -> str:
 def judge(claim: Claim, effect: Effect) -> Verdict:
     """Return the verdict that an effect's interval supports."""
     (low, high), lower, upper = _limits(claim), effect.lower, effect.upper
-    if (lower > low or low == -math.inf) and (upper < high or high == math.inf):
+    above_low = lower > low or low == -math.inf
+    below_high = upper < high or high == math.inf
+    if above_low and below_high:
         return Verdict.HELD
     if claim.negligible and -claim.negligible < lower and upper < claim.negligible:
         return Verdict.NO_EFFECT
-    if upper <= low != -math.inf or lower >= high != math.inf:
+    if (upper <= low and low != -math.inf) or (lower >= high and high != math.inf):
         return Verdict.DID_NOT_HOLD
     return Verdict.INCONCLUSIVE
 
@@ -213,7 +220,7 @@ def judge(claim: Claim, effect: Effect) -> Verdict:
 def _limits(claim: Claim) -> tuple[float, float]:
     """Return the range of effects that meet the criterion."""
     if claim.relation in ("lower", "decreasing"):
-        return -math.inf, 0 - claim.margin
+        return -math.inf, 0 - claim.margin  # Unlike negation, this never gives -0.0.
     return (-claim.margin, claim.margin) if claim.relation == "close" else (claim.margin, math.inf)
 
 
@@ -252,6 +259,7 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
         text = f"{name}{known} (90% interval {span})"
     if verdict is not Verdict.INCONCLUSIVE:
         return Check(verdict, evidence, text, slack)
+    # Estimate how many seeds would decide, scaled up for the seeds that gave no difference.
     needed = max(effect.seeds_to_separate(limit) for limit in (low, high) if math.isfinite(limit))
     if claim.negligible and abs(effect.estimate) < claim.negligible:
         needed = min(
@@ -264,7 +272,7 @@ def _check(claim: Claim, effect: Effect, seeds: int, evidence: str, unit: str) -
 
 def _compare(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]:
     """Return each seed's difference from the second point or a constant, and a description."""
-    values = [data.values(*member, claim.measure) for member in group]
+    values = [data.values(*part_point, claim.measure) for part_point in group]
     if isinstance(claim.than, int | float):
         part, point = group[0]
         text = summarize(data, part, point, claim.measure, spread=False)
@@ -283,12 +291,14 @@ def _trend(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]
     """Fit a line against the rank of `along`, separately for each seed."""
     along = claim.along or ""
     if (axis := axis_of(data.study.parts[group[0][0]], along)) is None:
-        x = [finite_mean(data.values(*member, along)) for member in group]
+        x = [finite_mean(data.values(*part_point, along)) for part_point in group]
     else:
         x = [point[axis] for _, point in group]
         x = list(range(len(x))) if any(isinstance(value, str) for value in x) else x
     ranks = stats.rankdata(x) - (len(x) + 1) / 2
-    values = np.array([data.values(*member, claim.measure) for member in group])
+    values = np.array([data.values(*part_point, claim.measure) for part_point in group])
+    # Multiply each seed's least-squares slope by the range of ranks. The middle rank is skipped,
+    # because 0 times an infinite value is NaN.
     change = (ranks[:, None] * values)[ranks != 0].sum(axis=0) / (ranks @ ranks) * np.ptp(ranks)
     order = np.argsort(x, kind="stable")
     first, last = _contrast(data, claim.measure, group[order[0]], group[order[-1]])
@@ -297,10 +307,10 @@ def _trend(data: Measurements, claim: Claim, group: Group) -> tuple[Values, str]
 
 def _relevant_axes(data: Measurements, measure: str, part: str, point: Point) -> list[str]:
     """Return a point's axes, without those that a measure such as `max(across(...))` spans."""
-    own, axes = data.values(part, point, measure), list[str]()
+    values, axes = data.values(part, point, measure), list[str]()
     for axis in point:
         others = select(data.study, {"part": part}, {a: v for a, v in point.items() if a != axis})
-        if len(others) < 2 or any((data.values(part, p, measure) != own).any() for p in others):
+        if len(others) < 2 or any((data.values(part, p, measure) != values).any() for p in others):
             axes.append(axis)
     return axes
 
@@ -313,13 +323,13 @@ def _contrast(data: Measurements, measure: str, *pair: tuple[str, Point]) -> lis
         differing = varying([first, second])
         shown = {
             *differing,
-            *(a for member in pair for a in _relevant_axes(data, measure, *member)),
+            *(a for part_point in pair for a in _relevant_axes(data, measure, *part_point)),
         }
         axes = [axis for axis in first if axis in shown]
         names = [describe(study, first, axes), describe(study, second, differing)]
     else:
         names = [", ".join(filter(None, [part, describe(study, point)])) for part, point in pair]
     return [
-        f"{summarize(data, *member, measure, spread=False)} ({name})"
-        for member, name in zip(pair, names, strict=True)
+        f"{summarize(data, *part_point, measure, spread=False)} ({name})"
+        for part_point, name in zip(pair, names, strict=True)
     ]

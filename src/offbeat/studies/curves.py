@@ -1,4 +1,4 @@
-"""Functions of a run's learning curve that measures can call."""
+"""Functions of a run's learning curve that a study file can call, such as `time_to`."""
 
 from __future__ import annotations
 
@@ -52,15 +52,16 @@ def at(record: Record, metric: str, when: str, reaches: float, hold: int = 1) ->
     if record.status == "diverged":
         return after_failure(record, metric) if when in _COSTS else never
     x, y = column(record, when), column(record, metric)
+    # Count the evaluations up to the one that met the budget's target and so stopped the run.
     end = np.count_nonzero(~np.isnan(x[: record.until_target]))
     x, y = x[~np.isnan(x)], y[~np.isnan(x)]
     sign = 1 if when in _COSTS or higher_is_better(when) else -1
-    found = time_to_target(
+    value = time_to_target(
         list(y), list(sign * x), sign * reaches, hold=hold, interpolate=True, stopped=int(end)
     )
-    if found is None:
+    if value is None:
         return never if len(x) else math.nan
-    return found
+    return value
 
 
 def time_to(record: Record, metric: str, target: float, hold: int = HOLD) -> float:

@@ -45,6 +45,7 @@ class Effect:
 
         The result is infinite if the estimate is at the limit.
         """
+        # A test with this confidence and power needs about (z * deviation / distance) ** 2 seeds.
         count, z = len(self.differences), float(stats.norm.ppf([CONFIDENCE, POWER]).sum())
         if count < MIN_SEEDS:
             return MIN_SEEDS
@@ -68,12 +69,13 @@ class Effect:
 def estimate(differences: Values) -> Effect:
     """Estimate the effect from one difference per seed. Each bound assumes the worst for a NaN."""
     unknown = np.isnan(differences)
-    low, lower, _, statistic = _interval(np.where(unknown, -math.inf, differences))
-    high, _, upper, other = _interval(np.where(unknown, math.inf, differences))
-    center = low if low == high else (low + high) / 2
+    low_center, lower, _, statistic = _interval(np.where(unknown, -math.inf, differences))
+    high_center, _, upper, high_statistic = _interval(np.where(unknown, math.inf, differences))
+    center = low_center if low_center == high_center else (low_center + high_center) / 2
     if len(differences) < MIN_SEEDS:
         lower, upper = -math.inf, math.inf
-    return Effect(center, lower, upper, "median" if other == "median" else statistic, differences)
+    statistic = "median" if high_statistic == "median" else statistic
+    return Effect(center, lower, upper, statistic, differences)
 
 
 @functools.cache
@@ -86,6 +88,7 @@ def _interval(values: Values) -> tuple[float, float, float, str]:
     values, count = np.sort(values), len(values)
     if not count:
         return math.nan, -math.inf, math.inf, "median"
+    # Trim as many values from each end as it takes to remove the infinite ones.
     trimmed = int(max(np.isposinf(values).sum(), np.isneginf(values).sum()))
     if trimmed == count:
         return float(values[0]), float(values[0]), float(values[0]), "median"

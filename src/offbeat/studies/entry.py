@@ -1,4 +1,8 @@
-"""Run one more method under a study's rules, and rank it among the study's saved results."""
+"""Run one more method under a study's rules, and rank it among the study's saved results.
+
+This implements `offbeat study --enter`. The method, called the entry, becomes a new arm (variant)
+of the study's grids. Only that arm is tuned and run; the other arms come from saved results.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +76,8 @@ def with_entry(study: Study, settings: Settings, tune: Settings) -> Study:
     spaces = mapping_in(base, "tune") | dict.fromkeys(settings)  # What the entry sets is not tuned.
     parts = with_parts(study, names).parts
     for name in names:
-        own = {"let": variables, "tune": spaces | (tune if name == names[0] else {})}
-        parts[name] = parts[name].model_copy(update={"arms": {ENTRY: base | settings | own}})
+        directives = {"let": variables, "tune": spaces | (tune if name == names[0] else {})}
+        parts[name] = parts[name].model_copy(update={"arms": {ENTRY: base | settings | directives}})
     update = {"parts": parts, "selected": [name for name in parts if name in names]}
     return study.model_copy(update=update | {"claims": [], "figures": {}, "published": []})
 
@@ -100,13 +104,15 @@ def run_entry(
     Raises:
         StudyError: If the entry is invalid or sets anything else.
     """
-    study, alone = saved.study, with_entry(saved.study, settings, tune or {})
-    counts = check_study(alone, load_data=True)
+    study, entry_only = saved.study, with_entry(saved.study, settings, tune or {})
+    counts = check_study(entry_only, load_data=True)
     parts = dict(study.parts)
-    for name in alone.selected:
-        arms = parts[name].arms | alone.parts[name].arms
+    for name in entry_only.selected:
+        arms = parts[name].arms | entry_only.parts[name].arms
         parts[name] = parts[name].model_copy(update={"arms": arms})
-    planner, data = Planner(alone), Measurements(alone.model_copy(update={"parts": parts}))
+    planner = Planner(entry_only)
+    data = Measurements(entry_only.model_copy(update={"parts": parts}))
+    # Restore the saved runs and their tuned values, which the entry's settings may reuse.
     for run in saved.data.all_runs():
         planner.set_tuned(run.cell.part, run.cell.point, {})
         data.add(run)
@@ -116,11 +122,11 @@ def run_entry(
     searches = list(saved.searches)
     with (
         count_runs(
-            progress, study.name, sum(sum(counts[name]) for name in alone.selected)
+            progress, study.name, sum(sum(counts[name]) for name in entry_only.selected)
         ) as advance,
         open_store(Path(directory), Execution(**execution), advance) as store,
     ):
-        for name in alone.selected:
+        for name in entry_only.selected:
             with located(study, f"parts.{name}"):
                 searches += run_part(planner, store, data, name)
         result = replace(
@@ -148,25 +154,25 @@ def ranking(result: StudyResult) -> list[Table]:
     if study.entry and study.entry.by:
         tuning = Tuning(by=study.entry.by)
     by, sign = study.measure(name, tuning.by), tuning.sign
-    own_first = [tuning.by, *study.parts[name].measures, *reported_measures(study, name)]
-    measures = list(dict.fromkeys(own_first))
+    ordered = [tuning.by, *study.parts[name].measures, *reported_measures(study, name)]
+    measures = list(dict.fromkeys(ordered))
     searches = {repr(p): s for s in result.searches if s.part == name for p in s.targets}
     head = ["Rank", "Arm", *(study.measure(name, measure).label for measure in measures)]
     head += [f"{by.label} minus the entry's (90% interval)", "Tuning trials"]
     tables: list[Table] = []
-    for own in select(study, {"part": name, "arm": ENTRY}):
-        axes = [axis for axis in own if axis != "arm"]
-        found = select(study, {"part": name}, {axis: own[axis] for axis in axes})
-        values = {point["arm"]: data.values(name, point, tuning.by) for point in found}
-        found.sort(key=lambda p: np.nan_to_num(sign * values[p["arm"]].mean(), nan=np.inf))
+    for entry in select(study, {"part": name, "arm": ENTRY}):
+        axes = [axis for axis in entry if axis != "arm"]
+        rivals = select(study, {"part": name}, {axis: entry[axis] for axis in axes})
+        values = {point["arm"]: data.values(name, point, tuning.by) for point in rivals}
+        rivals.sort(key=lambda p: np.nan_to_num(sign * values[p["arm"]].mean(), nan=np.inf))
         rows: list[list[str]] = []
-        for rank, point in enumerate(found, 1):
+        for rank, point in enumerate(rivals, 1):
             search, pair = searches.get(repr(point)), (values[point["arm"]], values[ENTRY])
             trials = f"{len(search.trials)}; {search.warning}".removesuffix("; ") if search else "0"
             cells = [summarize(data, name, point, measure) for measure in measures]
-            difference = "" if point == own else _difference(*pair, by.unit)
+            difference = "" if point == entry else _difference(*pair, by.unit)
             rows.append([str(rank), point["arm"], *cells, difference, trials])
-        tables.append(Table(describe(study, own, axes) or name, head, rows, setup_of(data, name)))
+        tables.append(Table(describe(study, entry, axes) or name, head, rows, setup_of(data, name)))
     return tables
 
 
@@ -176,4 +182,4 @@ def _difference(values: Values, entry: Values, unit: str) -> str:
     if not np.isfinite(effect.estimate):
         return "n/a"
     interval = f" ({number(effect.lower, unit)} to {number(effect.upper, unit)})"
-    return number(effect.estimate, unit) + interval * (len(entry) >= MIN_SEEDS)
+    return number(effect.estimate, unit) + (interval if len(entry) >= MIN_SEEDS else "")

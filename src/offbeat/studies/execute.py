@@ -80,7 +80,7 @@ def run_study(
         for name in study.parts:
             with located(study, f"parts.{name}"):
                 tuned += run_part(planner, store, data, name)
-        for run in data.all_runs():
+        for run in data.all_runs():  # Evaluate the measures here, so that errors name their part.
             with located(study, f"measures of part {run.cell.part}"):
                 for measure in reported_measures(study, run.cell.part):
                     data.value(run, measure)
@@ -124,15 +124,15 @@ def run_part(planner: Planner, store: Store, data: Measurements, name: str) -> l
             scores.append(search.record(values, measured, failed, losses))
         return scores
 
-    found = searches(planner, name)
-    run_searches(found, score)
-    for search in found:
+    part_searches = searches(planner, name)
+    run_searches(part_searches, score)
+    for search in part_searches:
         for point in search.targets:
             planner.set_tuned(name, point, search.best[0])
     grid, seeds = points(planner.study.parts[name]), planner.study.seeds_of(name)
     for run in observe([planner.cell(name, point, seed) for seed in seeds for point in grid]):
         data.add(run)
-    return [search for search in found if search.trials]
+    return [search for search in part_searches if search.trials]
 
 
 def _add_caveats(planner: Planner, store: Store, data: Measurements, tuned: list[Search]) -> None:
@@ -151,7 +151,8 @@ def _add_caveats(planner: Planner, store: Store, data: Measurements, tuned: list
             sources = map(repr, [(name, point), planner.reuse_source(name, point)])
             caveats = [warnings[source] for source in sources if source in warnings]
             count = len(runs)
-            if count >= MIN_SEEDS and (first := store.first_look(runs[0].cell, count)) < count:
+            first = store.first_look(runs[0].cell, count) if count >= MIN_SEEDS else count
+            if first < count:
                 caveats.append(
                     f"seeds were added after a first look at {first}, which makes a false verdict "
                     "more likely"

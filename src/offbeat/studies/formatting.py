@@ -1,4 +1,4 @@
-"""Format measured values for sentences and tables."""
+"""Format a study's measured values and settings for the sentences and tables of its report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def number(value: float, unit: str = "", digits: int = 3) -> str:
     value = 100 * value if unit == "%" else value
     text = f"{value:,.0f}" if 10**digits - 0.5 <= abs(value) < 1e9 else f"{value:.{digits}g}"
     if abs(value) < 10 ** (digits - 1) and not math.isclose(float(text), value):
-        text = f"{value:#.{digits}g}".rstrip(".")  # Trailing zeros of a rounded value count.
+        text = f"{value:#.{digits}g}".rstrip(".")  # Keep the trailing zeros of a rounded value.
     return f"{text} {unit}" if unit[:1].isalpha() else f"{text}{unit}"
 
 
@@ -33,19 +33,26 @@ def finite_mean(values: NDArray[np.float64]) -> float:
 
 
 def problem_text(settings: Settings) -> str:
-    """Return the name of the problem's data file, or else that of its class or function."""
+    """Return a short name for the problem: that of its data file, or else of its class or function.
+
+    The setting is either text, such as "CSV(path=data/cars.csv)" or "mine.py:make", or a
+    `GivenProblem` that wraps an object.
+    """
     setting = settings["problem"]
-    fields = vars(setting.problem) if hasattr(setting, "problem") else {}
+    arguments = vars(setting.problem) if hasattr(setting, "problem") else {}
     if isinstance(setting, str) and is_call(setting):
-        fields = config_of(setting).get("init_args", {})
-    for name in ("path", "text", "train"):
-        if isinstance(path := settings.get(f"problem.{name}", fields.get(name)), str | PurePath):
+        arguments = config_of(setting).get("init_args", {})
+    for name in ("path", "text", "train"):  # The arguments that can name a data file.
+        path = settings.get(f"problem.{name}", arguments.get(name))
+        if isinstance(path, str | PurePath):
             return PurePath(path).name or str(path)
     if isinstance(setting, str):
-        return re.sub(r"^[^()]*\.py:", "", setting)
+        return re.sub(r"^[^()]*\.py:", "", setting)  # "mine.py:make" becomes "make".
+    # Name an object after the function that builds its model, unless that is a lambda.
     problem = getattr(setting, "problem", setting)
-    name = getattr(getattr(problem, "model_factory", None), "__name__", "")
-    return name if name.isidentifier() else type(problem).__name__
+    factory = getattr(problem, "model_factory", None)
+    factory_name = getattr(factory, "__name__", "")
+    return factory_name if factory_name.isidentifier() else type(problem).__name__
 
 
 def setup_of(data: Measurements, part: str) -> str:
@@ -53,10 +60,11 @@ def setup_of(data: Measurements, part: str) -> str:
     cells = [run.cell for run in data.all_runs() if run.cell.part == part]
     is_training = cells[0].runner in ("simulation", "processes")
     defaults = {"problem": "Digits", "partition": "IID"} if is_training else {}
+    all_settings = [defaults | cell.settings for cell in cells]
     sentences: list[str] = []
     for key in ("problem", "cluster", "workers", "partition"):
-        given = [own for cell in cells if key in (own := defaults | cell.settings)]
-        texts = (problem_text(own) if key == "problem" else label(own[key]) for own in given)
+        with_key = [settings for settings in all_settings if key in settings]
+        texts = (problem_text(each) if key == "problem" else label(each[key]) for each in with_key)
         names = list(dict.fromkeys(texts))
         if 0 < len(names) <= 4:
             kind = (
@@ -66,14 +74,17 @@ def setup_of(data: Measurements, part: str) -> str:
     if short := shortfalls(data, part):
         sentences.append(f"{short}.")
     seeds = len(data.study.seeds_of(part))
-    return " ".join(sentences + [f"Mean ± standard deviation over {seeds} seeds."] * (seeds > 1))
+    if seeds > 1:
+        sentences.append(f"Mean ± standard deviation over {seeds} seeds.")
+    return " ".join(sentences)
 
 
 def shortfalls(data: Measurements, part: str) -> str:
     """Count the runs of a part that fell short, as in "Of 12 runs, 3 missed the target"."""
     labels = [data.shortfall(run) for run in data.all_runs() if run.cell.part == part]
     counts = [f"{count} {text}" for text, count in Counter(filter(None, labels)).items()]
-    return f"Of {len(labels)} run{'s' * (len(labels) > 1)}, {' and '.join(counts)}" * bool(counts)
+    noun = "runs" if len(labels) > 1 else "run"
+    return f"Of {len(labels)} {noun}, {' and '.join(counts)}" if counts else ""
 
 
 def summarize(
@@ -82,18 +93,18 @@ def summarize(
     """Format the mean over seeds, and count the runs that have no value or that fell short."""
     unit = data.study.measure(part, measure).unit
     values = data.values(part, point, measure)
-    marks: list[str | None] = []
+    remarks: list[str | None] = []
     for run, value in zip(data.runs(part, point), values, strict=True):
         if math.isfinite(value):
-            marks.append(run.record.shortfall)
+            remarks.append(run.record.shortfall)
         elif run.record.status != "ok":
-            marks.append(run.record.status)
+            remarks.append(run.record.status)
         else:
-            marks.append((data.shortfall(run) or "n/a") if math.isnan(value) else "not reached")
+            remarks.append((data.shortfall(run) or "n/a") if math.isnan(value) else "not reached")
     finite = Summary(values).finite
     if not finite.values:
-        return " or ".join(dict.fromkeys(filter(None, marks)))
+        return " or ".join(dict.fromkeys(filter(None, remarks)))
     text = number(finite.mean, unit)
     if spread and finite.deviation > 1e-9 * abs(finite.values[0]):
         text += f" ± {number(finite.deviation * (100 if unit == '%' else 1), digits=2)}"
-    return f"{text} [{counts}]" if (counts := tally(marks)) else text
+    return f"{text} [{counts}]" if (counts := tally(remarks)) else text

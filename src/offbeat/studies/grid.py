@@ -1,4 +1,8 @@
-"""Expand a part into grid points, and select among them."""
+"""Expand a part of a study into its grid points, and select among them.
+
+A point has one value per axis. A selector, such as `{arm: ASGD, workers: max}`, is how claims and
+figures in the study file refer to points.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Find and read study files."""
+"""Find and read study files.
+
+A value in the file may depend on the scale, as in `{smoke: 1, default: 5}`. Loading picks the
+values of one scale, validates the result, and applies the user's variables and choice of parts.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +64,7 @@ def load_study(
         study = with_parts(study, [parts] if isinstance(parts, str) else parts)
     elif any(part.optional for part in study.parts.values()):
         study = with_parts(study, [name for name, p in study.parts.items() if not p.optional])
+        # Skipping optional parts is the default, so do not report it as the user's selection.
         study = study.model_copy(update={"selected": [], "changes": changes})
     # With another problem, `for_own_problem` first decides which parts remain.
     return study if "problem" in study.overrides else described(study)
@@ -141,12 +146,13 @@ def _at_scale(value: Any, scale: str, scales: tuple[str, ...]) -> Any:
     if not isinstance(value, dict):
         return value
     if value.keys() & scales:
-        for key in value.keys() - {*scales, "default"}:
-            raise unknown("scale", key, [*SCALES, "default"])
+        if other_keys := value.keys() - {*scales, "default"}:
+            raise unknown("scale", next(iter(other_keys)), [*SCALES, "default"])
         preferred = (scale, "laptop" if scale == "quick" else scale, "default")
         chosen = next((value[key] for key in preferred if key in value), "omit")
         return _OMITTED if chosen == "omit" else select(chosen)
-    return {k: item for k, v in value.items() if (item := select(v)) is not _OMITTED}
+    selected = {key: select(item) for key, item in value.items()}
+    return {key: item for key, item in selected.items() if item is not _OMITTED}
 
 
 def _first_problem(error: ValidationError) -> str:

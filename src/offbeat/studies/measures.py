@@ -1,4 +1,9 @@
-"""Evaluate measures on finished runs."""
+"""Evaluate a study's measures on its finished runs.
+
+A measure is an expression in the study file, such as `time_to('accuracy', 0.9)`. It can use the
+run's metrics, other measures, other runs (`ref`, `across`), and probes, which analyze the saved
+model. `Measurements._lookup` resolves each of these names.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ class Observation:
     """A finished run, with the measures evaluated so far.
 
     Args:
-        is_trial: Whether the run only shows which metrics exist. It has no saved model.
+        is_trial: Whether this is a brief run that only shows which metrics exist, without a model.
         caveats: The reasons to trust the run less, which qualify the verdicts that use it.
         sources: For each measure, the other runs that it refers to.
         pending: The stack of measures that are being evaluated.
@@ -125,7 +130,7 @@ class Measurements:
         record, defined = run.record, self.study.measures_of(run.cell.part)
         # In its own definition, a name refers to the metric or function that it shadows.
         if name in defined and name != run.pending[-1]:
-            return self._through(run, run, name)
+            return self._value_from_source(run, run, name)
         bound = functools.partial
         names: dict[str, Any] = {
             **{key: bound(function, record) for key, function in CURVE_FUNCTIONS.items()},
@@ -153,9 +158,9 @@ class Measurements:
         """Evaluate a measure at another point with the same seed, or else average its seeds."""
         runs = self.runs(part, point)
         used = [other for other in runs if other.cell.seed == run.cell.seed] or runs
-        return np.float64(np.mean([self._through(run, other, measure) for other in used]))
+        return np.float64(np.mean([self._value_from_source(run, other, measure) for other in used]))
 
-    def _through(self, run: Observation, other: Observation, measure: str) -> float:
+    def _value_from_source(self, run: Observation, other: Observation, measure: str) -> float:
         """Evaluate a measure on `other`, recording it as a source of `run`'s pending measure."""
         value = self.value(other, measure)
         sources = run.sources.setdefault(run.pending[-1], [])
@@ -188,13 +193,15 @@ class Measurements:
 
     def _needed(self, run: Observation, cost: str, measure: str, /, **selector: Any) -> float:
         """Return the cost at which the selected runs end with this run's value of a measure."""
-        part = (selector := {"part": run.cell.part} | selector)["part"]
+        selector = {"part": run.cell.part} | selector
+        part = selector["part"]
         sign = -1 if higher_is_better(measure) else 1
-        ladder = [
+        cost_and_value = [
             (self._paired(run, part, point, cost), sign * self._paired(run, part, point, measure))
             for point in select(self.study, selector, run.cell.point)
         ]
-        return np.float64(cost_to_finish(ladder, sign * self._through(run, run, measure)))
+        target = sign * self._value_from_source(run, run, measure)
+        return np.float64(cost_to_finish(cost_and_value, target))
 
     def _probe(self, run: Observation, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a probe on the saved run, and cache the result in its record."""
@@ -205,7 +212,7 @@ class Measurements:
         if name not in PROBES and not is_reference(name):
             raise unknown("probe", name, [*PROBES, "my_file.py:function"])
         function = PROBES.get(name) or pkgutil.resolve_name(import_path(name))
-        if name not in self._probe_names:
+        if name not in self._probe_names:  # Add checksums, so that editing a probe recomputes it.
             inputs = inputs_of([{"probe": function}])
             self._probe_names[name] = f"{name.rpartition(':')[2]}{inputs or ''}"
         key = repr((self._probe_names[name], args, sorted(kwargs.items())))

@@ -1,7 +1,7 @@
-"""Functions of a saved run that measures can call. Their results are cached with the cell.
+"""Probes: measurements of a saved run that a study file can call, such as `curvature()`.
 
 A probe takes the run and the arguments written in the study file. It returns a number, or a
-dictionary of numbers that a measure reads as `probe().key`.
+dictionary of numbers that a measure reads as `probe().key`. `Measurements` caches the result.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ def _of_topology(function: Callable[..., float]) -> Callable[..., float]:
 def curvature(run: Run, samples: int = 1024) -> dict[str, float]:
     """Return the top Hessian eigenvalue and the gradient noise on up to `samples` samples."""
     settings = Settings(measures=("eigenvalues", "noise"), eigenvalues=1, samples=samples)
-    found = analyze(run, settings)
+    analysis = analyze(run, settings)
     return {
-        "top_eigenvalue": found.summary().get("top_eigenvalue", math.nan),
-        "variance": found.noise.variance if found.noise else math.nan,
-        "noise_scale": found.noise.scale if found.noise else math.nan,
+        "top_eigenvalue": analysis.summary().get("top_eigenvalue", math.nan),
+        "variance": analysis.noise.variance if analysis.noise else math.nan,
+        "noise_scale": analysis.noise.scale if analysis.noise else math.nan,
     }
 
 
@@ -53,10 +53,10 @@ def layer_sensitivity(run: Run) -> dict[str, float]:
     """
     model, samples, size = _prepare(run, Settings())
     batches = _batches(samples, size, 0)
-    found = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
-    weights = [found[n] for n, p in model.named_parameters() if p.ndim > 1 and n in found]
+    by_layer = sensitivity(model, run.experiment.problem.loss, batches, by="layer")
+    weights = [by_layer[n] for n, p in model.named_parameters() if p.ndim > 1 and n in by_layer]
     first, last = (weights[0], weights[-1]) if weights else (math.nan, math.nan)
-    return {"first": first, "last": last, "largest": max(found.values())}
+    return {"first": first, "last": last, "largest": max(by_layer.values())}
 
 
 def stale_error(run: Run, delay: int) -> dict[str, float]:

@@ -1,4 +1,4 @@
-"""The outcome of a study."""
+"""`StudyResult`: the verdicts, summary sentences and tables of a finished study."""
 
 from __future__ import annotations
 
@@ -80,13 +80,13 @@ class StudyResult:
             text = f"These runs cannot decide {quoted}"
         else:
             text = claim.otherwise or f"These runs do not support {quoted}"
-        own = problem_text(self.study.overrides) if "problem" in self.study.overrides else ""
-        notes = [f"on {own}"] * (own not in text)
-        notes += [f"no effect larger than {finding.negligible}"] * (
-            finding.verdict is Verdict.NO_EFFECT
-        )
-        notes += ["provisional"] * bool(finding.caveats)
-        return text.rstrip(".") + f" ({'; '.join(notes)})" * bool(notes) + "."
+        problem = problem_text(self.study.overrides) if "problem" in self.study.overrides else ""
+        notes = [f"on {problem}"] if problem and problem not in text else []
+        if finding.verdict is Verdict.NO_EFFECT:
+            notes.append(f"no effect larger than {finding.negligible}")
+        if finding.caveats:
+            notes.append("provisional")
+        return text.rstrip(".") + (f" ({'; '.join(notes)})." if notes else ".")
 
     @property
     def shortfalls(self) -> list[str]:
@@ -145,7 +145,7 @@ class StudyResult:
             for finding in self.findings
         ]
         caveats = "; ".join(dict.fromkeys(text for f in self.findings for text in f.caveats))
-        note = f"Caveats: {caveats}." * bool(caveats)
+        note = f"Caveats: {caveats}." if caveats else ""
         return Table(self.study.question, ["Claim", "Verdict", "Effect"], rows, note)
 
     def _repr_html_(self) -> str:

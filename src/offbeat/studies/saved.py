@@ -1,4 +1,8 @@
-"""Write and read a study's result files, which reproduce its report without the saved runs."""
+"""Write and read a study's result files, which reproduce its report without the saved runs.
+
+results.csv has a row per reported run, tuning.csv a row per trial, and curves.csv the evaluations
+that figures show. results.json records what is needed to validate and interpret them.
+"""
 
 from __future__ import annotations
 
@@ -97,6 +101,7 @@ def write_table(path: Path, rows: Sequence[Row]) -> None:
         path.unlink(missing_ok=True)
         return
     names = list(dict.fromkeys(name for row in rows for name in row))
+    # `value == value` is false only for NaN.
     cells = ([value if value == value else None for value in map(r.get, names)] for r in rows)
     write_rows(path, names, cells)
 
@@ -178,7 +183,8 @@ def _curves(data: Measurements) -> list[Row]:
 def _grouped(study: Study, manifest: Manifest, path: Path, *names: str) -> Groups:
     """Group a file's rows by part, point and the columns `names`, and remove those columns."""
     count = manifest.rows[path.stem]
-    if len(rows := read_rows(path) if count else []) != count:
+    rows = read_rows(path) if count else []  # An empty table has no file.
+    if len(rows) != count:
         raise ValueError(f"{path.name} has {len(rows)} rows instead of {count}")
     groups: Groups = {}
     for row in rows:
@@ -189,8 +195,9 @@ def _grouped(study: Study, manifest: Manifest, path: Path, *names: str) -> Group
 
 
 def _load_searches(planner: Planner, groups: Groups) -> list[Search]:
-    found = [search for name in planner.study.parts for search in searches(planner, name)]
-    for search in found:
+    """Rebuild the searches from the rows of tuning.csv, and give `planner` their best values."""
+    all_searches = [search for name in planner.study.parts for search in searches(planner, name)]
+    for search in all_searches:
         for row in groups[_key(search.part, search.point.values())] if search.space else ():
             values: Row = {}
             for name, space in search.space.items():
@@ -198,6 +205,7 @@ def _load_searches(planner: Planner, groups: Groups) -> list[Search]:
                 values[name] = listed.get(row[name], unquoted(row[name]))
                 if isinstance(space, list) and values[name] not in space:
                     space.append(values[name])  # The grid was extended.
+            # The saved rank stands in for the cost, since only the order of scores matters.
             score = Score(
                 int(row["seeds_failed"]), int(row["seeds_missed"]), (int(row["trial_rank"]),)
             )
@@ -205,22 +213,25 @@ def _load_searches(planner: Planner, groups: Groups) -> list[Search]:
             search.scores.append((values, score))
         for point in search.targets:
             planner.set_tuned(search.part, point, search.selected)
-    return [search for search in found if search.trials]
+    return [search for search in all_searches if search.trials]
 
 
 def _load_runs(planner: Planner, data: Measurements, manifest: Manifest, folder: Path) -> None:
+    """Add a run to `data` for each row of results.csv, with its measures already evaluated."""
     study = planner.study
     rows, curves = (
         _grouped(study, manifest, folder / name, "seed") for name in ("results.csv", "curves.csv")
     )
     for name, part in study.parts.items():
         for point, seed in itertools.product(points(part), study.seeds_of(name)):
-            row = rows[key := _key(name, [*point.values(), seed])][0]
+            key = _key(name, [*point.values(), seed])
+            row = rows[key][0]
             history = list(map(_numbers, curves.get(key, ())))
             record = Record(history=history, summary=_numbers(row), error=row["failure"] or None)
             record.shortfall = row.get("shortfall") or None
             run = Observation(planner.cell(name, point, seed), record, folder)
             run.values = {m: np.float64(row[m] or "nan") for m in manifest.measures[name]}
+            # Attach saved caveats through a placeholder run, where `data.caveats` finds them.
             for measure, texts in manifest.caveats.get(_key(name, point.values()), {}).items():
                 run.sources[measure] = [Observation(run.cell, record, folder, caveats=texts)]
             data.add(run)

@@ -192,8 +192,8 @@ class Figure(Section):
     def _check_kind(self) -> Self:
         if (self.kind == "heatmap") != (self.value is not None):
             raise ValueError("`value` is required for a heatmap, and not allowed otherwise")
-        for name in set(self.log) - {"x", "y", *self.y}:
-            raise unknown("log axis", name, ["x", "y", *self.y])
+        if invalid := set(self.log) - {"x", "y", *self.y}:
+            raise unknown("log axis", next(iter(invalid)), ["x", "y", *self.y])
         return self
 
 
@@ -296,7 +296,7 @@ class Study(StudyFile):
     def measure(self, part: str, name: str) -> Measure:
         """Return a measure, metric or axis with its label and unit filled in."""
         percent = name in ("accuracy", "train_accuracy", "fit_score", "train_fit_score")
-        found = self.measures_of(part).get(name) or Measure(value=name, unit="%" * percent)
+        found = self.measures_of(part).get(name) or Measure(value=name, unit="%" if percent else "")
         return found.model_copy(update={"label": found.label or self.label(name)})
 
     def label(self, name: str) -> str:

@@ -1,6 +1,7 @@
-"""Run cells and cache them, in the directory layout of a sweep.
+"""Execute a study's runs (cells) and cache them, in the directory layout of a sweep.
 
-A cell is looked up by a digest of its settings and inputs, so an edit reruns only what it affects.
+A cell's folder name ends in a digest of its settings and inputs (the user's code and data), so an
+edit reruns only what it affects.
 """
 
 from __future__ import annotations
@@ -47,7 +48,10 @@ It is empty if offbeat 0.2.0 created it.
 ADOPTED = ".adopted"
 """Lists the cells that were saved without their inputs, as `settings_key=key`."""
 LOOKS = ".looks"
-"""Lists the number of seeds that each point had at its first verdict, as `key=seeds`."""
+"""Lists the number of seeds that each point had at its first verdict, as `key=seeds`.
+
+Adding seeds after seeing a verdict biases it, so the report then marks it as provisional.
+"""
 
 
 class Store:
@@ -57,21 +61,25 @@ class Store:
         self.directory = directory
         self.records: dict[str, Record] = {}
         self.executor = executor
-        self._kept = kept_settings(directory)
-        self._names = {p.name.rpartition("-")[2]: p.name for p in (directory / CELLS).iterdir()}
+        self._saved_settings = kept_settings(directory)
+        self._folders = {p.name.rpartition("-")[2]: p.name for p in (directory / CELLS).iterdir()}
         self._adopted = _read_pairs(directory / ADOPTED)
-        self._looks = _read_pairs(directory / LOOKS)
+        self._first_seed_counts = _read_pairs(directory / LOOKS)
         self._unverified = set[str]()
 
     def folder(self, cell: Cell) -> Path:
         """Return the run directory of a cell."""
-        if cell.key not in self._names:
-            self._names[cell.key] = self._adopt(cell) or f"{_title(cell)}-{cell.key}"
-        return self.directory / CELLS / self._names[cell.key]
+        if cell.key not in self._folders:
+            self._folders[cell.key] = self._adopt(cell) or f"{_title(cell)}-{cell.key}"
+        return self.directory / CELLS / self._folders[cell.key]
 
     def _adopt(self, cell: Cell) -> str | None:
-        """Return the cell's folder from version 0.2.0, if any, binding it to the first inputs."""
-        name = self._names.get(cell.settings_key)
+        """Return the cell's folder from version 0.2.0, if it has one that can be reused.
+
+        That version recorded no inputs. Its folder is assumed to match the inputs with which it is
+        first requested, and `ADOPTED` records this so that later edits are detected.
+        """
+        name = self._folders.get(cell.settings_key)
         if name is not None and cell.settings_key not in self._adopted:
             self._adopted[cell.settings_key] = cell.key
             _append_pair(self.directory / ADOPTED, cell.settings_key, cell.key)
@@ -81,10 +89,10 @@ class Store:
 
     def first_look(self, cell: Cell, seeds: int) -> int:
         """Return the number of seeds at a point's first verdict, recording `seeds` if it is new."""
-        if not self._looks.get(cell.key, "").isdecimal():
-            self._looks[cell.key] = str(seeds)
+        if not self._first_seed_counts.get(cell.key, "").isdecimal():
+            self._first_seed_counts[cell.key] = str(seeds)
             _append_pair(self.directory / LOOKS, cell.key, str(seeds))
-        return int(self._looks[cell.key])
+        return int(self._first_seed_counts[cell.key])
 
     def run(self, cells: Sequence[Cell], *, tuning: bool = False) -> list[Record]:
         """Return the cells' records, running those that are missing, corrupt or failed."""
@@ -100,7 +108,7 @@ class Store:
 
     def _task(self, cell: Cell) -> _CellTask:
         runner = runner_named(cell.runner)
-        config = runner.prepare(runner.with_defaults(cell.settings, self._kept))
+        config = runner.prepare(runner.with_defaults(cell.settings, self._saved_settings))
         is_simulated = cell.runner == "simulation"
         return _CellTask(
             name=_title(cell),
@@ -161,6 +169,7 @@ def save_record(record: Record, folder: Path) -> None:
 
 
 def _until_target(config: object, record: Record) -> int | None:
+    """Return the number of evaluations until the budget's target was met, or None."""
     if isinstance(config, Experiment):
         for count, row in enumerate(record.history, 1):
             if config.budget.target_reached(Metrics.from_dict(row)):
@@ -185,6 +194,8 @@ def _title(cell: Cell) -> str:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _CellTask(TrialTask[Record]):
+    """Runs one cell of a study, and saves its `Record`."""
+
     runner: str
     config: Any
     seed: int
@@ -196,7 +207,7 @@ class _CellTask(TrialTask[Record]):
         except ValueError:
             return None
         # Cells that were saved by offbeat 0.4.0 or earlier have no shortfall.
-        complete = saved.keys() | {"shortfall"} == Record().model_dump().keys()
+        complete = (saved.keys() | {"shortfall"}) == Record().model_dump().keys()
         return record if complete and record.status != "failed" else None
 
     def finish(self, outcome: Outcome, folder: Path | None) -> Record:

@@ -1,4 +1,8 @@
-"""The searches that select a part's settings on the validation split."""
+"""Plan the hyperparameter searches of a study, which are scored on the validation split.
+
+Each grid point normally has its own search. With `tune.at`, one search serves every point along the
+axes that it names. `execute.run_part` runs the trials.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +52,7 @@ class Search(tuner.Search):
         """Why the selected values may not be the best, if there is a reason."""
         best = min((score for _, score in self.scores), default=None)
         if best and (best.failed or best.missed):
-            some = " on some seed" * (best.missed < self.tuning.seeds)
+            some = " on some seed" if best.missed < self.tuning.seeds else ""
             return f"every trial diverged or missed the target{some}"
         return f"{' and '.join(edges)} at the edge of the grid" if (edges := self.edges) else ""
 
@@ -74,11 +78,12 @@ def searches(planner: Planner, name: str) -> list[Search]:
         if isinstance(part.axes[axis], dict) and values[0] not in list(part.axes[axis]):
             raise unknown(axis, values[0], part.axes[axis])
         at[axis] = values[0]
-    found: dict[str, Search] = {}
+    by_point: dict[str, Search] = {}
     for target in points(part):
         point, space = target | at, dict(part.tune.over)
         for layer in planner.layers(name, point):
             space |= mapping_in(layer, "tune")
+        # A setting is not tuned if its entry is null or the user has overridden it.
         free = {
             k: v for k, v in space.items() if v is not None and k not in planner.study.overrides
         }
@@ -91,8 +96,8 @@ def searches(planner: Planner, name: str) -> list[Search]:
             point=point,
             tuning=part.tune,
         )
-        found.setdefault(repr(point), search).targets.append(target)
-    return list(found.values())
+        by_point.setdefault(repr(point), search).targets.append(target)
+    return list(by_point.values())
 
 
 def _space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:
@@ -104,8 +109,8 @@ def _space(name: str, values: Any, tuning: Tuning) -> list[Any] | Range:
                 raise StudyError(f"tune.coordinates requires a list of values for {name}")
             if tuning.trials is None:
                 raise StudyError(f"tuning {name} over a range requires tune.trials")
-            for key in rest.keys() - {"log"}:
-                raise unknown("key", key, ["low", "high", "log"])
+            if other_keys := rest.keys() - {"log"}:
+                raise unknown("key", next(iter(other_keys)), ["low", "high", "log"])
             if not low < high or (rest.get("log") and low <= 0):
                 raise StudyError(f"the range of {name} needs low < high, and low > 0 with log")
             return Range(low, high, bool(rest.get("log")))

@@ -92,10 +92,10 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
     """Return a part's run counts, and a few cells that cover every value of every axis."""
     study, part = planner.study, planner.study.parts[name]
     runner = runner_named(part.runner)
-    found = searches(planner, name)
+    part_searches = searches(planner, name)
     if study.seeds_of(name).stop > FIRST_SEED:
         raise StudyError(f"seeds from {FIRST_SEED} on are for tuning; lower first_seed or seeds")
-    if not runner.validation and any(search.space for search in found):
+    if not runner.validation and any(search.space for search in part_searches):
         raise StudyError(f"the {part.runner} runner has no validation split to tune on")
     if part.tune.goal is None and not part.tune.by.isidentifier():
         raise StudyError("tune.by is an expression, so tune.goal must be set to min or max")
@@ -105,15 +105,16 @@ def _check_part(planner: Planner, name: str) -> tuple[tuple[int, int], list[Cell
         *(names_in(measure.value) for measure in study.measures_of(name).values())
     )
     listed = [axis for axis, values in part.over.items() if isinstance(values, list)]
-    for key in (*listed, *(key for search in found for key in search.space)):
+    for key in (*listed, *(key for search in part_searches for key in search.space)):
         if not runner.accepts(key) and short(key) not in used:
             raise StudyError(f"{key} is not a setting, and no setting uses {{{{ {short(key)} }}}}")
+    # Parsing every cell would be slow, so greedily pick cells until each axis value has appeared.
     covered = set[tuple[str, object]]()
     samples: list[Cell] = []
     while not samples or any(cell.point.items() - covered for cell in cells):
         samples.append(max(cells, key=lambda cell: len(cell.point.items() - covered)))
         covered.update(samples[-1].point.items())
-    tuning = sum(search.size * len(search.seeds) for search in found)
+    tuning = sum(search.size * len(search.seeds) for search in part_searches)
     return (tuning, len(cells) * len(study.seeds_of(name))), samples
 
 
@@ -126,9 +127,11 @@ def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
             for depth, layer in enumerate([study.settings, *planner.layers(name, cell.point)]):
                 for setting, value in layer.items():
                     if canonical(setting) == canonical(key):
-                        on_axis |= depth > 1
+                        on_axis |= depth > 1  # Layers 0 and 1 are the study's and the part's.
+                        # This adds the variables that the value uses to `variables`.
                         substitute(value, cell.variables, variables)
-        if on_axis or any(len({repr(c.variables.get(v)) for c in cells}) > 1 for v in variables):
+        distinct = ({repr(cell.variables.get(used)) for cell in cells} for used in variables)
+        if on_axis or any(len(values) > 1 for values in distinct):
             raise StudyError(
                 f"--{key} cannot be overridden because this part varies it; edit a copy of the "
                 "study instead (see --print)"
@@ -136,6 +139,7 @@ def _check_overrides(study: Study, name: str, cells: list[Cell]) -> None:
 
 
 def _check_references(study: Study) -> None:
+    """Check that claims, figures and published rows refer to points, axes and files that exist."""
     for index, claim in enumerate(study.claims if study.scale != "smoke" else ()):
         with located(study, f"claims[{index}]"):
             names_in(claim.measure)

@@ -1,4 +1,8 @@
-"""Estimate the time and memory of a study from a few short runs."""
+"""Estimate the time and memory of a study before it runs, by timing a few short runs.
+
+Runs with the same speed-related settings are of one kind. A few kinds are timed in each part (grid)
+of the study, and the other kinds borrow the speed of the most similar one.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +20,7 @@ from ..validation import example_cells, located
 from .own_problem import for_own_problem
 
 Kind = frozenset[tuple[str, str]]
+"""Pairs of a setting and its value, so that `len(a ^ b)` measures how much two kinds differ."""
 
 PROBES_PER_PART = 3
 _SPEED_SETTINGS = ("problem", "method", "workers", "full_batch", "evaluat", "threads", "device")
@@ -46,11 +51,10 @@ class _Runs:
     def kind(self) -> Kind:
         """The settings that determine the time per sample."""
         items = self.settings.items()
-        found = {(k, str(v)) for k, v in items if k.startswith(_SPEED_SETTINGS)}
+        relevant = {(k, str(v)) for k, v in items if k.startswith(_SPEED_SETTINGS)}
         ignored = ("problem.seed", "evaluate_every")
-        return frozenset(
-            {(k, v) for k, v in found if k not in ignored} | {("", str(self.replicas))}
-        )
+        replicas = ("", str(self.replicas))  # Sharing a simulation changes the speed too.
+        return frozenset({(k, v) for k, v in relevant if k not in ignored} | {replicas})
 
 
 def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
@@ -76,13 +80,14 @@ def estimate_cost(study: Study, *, replicas: bool = True) -> dict[str, Cost]:
             seconds = trace = 0.0
             for runs in planned:
                 speed = speeds[part.runner, min(timed, key=lambda kind: len(kind ^ runs.kind))]
-                one = runner.cost(runs.settings, speed)
-                seconds, trace = seconds + runs.count * one[0], max(trace, one[1])
+                run_seconds, trace_bytes = runner.cost(runs.settings, speed)
+                seconds, trace = seconds + runs.count * run_seconds, max(trace, trace_bytes)
         costs[name] = Cost(seconds, _peak_memory() + trace)
     return costs
 
 
 def _planned(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
+    """Return a part's tuning runs and reported runs, grouped by their non-optimizer settings."""
     cells, seeds = example_cells(planner, name), len(planner.study.seeds_of(name))
     planned = [
         _Runs(
@@ -104,6 +109,7 @@ def _planned(planner: Planner, name: str, replicas: bool) -> list[_Runs]:
 
 
 def _replicas(search: Search) -> int:
+    """Return how many of a search's trials can share one simulation."""
     lists = (
         v for k, v in search.space.items() if k.startswith("optimizer.") and isinstance(v, list)
     )

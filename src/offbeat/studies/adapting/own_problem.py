@@ -1,4 +1,9 @@
-"""Find out, before anything trains, which parts of a study apply to the user's problem."""
+"""Find out, before anything trains, which parts of a study apply to the user's problem.
+
+With `--problem`, `for_own_problem` builds every grid point, trains each model for one step, and
+evaluates the study's measures on the result. A point that raises is excluded. A part (a whole grid)
+is dropped if no point is left, a measure fails, or a part that it depends on was dropped.
+"""
 
 from __future__ import annotations
 
@@ -39,33 +44,37 @@ def for_own_problem(study: Study) -> Study:
         return study
     forget_inputs(study)
     study, trials = _with_data_variables(study), _Trials()
-    excluded = {name: _with_other_problem(study, name) for name in study.parts}
+    excluded = {name: _points_with_fixed_problem(study, name) for name in study.parts}
     parts = {name: _excluding(part, excluded[name]) for name, part in study.parts.items()}
     planner = Planner(study.model_copy(update={"parts": parts}))
     runs: dict[str, list[Observation]] = {}
     errors: dict[str, ValueError] = {}
     for name in study.parts:
-        if prerequisites(study, name) & errors.keys():
-            errors[name] = errors[min(prerequisites(study, name) & errors.keys())]
+        if failed := prerequisites(study, name) & errors.keys():
+            errors[name] = errors[min(failed)]
             continue
         try:
             runs[name] = trials.observe(planner, name, excluded[name])
         except ValueError as error:
             errors[name] = error
-    records = [run.record for found in runs.values() for run in found]
+    records = [run.record for part_runs in runs.values() for run in part_runs]
     if records and not any("accuracy" in record.history[-1] for record in records):
         study = _without_accuracy(study)
     parts = {name: _excluding(study.parts[name], excluded[name]) for name in runs}
     data = Measurements(reduced(study, parts, ()) if parts else study)
-    for run in (run for found in runs.values() for run in found):
+    for run in (run for part_runs in runs.values() for run in part_runs):
         data.add(run)
-    for name, found in runs.items():
+    for name, part_runs in runs.items():
         try:
-            _try_measures(data, name, found)
+            _try_measures(data, name, part_runs)
         except StudyError as error:
             errors[name] = error
-    while needy := [n for n in runs if n not in errors and prerequisites(study, n) & errors.keys()]:
-        errors |= {n: errors[min(prerequisites(study, n) & errors.keys())] for n in needy}
+    # A part inherits the error of a failed prerequisite, which can in turn fail further parts.
+    while True:
+        blocked = [n for n in runs if n not in errors and prerequisites(study, n) & errors.keys()]
+        if not blocked:
+            break
+        errors |= {n: errors[min(prerequisites(study, n) & errors.keys())] for n in blocked}
     reasons = [f"Part {name} does not apply: {_reason(error)}." for name, error in errors.items()]
     parts = {name: part for name, part in parts.items() if name not in errors}
     if not parts:
@@ -83,19 +92,20 @@ def _with_data_variables(study: Study) -> Study:
     wanted = {"train_size", "classes"} & (constants(study).keys() - study.variables.keys())
     if not wanted:
         return study
-    own = {name: value for name, value in study.overrides.items() if name.startswith("problem")}
+    settings = {k: v for k, v in study.overrides.items() if k.startswith("problem")}
     try:
-        train = runner_named("simulation").build(own | {"method": "AsyncSGD"}).problem.data().train
-        found = {"train_size": len(train)}
+        experiment = runner_named("simulation").build(settings | {"method": "AsyncSGD"})
+        train = experiment.problem.data().train
+        from_data = {"train_size": len(train)}
         if "classes" in wanted and is_classes(targets := train.labels()):
-            found["classes"] = len(targets.unique())
+            from_data["classes"] = len(targets.unique())
     except ValueError:
         return study  # Each part reports the error if it needs this data.
-    variables = {name: value for name, value in found.items() if name in wanted}
+    variables = {name: value for name, value in from_data.items() if name in wanted}
     return study.model_copy(update={"variables": study.variables | variables})
 
 
-def _with_other_problem(study: Study, name: str) -> list[tuple[Point, ValueError]]:
+def _points_with_fixed_problem(study: Study, name: str) -> list[tuple[Point, ValueError]]:
     """Return the points whose arm or axis selects a problem."""
     planner, error = Planner(study), StudyError("it is about another problem")
     found = points(study.parts[name])
@@ -124,6 +134,7 @@ class _Trials:
         return runs
 
     def _record(self, cell: Cell) -> Record:
+        """Check that a cell can start, and return a one-step run of its model. Both are cached."""
         runner = runner_named(cell.runner)
         rest = {k: v for k, v in cell.settings.items() if not k.startswith("optimizer.")}
         if (key := repr((cell.runner, rest))) not in self._checked:
@@ -141,6 +152,7 @@ def _excluding(part: Part, excluded: list[tuple[Point, ValueError]]) -> Part:
 
 
 def _try_measures(data: Measurements, name: str, runs: list[Observation]) -> None:
+    """Evaluate every measure that a part needs. Raises StudyError if the problem lacks one."""
     tune = data.study.parts[name].tune
     measures = [*reported_measures(data.study, name), tune.by]
     for figure in data.study.figures.values():
@@ -165,9 +177,10 @@ def _skipped_points(study: Study, name: str, excluded: list[tuple[Point, ValueEr
         by_reason.setdefault(_reason(error), []).append(point)
     kept = points(_excluding(study.parts[name], excluded))
     sentences: list[str] = []
-    for reason, found in by_reason.items():
-        own = [[a for a in point if all(k[a] != point[a] for k in kept)] for point in found]
-        names = [describe(study, p, axes or None) for p, axes in zip(found, own, strict=True)]
+    for reason, skipped in by_reason.items():
+        # Name each point by the axis values that no remaining point has, or else in full.
+        lost = [[a for a in point if all(k[a] != point[a] for k in kept)] for point in skipped]
+        names = [describe(study, p, axes or None) for p, axes in zip(skipped, lost, strict=True)]
         sentences.append(f"Part {name} skips {'; '.join(dict.fromkeys(names))}: {reason}.")
     return sentences
 

@@ -1,4 +1,8 @@
-"""Reduce a study to some of its parts, with the claims and figures that they support."""
+"""Reduce a study to some of its parts, with the claims and figures that they support.
+
+A part is one grid of runs. Parts are removed when the user selects others with `--part`, or when
+they cannot use the user's problem.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from ..cells import mapping_in
 from ..claims import comparisons
 from ..grid import NoMatch, select
-from ..schema import Part, Selector, Study, StudyError, unknown
+from ..schema import Part, Published, Selector, Study, StudyError, unknown
 from .variables import labelled_layers
 
 _REFERENCE = re.compile(r"""\bpart\s*=\s*["']([^"']+)["']""")
@@ -46,6 +50,7 @@ def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Stu
     smaller, first = study.model_copy(update={"parts": parts}), next(iter(study.parts))
 
     def has(*selectors: Selector) -> bool:
+        """Return whether every selector refers to a part that remains."""
         if study.scale == "smoke" and any(s.get("part", first) not in parts for s in selectors):
             return False  # This scale may omit the part.
         return all(study.part_of(selector) in parts for selector in selectors)
@@ -61,24 +66,25 @@ def reduced(study: Study, parts: dict[str, Part], reasons: Iterable[str]) -> Stu
         for name, figure in study.figures.items()
         if has(figure.of) and _matches(select, smaller, figure.of)
     }
-    published = [
-        source.model_copy(update={"rows": rows})
-        for source in study.published
-        if (rows := [row for row in source.rows if has(source.of | row.of)]) or not source.rows
-    ]
+    published: list[Published] = []
+    for source in study.published:
+        rows = [row for row in source.rows if has(source.of | row.of)]
+        if rows or not source.rows:
+            published.append(source.model_copy(update={"rows": rows}))
     changes = [*study.changes, *reasons]
     if (untested := len(study.claims) - len(claims)) and study.scale != "smoke":
-        earlier = any(_UNTESTED in text for text in study.changes)
-        changes.append(f"{untested} of {'the other ' * earlier}{len(study.claims)} {_UNTESTED}.")
+        other = "the other " if any(_UNTESTED in text for text in study.changes) else ""
+        changes.append(f"{untested} of {other}{len(study.claims)} {_UNTESTED}.")
     update = {"claims": claims, "figures": figures, "published": published, "changes": changes}
     return smaller.model_copy(update=update)
 
 
 def _matches(find: Callable[..., object], *args: object) -> bool:
+    """Return False if `find(*args)` selects grid points that no longer exist."""
     try:
         find(*args)
     except NoMatch:
         return False
     except StudyError:
-        pass  # Validation reports it, with its place in the file.
+        pass  # Keep the item, so that validation reports the error with its place in the file.
     return True

@@ -1,4 +1,7 @@
-"""Fill in a study's text, so that it describes the runs that take place."""
+"""Render the Jinja templates in a study's question, claims, titles and captions.
+
+This keeps the text true when the user changes the variables, the problem or the selected parts.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ def described(study: Study) -> Study:
     contexts = {name: _context(study, name) for name in (None, *study.parts)}
 
     def filled(section: Any, part: Any, *fields: str, **others: Any) -> Any:
-        # Validation reports an unknown part, with its place in the file.
+        # Tolerate an unknown part, which validation reports with its place in the file.
         context = contexts.get(str(part), contexts[None])
         texts = {name: _render(getattr(section, name), context) for name in fields}
         return section.model_copy(update=texts | others)
@@ -70,13 +73,15 @@ def described(study: Study) -> Study:
 
 def _context(study: Study, part: str | None) -> Settings:
     """Return the template variables for the text of a part, or of the whole study."""
-    parts = reversed(study.parts) if part is None else [part]
-    layers = [study.parts[name].settings for name in parts]
-    layers.insert(0 if part else len(layers), study.settings)
+    # Later layers win. The whole study's text prefers its own settings, then the earliest part's.
+    if part is None:
+        layers = [*(each.settings for each in reversed(study.parts.values())), study.settings]
+    else:
+        layers = [study.settings, study.parts[part].settings]
     variables = {k: v for layer in layers for k, v in mapping_in(layer, "let").items()}
     variables = {name: unquoted(value) for name, value in (variables | study.variables).items()}
     settings = {canonical(k): v for layer in (*layers, study.overrides) for k, v in layer.items()}
-    own = study.overrides.get("problem")
+    user_problem = study.overrides.get("problem")
 
     def setting(name: str) -> Any:
         return unquoted(substitute(settings[canonical(name)], variables, set()))
@@ -85,9 +90,10 @@ def _context(study: Study, part: str | None) -> Settings:
         return not study.parts.keys().isdisjoint(names)
 
     def problem(default: str) -> str:
-        return default if own is None else problem_text(study.overrides)
+        return default if user_problem is None else problem_text(study.overrides)
 
-    return {"built_in": own is None, "has": has, "setting": setting, "problem": problem} | variables
+    functions = {"has": has, "setting": setting, "problem": problem}
+    return {"built_in": user_problem is None, **functions, **variables}
 
 
 def _render(text: str, context: Settings) -> str:

@@ -1,4 +1,8 @@
-"""Change the `let` constants of a study, and with them every setting that uses them."""
+"""Apply `--set NAME=VALUE` to the variables that a study file defines under `let`.
+
+Settings refer to these variables as `{{ NAME }}`. A layer is one mapping of settings in the file:
+that of the study, a part, an arm or a labelled axis value.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,11 @@ def labelled_layers(study: Study, part: str) -> Iterator[Settings]:
 
 def constants(study: Study) -> Settings:
     """Return the variables that can be set, with the first value that the study gives each."""
-    found: Settings = {}
+    defaults: Settings = {}
     for layer in _shared_layers(study):
-        found |= {k: v for k, v in mapping_in(layer, "let").items() if k not in found}
+        defaults |= {k: v for k, v in mapping_in(layer, "let").items() if k not in defaults}
     varied = _varied(study)
-    return {name: value for name, value in found.items() if name not in varied}
+    return {name: value for name, value in defaults.items() if name not in varied}
 
 
 def with_variables(study: Study, values: Settings) -> Study:
@@ -40,11 +44,12 @@ def with_variables(study: Study, values: Settings) -> Study:
     Raises:
         StudyError: If the study lacks a variable or varies it, or a value has the wrong type.
     """
-    known, overrides = constants(study), {canonical(k): v for k, v in study.overrides.items()}
-    for name in overrides.keys() & known.keys():
+    defaults, overrides = constants(study), {canonical(k): v for k, v in study.overrides.items()}
+    for name in overrides.keys() & defaults.keys():
         if not _is_setting(study, name):
             raise StudyError(f"{name} is a variable; use --set {name}={overrides[name]}")
-    for name in values.keys() - known.keys():
+    if rejected := values.keys() - defaults.keys():
+        name = next(iter(rejected))
         layers = (layer for part in study.parts for layer in labelled_layers(study, part))
         if name in _varied(study) or any(name in layer for layer in layers):
             raise StudyError(
@@ -52,18 +57,19 @@ def with_variables(study: Study, values: Settings) -> Study:
             )
         if _is_setting(study, name):
             raise StudyError(f"{name} is a setting, not a variable; use --{name} {values[name]}")
-        raise unknown("variable", name, known)
-    chosen = {name: _like(name, value, known[name]) for name, value in values.items()}
+        raise unknown("variable", name, defaults)
+    chosen = {name: _converted(name, value, defaults[name]) for name, value in values.items()}
+    # Overriding a setting whose whole value is `{{ name }}` also sets that variable.
     for layer in _shared_layers(study):
         for key, template in layer.items():
             match = _VARIABLE.fullmatch(template) if isinstance(template, str) else None
-            if match and match[1] in known and canonical(key) in overrides:
-                name, given = match[1], overrides[canonical(key)]
-                if given in (None, "null"):
+            if match and match[1] in defaults and canonical(key) in overrides:
+                name, override = match[1], overrides[canonical(key)]
+                if override in (None, "null"):
                     continue
-                value = _like(name, given, known[name])
+                value = _converted(name, override, defaults[name])
                 if chosen.setdefault(name, value) != value:
-                    raise StudyError(f"--{key} {given} conflicts with {name}={chosen[name]}")
+                    raise StudyError(f"--{key} {override} conflicts with {name}={chosen[name]}")
     changes = study.changes + _other_limits(study)
     return study.model_copy(update={"variables": chosen, "changes": changes})
 
@@ -74,11 +80,11 @@ def _is_setting(study: Study, name: str) -> bool:
 
 def _other_limits(study: Study) -> list[str]:
     """Name the study's limits that can end a run before a limit that the user added."""
-    own = {key for layer in _shared_layers(study) for key in _LIMITS if layer.get(key)}
-    added = _LIMITS & study.overrides.keys() - own
+    study_limits = {key for layer in _shared_layers(study) for key in _LIMITS if layer.get(key)}
+    added = _LIMITS & (study.overrides.keys() - study_limits)
     return [
         f"Runs also stop at the study's {key}; --{key} null removes that limit."
-        for key in sorted(own - study.overrides.keys())
+        for key in sorted(study_limits - study.overrides.keys())
         if added
     ]
 
@@ -97,7 +103,7 @@ def _varied(study: Study) -> set[str]:
     return names
 
 
-def _like(name: str, value: Any, default: Any) -> Any:
+def _converted(name: str, value: Any, default: Any) -> Any:
     """Convert a value from the command line to a number, if the variable is one."""
     if type(default) not in (int, float):
         return value

@@ -1,4 +1,4 @@
-"""Write report.html, report.md and the figures."""
+"""Write a finished study's report.html, report.md, PNG figures and exhibits.json."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ def write_report(result: StudyResult) -> None:
         drawn = draw(chart)
         image = base64.b64encode(save_figure(drawn, result.directory / f"{name}.png").read_bytes())
         figures.append((name, study.figures[name], image.decode(), drawn.get_figwidth()))
+    # Reconstruct the command that repeats the study.
     built_in = study.path.parent == CATALOG
     overrides = [f"--{name}={value}" for name, value in study.overrides.items()]
     overrides += [f"--set={name}={value}" for name, value in study.variables.items()]
@@ -45,6 +46,7 @@ def write_report(result: StudyResult) -> None:
     tables |= {f"published-{k}": table for k, table in enumerate(published, 1) if table.rows}
     verdicts = " ".join(f"{f.label.capitalize()}: {f.claim.rstrip('.')}." for f in result.headlines)
     text = "\n".join(filter(None, [verdicts, study.description, " ".join(study.notes)]))
+    # `offbeat export` reads the charts and tables from this file.
     Exhibits(charts, tables, study.question, text).save(result.directory)
     context = {
         "study": study,

@@ -1,4 +1,8 @@
-"""Arrange measured and published values into the chart of a figure."""
+"""Turn each figure of a study file into a `Chart` of measured and published values.
+
+`chart_of` makes the marks (data points) of each measure at each grid point, and `_arrange` groups
+them into panels and series according to the axes of the grid.
+"""
 
 from __future__ import annotations
 
@@ -94,20 +98,23 @@ def _arrange(
     if not marks:
         return []
     study, shortfalls = data.study, dict[Any, list[str | None]]()
-    x, y, *split = (_full_name(study, figure, n) for n in (figure.x, figure.y[0], *figure.panels))
-    split = [axis for axis in split if axis in marks[0][1]]
-    rest = [axis for axis in varying([point for _, point, _ in marks]) if axis not in (x, *split)]
+    first_measure, first_point, _ = marks[0]
+    x, y, *named = (_full_name(study, figure, n) for n in (figure.x, figure.y[0], *figure.panels))
+    panel_axes = [axis for axis in named if axis in first_point]
+    varying_axes = varying([point for _, point, _ in marks])
+    series_axes = [axis for axis in varying_axes if axis not in (x, *panel_axes)]
     if figure.kind == "heatmap":
-        split += [axis for axis in rest if axis != y]
-    elif figure.kind == "line" and x not in marks[0][1]:
-        rest = rest[1:]
+        panel_axes += [axis for axis in series_axes if axis != y]
+    elif figure.kind == "line" and x not in first_point:
+        # x is a measure, so each line joins the points along the first axis.
+        series_axes = series_axes[1:]
     origin = "Published" if published else "offbeat" if figure.published else ""
     panels: dict[tuple[str, str], dict[Any, list[Mark]]] = {}
     for measure, point, mark in marks:
-        title = ": ".join(filter(None, [origin, describe(study, point, split)]))
-        series = point[y] if figure.kind == "heatmap" else describe(study, point, rest)
+        title = ": ".join(filter(None, [origin, describe(study, point, panel_axes)]))
+        series = point[y] if figure.kind == "heatmap" else describe(study, point, series_axes)
         panels.setdefault((measure, title), {}).setdefault(series, []).append(mark)
-        if not published and measure == marks[0][0] and figure.kind != "curve":
+        if not published and measure == first_measure and figure.kind != "curve":
             runs = data.runs(study.part_of(figure.of), point)
             shortfalls.setdefault(series, []).extend(run.record.shortfall for run in runs)
     return [
@@ -115,8 +122,8 @@ def _arrange(
             title=title,
             y=_title(study, figure, y if figure.kind == "heatmap" else measure),
             series=[
-                Series(name, found, _remark(figure, found) or tally(shortfalls.get(name, [])))
-                for name, found in series.items()
+                Series(name, line, _remark(figure, line) or tally(shortfalls.get(name, [])))
+                for name, line in series.items()
             ],
             log=bool({"y", measure} & set(figure.log)),
             group=origin,
@@ -129,14 +136,15 @@ def _arrange(
 def _remark(figure: Figure, marks: list[Mark]) -> str:
     """Return the legend's note on failures that have no position at which to mark them."""
     if figure.kind == "curve":
-        return "a seed diverged" * any(mark.note == "div." for mark in marks)
+        return "a seed diverged" if any(mark.note == "div." for mark in marks) else ""
     lost = [mark for mark in marks if isinstance(mark.x, float) and math.isnan(mark.x)]
-    return f"{len(lost)} of {len(marks)} points diverged or missed the target" * bool(lost)
+    return f"{len(lost)} of {len(marks)} points diverged or missed the target" if lost else ""
 
 
 def _read_published(
     study: Study, figure: Figure, source: PublishedData, measures: list[str]
 ) -> list[tuple[str, Point, Mark]]:
+    """Read a figure's CSV file of published values, as (measure, point, mark) triples."""
     table = read_table(study.published_file(source.file), header=True, comments=True)
     columns: dict[str, list[Any]] = {
         _full_name(study, figure, name): table.numbers(name, missing=True).tolist()

@@ -1,4 +1,4 @@
-"""The ways to execute a cell, selected by a part's `runner` key."""
+"""Runners execute the runs of a study. Each part (grid) selects one with its `runner` key."""
 
 from __future__ import annotations
 

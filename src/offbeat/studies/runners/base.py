@@ -1,4 +1,8 @@
-"""The interface of a runner, and the record that it returns."""
+"""The interface through which a study executes one run (a cell), and the record of its result.
+
+`build` parses a cell's settings, `prepare` makes them ready to send, and `run` trains. Before a
+study starts, `check` and `trial` test the user's problem, and `speed` and `cost` estimate its time.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +127,8 @@ class Runner(ABC):
         for name in settings:
             if not self.accepts(name):
                 raise unknown("setting", name.partition(".")[0], self.fields)
-        if (key := repr(ordered := sorted(settings.items()))) not in self._built:
+        ordered = sorted(settings.items())
+        if (key := repr(ordered)) not in self._built:
             try:
                 self._built[key] = self.parse(ordered)
             except (TypeError, ValueError) as error:
@@ -136,17 +141,19 @@ class Runner(ABC):
             built = self.build(settings)
             # These files are read while parsing, so the configuration does not name them.
             files = {name: settings.get(name) for name in ("cluster", "budget")}
+            # The hogwild runner builds a pair of a problem and its training settings.
             parts = built if isinstance(built, Experiment) else {"problem": built[0]}
             self._inputs[key] = inputs_of([parts, files])
         return self._inputs[key]
 
     def forget_inputs(self) -> None:
         """Drop the cached configurations that may depend on files."""
-        self._inputs = {key: found for key, found in self._inputs.items() if not found}
+        self._inputs = {key: checksums for key, checksums in self._inputs.items() if not checksums}
         self._built = {key: built for key, built in self._built.items() if key in self._inputs}
 
     def without_unsupported(self, settings: Settings, optional: set[str]) -> Settings:
         """Drop the `optional` settings that the selected classes do not have."""
+        # Build, drop the setting that the error names, and repeat.
         try:
             if optional:
                 self.build(settings)

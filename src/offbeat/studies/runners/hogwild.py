@@ -1,4 +1,4 @@
-"""Run a cell as `offbeat hogwild --workers` would, counting collisions exactly."""
+"""The study runner for sparse Hogwild!, simulated as by `offbeat hogwild --workers`."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class HogwildRunner(Runner):
     def parse(
         self, settings: Sequence[Assignment]
     ) -> tuple[hogwild.SparseProblem, hogwild.Settings]:
-        own = [(name, expanded(name, v)) for name, v in settings if within(name, "problem")]
+        options = [(name, expanded(name, v)) for name, v in settings if within(name, "problem")]
         base = hogwild.SparseProblem
-        problem = create(base, "problem", applied(own, base, "problem") or {})
+        problem = create(base, "problem", applied(options, base, "problem") or {})
         training = {name: value for name, value in settings if not within(name, "problem")}
         return problem, create(hogwild.Settings, "", training)
 

@@ -1,4 +1,4 @@
-"""Run a cell on real processes while sampling their memory."""
+"""The study runner that trains on real processes while sampling their memory."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ class MemoryRunner(ProcessRunner):
 
 
 def _children() -> set[int | None]:
-    # active_children() would also poll them, racing with the coordinator for their exit codes.
+    """Return the IDs of this process's `multiprocessing` children."""
+    # Avoid active_children(), which polls them and would race with the run for their exit codes.
     pids = set[int | None]()
     for child in vars(multiprocessing.process)["_children"].copy():
         with suppress(ValueError):  # Already closed.

@@ -1,4 +1,4 @@
-"""Short simulations that show whether an experiment works and how fast it runs."""
+"""Short simulations with which a study checks its experiments and estimates their cost."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def short_runs(experiment: Experiment, steps: int, replicas: int = 1) -> list[Ru
     short = dataclasses.replace(
         experiment, budget=Budget(samples=samples), schedule=Constant(), evaluate_every=1 << 61
     )
-    runs = simulate_group([short] * len(group_experiments([short] * replicas)[0]))
+    group_size = len(group_experiments([short] * replicas)[0])
+    runs = simulate_group([short] * group_size)
     for run in runs:
         error = run if isinstance(run, str) else run.error
         if error and not error.startswith("diverged"):
@@ -49,19 +50,19 @@ def measure_speed(experiment: Experiment, replicas: int) -> Speed:
         return (time.process_time() - start) / len(runs), runs[0]
 
     timed(1)  # Loads the data and warms up.
-    (fixed, first), steps = timed(1), 8
-    whole = experiment.gradients / experiment.cluster.workers
-    while True:
+    (overhead, minimal_run), steps = timed(1), 8
+    max_steps = experiment.gradients / experiment.cluster.workers
+    while True:  # Lengthen the run until training clearly outweighs the fixed overhead.
         seconds, run = timed(steps)
-        wanted = max(PROBE_SECONDS / replicas, fixed)
-        if seconds - fixed > wanted or steps >= whole or run.error:
+        wanted = max(PROBE_SECONDS / replicas, overhead)
+        if seconds - overhead > wanted or steps >= max_steps or run.error:
             break
-        growth = 1.5 * wanted / max(seconds - fixed, wanted / 8)
-        steps = math.ceil(min(whole, steps * growth))
+        growth = 1.5 * wanted / max(seconds - overhead, wanted / 8)
+        steps = math.ceil(min(max_steps, steps * growth))
     samples = max(1, run.metrics[-1].samples)
     return Speed(
-        step=max(0, seconds - fixed) / max(1, samples - first.metrics[-1].samples),
-        evaluation=fixed / 2,
+        step=max(0, seconds - overhead) / max(1, samples - minimal_run.metrics[-1].samples),
+        evaluation=overhead / 2,
         trace=sum(getattr(run.trace, name).nbytes for name in TABLES) / samples,
         virtual=run.seconds / samples,
     )

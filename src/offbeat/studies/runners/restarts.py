@@ -1,4 +1,7 @@
-"""Simulate checkpoint-and-restart training on a cluster whose workers leave and join."""
+"""Simulate checkpoint-and-restart training on a cluster whose workers leave and join.
+
+This study runner is a baseline for elastic methods: every change of workers restarts the job.
+"""
 
 from __future__ import annotations
 
@@ -60,20 +63,20 @@ def train_with_restarts(experiment: Experiment, downtime: float, interval: int) 
                 method=AllReduceSGD(),
                 cluster=replace(cluster, workers=workers, faults=()),
                 budget=Budget(seconds=end - start),
-                # Otherwise every job would draw the same compute times.
+                # Change the seed, so that each job draws different compute times.
                 seed=experiment.seed + 1000 * len(record.history),
             )
-            kept = 0 if checkpoint is None else read_state(checkpoint).samples
+            saved_samples = 0 if checkpoint is None else read_state(checkpoint).samples
             job = _Job(fixed, checkpoint, interval)
             run = job.run()
             if run.stop == "interrupted":
                 raise KeyboardInterrupt
             for row in run.metrics:
-                samples = kept + row.samples
+                samples = saved_samples + row.samples
                 totals = {
                     "seconds": start + row.seconds,
                     "samples": samples,
-                    "steps": kept // experiment.batch_size + row.steps,
+                    "steps": saved_samples // experiment.batch_size + row.steps,
                     "epoch": samples / experiment.epoch_size,
                     "bytes": sent + row.bytes,
                 }
@@ -100,7 +103,7 @@ class RestartRunner(SimulationRunner):
         for name, least in zip(OPTIONS, (0, 1), strict=True):
             if not isinstance(value := settings.get(name), int | float) or not value >= least:
                 raise StudyError(f"{name} is {value}; it must be a number of at least {least}")
-        # Without min_workers, the experiment would reject the cluster's joins.
+        # Parse with min_workers, without which the experiment would reject the cluster's joins.
         experiment: Experiment = super().build(rest | {"method": "AllReduceSGD(min_workers=1)"})
         cluster = experiment.cluster
         slowed = cluster.slow or cluster.computes or any(f.kind == "slow" for f in cluster.faults)

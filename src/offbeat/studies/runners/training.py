@@ -1,4 +1,4 @@
-"""Run a cell as `offbeat simulate` or `offbeat run` would."""
+"""The study runners that train as `offbeat simulate` and `offbeat run` do."""
 
 from __future__ import annotations
 
@@ -94,7 +94,8 @@ class SimulationRunner(Runner):
         experiment = build(self._parser, resolve(self._parser, Arguments(options=settings)))
         if (recipe := experiment.problem.made_by) is None:
             return experiment
-        # Replicas must share the object that the user's function returns.
+        # Reuse the object that the user's function first returned, because runs can share a
+        # simulation only if they have the same problem.
         problem = self._problems.setdefault(
             repr((recipe, experiment.data_version)), experiment.problem
         )
@@ -102,28 +103,30 @@ class SimulationRunner(Runner):
 
     def build(self, settings: Settings) -> Experiment:
         """Build an experiment. The problem may be an object, and its batch size can be set."""
-        if isinstance(given := settings.get("problem"), GivenProblem):
-            own = {k: v for k, v in settings.items() if k.startswith("problem.")}
+        if isinstance(wrapped := settings.get("problem"), GivenProblem):
+            options = {k: v for k, v in settings.items() if k.startswith("problem.")}
             # Parse with the default problem at the given batch size, which the budget must allow.
-            rest = {k: v for k, v in settings.items() if k != "problem" and k not in own}
-            rest[BATCH_SIZE] = own.get(BATCH_SIZE, given.problem.batch_size)
-            return self._with_problem(super().build(rest), given.problem, own)
+            rest = {k: v for k, v in settings.items() if k != "problem" and k not in options}
+            rest[BATCH_SIZE] = options.get(BATCH_SIZE, wrapped.problem.batch_size)
+            return self._with_problem(super().build(rest), wrapped.problem, options)
         try:
             return super().build(settings)
         except StudyError:
+            # A user's problem function may lack a `batch_size` argument. Call it without one, and
+            # set the batch size on the problem that it returns.
             if BATCH_SIZE not in settings:
                 raise
             experiment = super().build({k: v for k, v in settings.items() if k != BATCH_SIZE})
             if experiment.problem.made_by is None:
                 raise
-        own = {BATCH_SIZE: settings[BATCH_SIZE]}
-        return self._with_problem(experiment, experiment.problem, own)
+        options = {BATCH_SIZE: settings[BATCH_SIZE]}
+        return self._with_problem(experiment, experiment.problem, options)
 
-    def _with_problem(self, experiment: Experiment, problem: Any, own: Settings) -> Experiment:
-        """Return the experiment with a variant of `problem` that all equal cells share."""
+    def _with_problem(self, experiment: Experiment, problem: Any, options: Settings) -> Experiment:
+        """Return the experiment with `problem` changed by `options`, shared by equal cells."""
         changes = {
             name.removeprefix("problem."): yaml12.load(value) if isinstance(value, str) else value
-            for name, value in own.items()
+            for name, value in options.items()
         }
         if changes.get("batch_size") == problem.batch_size:
             del changes["batch_size"]
@@ -144,12 +147,13 @@ class SimulationRunner(Runner):
         experiment = dataclasses.replace(self.build(settings), device="cpu")
         experiment.check_budget()
         setup = ExperimentSetup(experiment)
-        setup.make_optimizer(trained_parameters(setup.module))  # Muon needs a hidden matrix.
+        # Build the optimizer too, since Muon rejects a model without a hidden matrix.
+        setup.make_optimizer(trained_parameters(setup.module))
 
     def trial(self, settings: Settings) -> Record:
         (run,) = short_runs(dataclasses.replace(self.build(settings), device="cpu"), 1)
         rows = [row.as_dict() for row in run.metrics]
-        # The problem's own metrics may be undefined this early.
+        # Drop only built-in metrics that are NaN. The problem's own may get a value later.
         absent = {name for name in COLUMNS if math.isnan(rows[0][name])}
         history = [{k: v for k, v in row.items() if k not in absent} for row in rows]
         return Record(history=history, summary=record_of(run).summary)
