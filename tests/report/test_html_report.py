@@ -442,7 +442,7 @@ def test_the_same_runs_give_the_same_file(runs, page_file, tmp_path):
     assert again.read_bytes() == page_file.read_bytes()
 
 
-def test_amounts_are_spread_over_bins():
+def test_binned_spreads_each_amount_evenly_over_the_bins_of_its_interval():
     edges = np.array([0.0, 1.0, 2.0, 3.0])
     found = binned(np.array([0.5, 2.5]), np.array([2.0, 2.5]), np.array([3.0, 7.0]), edges)
     assert found == pytest.approx([1.0, 2.0, 7.0])

@@ -34,7 +34,7 @@ def rows_of(path):
     return list(csv.DictReader(Path(path).read_text("utf-8").splitlines()))
 
 
-def test_a_name_shows_what_differs_even_if_it_is_a_default():
+def test_run_names_show_the_setting_that_differs_even_if_it_has_its_default_value():
     base = simulated(small_experiment(AsyncSGD(), steps=2))
 
     def names(*changes):

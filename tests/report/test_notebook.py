@@ -56,7 +56,9 @@ def test_progress_bar_completes_for_each_kind_of_budget(budget, capsys):
     assert f"remaining, loss={result.metrics[-1].loss:.4g}" in last
 
 
-def test_paths_can_be_strings(run, tmp_path, monkeypatch, capsys):
+def test_saving_reporting_exporting_and_sweeping_accept_paths_as_strings(
+    run, tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     run.save("run")
     assert repr(load_run("run")) == repr(run)

@@ -120,7 +120,7 @@ def test_series_differ_in_color_and_in_greyscale():
         ({"ax": [None, None]}, "ax is of type list; pass one Axes"),
     ],
 )
-def test_bad_arguments_name_the_choices(base, options, message):
+def test_plot_rejects_invalid_arguments_and_lists_the_valid_choices(base, options, message):
     with pytest.raises(ValueError, match=message):
         offbeat.plot(base, **options)
 
@@ -184,5 +184,5 @@ def test_runs_of_one_script_share_figures_and_are_named_by_what_differs(
         ({"stopped": 2}, 10),
     ],
 )
-def test_time_to_target_can_hold_and_interpolate(options, expected):
+def test_time_to_target_can_require_consecutive_evaluations_and_interpolate(options, expected):
     assert time_to_target([0, 10, 20, 30, 40], [0, 9, 6, 10, 9], 8, **options) == expected

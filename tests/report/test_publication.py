@@ -57,7 +57,7 @@ def texts(path):
     return {node.text for node in ElementTree.parse(path).iterfind(".//{*}text")}
 
 
-def test_a_study_exports_its_labels_as_text():
+def test_special_characters_in_study_labels_are_exported_literally_in_every_format():
     part = {"arms": {LABEL: {}, "_reserved": {"optimizer.lr": 0.2}}, "over": {"delay": [0]}}
     figures = {"f": {"kind": "bar", "x": "delay", "y": "loss"}}
     settings = {"method": "SGD", "workers": 1, "budget.samples": 32}
@@ -199,7 +199,7 @@ def test_numbers_are_aligned_at_the_decimal_point():
     assert r"b & $-$3.5\phantom{5}\phantom{ $\pm$ 1.5} \\" in text
 
 
-def test_markup_is_escaped():
+def test_special_characters_are_escaped_for_latex_and_markdown():
     assert latex_text("-1.5 (-2 to 1e-3) ResNet-20") == "$-$1.5 ($-$2 to 1e-3) ResNet-20"
     assert latex_text("[a_b] & {c} #1 \\x ~^ --y") == (
         r"{[}a\_b{]} \& \{c\} \#1 \textbackslash{}x \textasciitilde{}\textasciicircum{} -{}-y"

@@ -32,7 +32,7 @@ def write_perfetto(run: Run, path: Path | str) -> Path:
     with whole(path) as part, part.open("w", encoding="utf-8") as file:
         file.write('{"displayTimeUnit": "ms", "traceEvents": [\n')
         for k, event in enumerate(trace_events(run)):
-            file.write(",\n" * (k > 0) + json.dumps(event))
+            file.write((",\n" if k else "") + json.dumps(event))
         file.write("\n]}\n")
     return path
 
@@ -50,8 +50,8 @@ def trace_events(run: Run) -> Iterator[dict[str, Any]]:
     work += [(start, end, rank, "working", math.nan) for rank, start, end in _rows(run, "work")]
     for start, end, rank, what, loss in sorted(work, key=lambda slice: slice[:4]):
         # JSON has no NaN or infinity, so such a loss is omitted.
-        about = {"loss": loss} if math.isfinite(loss) else {}
-        yield _slice(what, threads.at(rank, "", start, end), start, end, about)
+        args = {"loss": loss} if math.isfinite(loss) else {}
+        yield _slice(what, threads.at(rank, "", start, end), start, end, args)
     for k, row in enumerate(sorted(_rows(run, "messages"), key=lambda row: row[5])):
         yield from _message(k, row, trace.kinds, threads, names)
     for rank, at, version, staleness, mixes in _rows(run, "steps"):
@@ -65,7 +65,11 @@ def trace_events(run: Run) -> Iterator[dict[str, Any]]:
 
 
 class _Threads:
-    """Assigns slices to a node's threads. Viewers cannot show overlapping slices on one thread."""
+    """Assigns slices (time intervals) to the threads that a trace viewer shows as rows.
+
+    Viewers cannot show overlapping slices on one thread. Each track of a node (computing, sending
+    or receiving) therefore gets as many threads, called lanes, as it needs.
+    """
 
     def __init__(self, names: list[str]) -> None:
         self._names = names
@@ -78,23 +82,23 @@ class _Threads:
         """Return the ID of the node's first compute thread."""
         return self._number(rank, "", 0)
 
-    def at(self, rank: int, what: str, start: int, end: int) -> int:
+    def at(self, rank: int, track: str, start: int, end: int) -> int:
         """Return a thread that is free for a slice. Add slices of each kind in order of start."""
-        free = self._free.setdefault((rank, what), [])
-        lane = next((k for k, until in enumerate(free) if until <= start), len(free))
-        free[lane : lane + 1] = [end]
-        return self._number(rank, what, lane)
+        busy_until = self._free.setdefault((rank, track), [])
+        lane = next((k for k, until in enumerate(busy_until) if until <= start), len(busy_until))
+        busy_until[lane : lane + 1] = [end]  # Appends a lane if all are busy.
+        return self._number(rank, track, lane)
 
     def metadata(self) -> Iterator[dict[str, Any]]:
         """Yield the events that name the threads and sort them by node."""
         ordered = sorted(self._numbers.items())
-        for place, ((rank, what, lane), thread) in enumerate(ordered):
+        for place, ((rank, track, lane), thread) in enumerate(ordered):
             more = f" ({lane + 1})" if lane else ""
-            yield _metadata("thread_name", thread, f"{self._names[rank]}{what}{more}")
+            yield _metadata("thread_name", thread, f"{self._names[rank]}{track}{more}")
             yield _metadata("thread_sort_index", thread, place)
 
-    def _number(self, rank: int, what: str, lane: int) -> int:
-        return self._numbers.setdefault((rank, what, lane), len(self._numbers) + 1)
+    def _number(self, rank: int, track: str, lane: int) -> int:
+        return self._numbers.setdefault((rank, track, lane), len(self._numbers) + 1)
 
 
 def write_csv_tables(run: Run, directory: Path | str) -> list[Path]:
@@ -134,27 +138,27 @@ def _message(
     """Yield a message's slices at the sender and the receiver, and a flow event between them."""
     source, to, kind, size, sent, start, end, outcome = row
     lost = outcome == LOST
-    about = {"from": names[source], "to": names[to], "bytes": size, "sent_us": sent / 1e3}
+    args = {"from": names[source], "to": names[to], "bytes": size, "sent_us": sent / 1e3}
     leaves = threads.at(source, " sends", start, end)
-    yield _slice(kinds[kind], leaves, start, end, about | {"lost": lost})
+    yield _slice(kinds[kind], leaves, start, end, args | {"lost": lost})
     if lost:
         return
     arrives = threads.at(to, " receives", start, end)
-    yield _slice(kinds[kind], arrives, start, end, about)
+    yield _slice(kinds[kind], arrives, start, end, args)
     flow = {"name": kinds[kind], "cat": "message", "id": k, "pid": PROCESS}
     yield {"ph": "s", **flow, "tid": leaves, "ts": start / 1e3}
     # A flow's end binds to its enclosing slice, so it is placed 1 ns before the slice ends.
     yield {"ph": "f", "bp": "e", **flow, "tid": arrives, "ts": max(start, end - 1) / 1e3}
 
 
-def _slice(name: str, thread: int, start: int, end: int, about: dict[str, Any]) -> dict[str, Any]:
+def _slice(name: str, thread: int, start: int, end: int, args: dict[str, Any]) -> dict[str, Any]:
     where = {"ph": "X", "name": name, "cat": "offbeat", "pid": PROCESS, "tid": thread}
-    return where | {"ts": start / 1e3, "dur": (end - start) / 1e3, "args": about}
+    return where | {"ts": start / 1e3, "dur": (end - start) / 1e3, "args": args}
 
 
-def _instant(name: str, thread: int, at: int, about: dict[str, Any]) -> dict[str, Any]:
+def _instant(name: str, thread: int, at: int, args: dict[str, Any]) -> dict[str, Any]:
     where = {"ph": "i", "s": "t", "name": name, "cat": "offbeat", "pid": PROCESS, "tid": thread}
-    return where | {"ts": at / 1e3, "args": about}
+    return where | {"ts": at / 1e3, "args": args}
 
 
 def _metadata(what: str, thread: int, value: object) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Topology drawings, with one panel per round."""
+"""Draw the communication graphs for `offbeat topologies`, with one panel per round."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def positions(topology: Topology, size: int) -> Positions:
             ring = _circle(size - 1)
             return {0: np.zeros(2)} | {k: ring[k - 1] for k in range(1, size)}
         case Tree():
-            return _layers(topology, size)
+            return _radial_tree(topology, size)
         case Graph() | EdgeList() | WeightedGraph() | RandomRegular() if 2 < size <= 200:
             return nx.kamada_kawai_layout(graph, pos=_circle(size))
         case _:
@@ -106,7 +106,7 @@ def _folded(rank: int, columns: int) -> NDArray[np.float64]:
     return np.array([column if row % 2 == 0 else columns - 1 - column, -row], float)
 
 
-def _layers(tree: Tree, size: int) -> Positions:
+def _radial_tree(tree: Tree, size: int) -> Positions:
     """Place the root at the center and each level on a circle, with leaves at equal angles."""
     children = {
         k: [c for c in tree.out_neighbors(k, size, 0) if c > k] for k in reversed(range(size))
@@ -115,6 +115,7 @@ def _layers(tree: Tree, size: int) -> Positions:
     for k, below in children.items():
         leaves[k] = sum(leaves[c] for c in below) or 1
     places: Positions = {0: np.zeros(2)}
+    # Each node has (start angle, end angle, depth). Its children split that sector by leaf count.
     spans = {0: (np.pi / 2, np.pi / 2 - 2 * np.pi, 0)}
     for k in range(size):
         start, end, depth = spans[k]
@@ -144,17 +145,17 @@ def _title(label: str, topology: Topology, size: int, round: int) -> str:
 
 def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positions) -> None:
     edges = {(i, j) for i in range(size) for j in topology.out_neighbors(i, size, round) if i != j}
-    both = sorted((i, j) for i, j in edges if i < j and (j, i) in edges)
+    two_way = sorted((i, j) for i, j in edges if i < j and (j, i) in edges)
     one_way = sorted((i, j) for i, j in edges if (j, i) not in edges)
-    dots = 7 if size <= NUMBERED else max(1.5, 28 / math.sqrt(size))
-    dots = 11 if size <= 20 else dots
+    node_size = 7 if size <= NUMBERED else max(1.5, 28 / math.sqrt(size))
+    node_size = 11 if size <= 20 else node_size
     # The more edges there are, the thinner and paler they are drawn, so that they stay distinct.
     weight = min(1.0, (60 / max(len(edges), 1)) ** 0.5)
     width, alpha = 0.3 + 1.0 * weight, 0.2 + 0.8 * weight
     if size > NUMBERED:
         width *= 0.7
-    wide = isinstance(topology, Torus)
-    lines = [part for i, j in both for part in _lines(places[i], places[j], wide)]
+    is_torus = isinstance(topology, Torus)
+    lines = [part for i, j in two_way for part in _edge_segments(places[i], places[j], is_torus)]
     axes.add_collection(LineCollection(lines, colors=EDGE, linewidths=width, alpha=alpha, zorder=1))
     for i, j in one_way:
         axes.add_patch(
@@ -163,8 +164,8 @@ def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positio
                 tuple(places[j]),
                 arrowstyle="-|>",
                 mutation_scale=(3 + 5 * weight) * (1 if size <= NUMBERED else 0.6),
-                shrinkA=dots / 2,
-                shrinkB=dots / 2,
+                shrinkA=node_size / 2,
+                shrinkB=node_size / 2,
                 color=EDGE,
                 lw=width,
                 alpha=alpha,
@@ -172,7 +173,7 @@ def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positio
             )
         )
     xy = np.array([places[k] for k in range(size)])
-    axes.plot(xy[:, 0], xy[:, 1], "o", ms=dots, color=NODE, mec="white", mew=0.6, zorder=2)
+    axes.plot(xy[:, 0], xy[:, 1], "o", ms=node_size, color=NODE, mec="white", mew=0.6, zorder=2)
     if size <= NUMBERED:
         for k in range(size):
             axes.annotate(
@@ -191,7 +192,7 @@ def _draw(axes: Axes, topology: Topology, size: int, round: int, places: Positio
     axes.set_aspect("equal")
 
 
-def _lines(
+def _edge_segments(
     start: NDArray[np.float64], end: NDArray[np.float64], torus: bool
 ) -> list[NDArray[np.float64]]:
     """Return an edge's line segment, or a stub at each end if it wraps around a torus."""

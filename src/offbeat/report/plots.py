@@ -76,12 +76,12 @@ def plot_timelines(runs: Mapping[str, Run], directory: Path | str) -> Path:
 def timeline_figure(runs: Mapping[str, Run]) -> Figure:
     """Return a figure with the timeline of each run."""
     columns = min(2 if len(runs) <= 6 else 3, len(runs))
-    lines = math.ceil(len(runs) / columns)
-    shown = max(min(_nodes(run), ROWS) for run in runs.values())
-    height = lines * (0.55 + 0.09 * max(shown, 8)) + 0.45
+    rows = math.ceil(len(runs) / columns)
+    node_rows = max(min(_nodes(run), ROWS) for run in runs.values())
+    height = rows * (0.55 + 0.09 * max(node_rows, 8)) + 0.45
     with mpl.rc_context(STYLE):
         figure = Figure(figsize=(PAGE_WIDTH, height), layout="constrained")
-        panels = figure.subplots(lines, columns, squeeze=False)
+        panels = figure.subplots(rows, columns, squeeze=False)
         span = max(_span(run) for run in runs.values())
         for axes, (label, run) in zip(panels.flat, runs.items(), strict=False):
             _timeline(axes, run, span)
@@ -103,15 +103,15 @@ def timeline_figure(runs: Mapping[str, Run]) -> Figure:
 
 def _timeline(axes: Axes, run: Run, span: float) -> None:
     workers = run.description.workers
-    shown = min(_nodes(run), ROWS)
+    node_rows = min(_nodes(run), ROWS)
     trace, start = run.trace, _begin(run)
     tables = (trace.waits, WAITING), (trace.work, COMPUTING), (trace.gradients, COMPUTING)
     for table, colour in tables:
-        for rank in range(shown):
+        for rank in range(node_rows):
             bars = _bars(table, "node", rank, start, span)
             # White edges separate consecutive gradients.
             axes.broken_barh(bars, (rank - 0.42, 0.84), facecolor=colour, edgecolor="w", lw=0.3)
-    for rank in range(shown):
+    for rank in range(node_rows):
         # The edge keeps short transfers visible.
         axes.broken_barh(
             _bars(trace.messages, "source", rank, start, span),
@@ -121,13 +121,15 @@ def _timeline(axes: Axes, run: Run, span: float) -> None:
             lw=0.4,
         )
     axes.set_xlim(start * 1e3, (start + span) * 1e3)
-    axes.set_ylim(shown - 0.4, -0.6)
-    every = 1 if workers <= 8 else 5
-    names = {rank: str(rank) for rank in range(0, min(workers, shown), every)}
-    if shown > workers and every > 1:
+    axes.set_ylim(node_rows - 0.4, -0.6)
+    label_every = 1 if workers <= 8 else 5
+    names = {rank: str(rank) for rank in range(0, min(workers, node_rows), label_every)}
+    if node_rows > workers and label_every > 1:  # Leave room for the first server's label.
         names = {rank: name for rank, name in names.items() if rank < workers - 1}
-    alone = run.description.servers == 1
-    names |= {k: "server" if alone else f"server {k - workers}" for k in range(workers, shown)}
+    is_single = run.description.servers == 1
+    names |= {
+        k: "server" if is_single else f"server {k - workers}" for k in range(workers, node_rows)
+    }
     axes.set_yticks(list(names), list(names.values()))
     axes.set_ylabel("worker")
     axes.tick_params(labelsize=7)
@@ -142,8 +144,8 @@ def _bars(
     rows = table[table[column] == rank]
     starts = np.maximum(rows["start_ns"] / 1e6, start * 1e3)
     ends = np.minimum(rows["end_ns"] / 1e6, (start + span) * 1e3)
-    shown = ends >= starts
-    return list(zip(starts[shown].tolist(), (ends - starts)[shown].tolist(), strict=True))
+    is_visible = ends >= starts
+    return list(zip(starts[is_visible].tolist(), (ends - starts)[is_visible].tolist(), strict=True))
 
 
 def _begin(run: Run) -> float:

@@ -1,4 +1,8 @@
-"""Export the figures or tables of saved results, for a paper or a thesis."""
+"""Export the figures or tables of saved results, for a paper or a thesis.
+
+Results are first turned into `Exhibits`, a set of charts and tables. `saved_exhibits` does this for
+studies, sweeps and analyses, and `_run_exhibits` for plain directories of runs.
+"""
 
 from __future__ import annotations
 
@@ -66,8 +70,8 @@ def export_results(
         ValueError: if the results cannot be read, an argument does not fit them, or they have
             nothing in this format.
     """
-    given = [directory] if isinstance(directory, Path | str) else directory
-    directories, out = list(map(Path, given)), Path(out)
+    sources = [directory] if isinstance(directory, Path | str) else directory
+    directories, out = list(map(Path, sources)), Path(out)
     if format not in get_args(Format):
         raise ValueError(f"format is {format!r}; choose from {', '.join(get_args(Format))}")
     look = Look(xscale=xscale, yscale=yscale, xlabel=xlabel, ylabel=ylabel, size=size)
@@ -76,32 +80,33 @@ def export_results(
     if exhibits := saved_exhibits(directories, metrics, x=x, target=target, baseline=baseline):
         exhibits = _selected(exhibits, labels, columns)
     else:
-        found = rankings(directories, target, baseline, labels)
-        exhibits = _run_exhibits(found, metrics, x or "seconds", columns)
-        firsts = {name: runs[0] for name, runs in found[0].groups.items()}
-        traced = {name: run for name, run in firsts.items() if len(run.trace.gradients)}
-        if traced and len(found) == 1 and not metrics and format != "latex":
+        by_problem = rankings(directories, target, baseline, labels)
+        exhibits = _run_exhibits(by_problem, metrics, x or "seconds", columns)
+        first_runs = {name: runs[0] for name, runs in by_problem[0].groups.items()}
+        traced = {name: run for name, run in first_runs.items() if len(run.trace.gradients)}
+        if traced and len(by_problem) == 1 and not metrics and format != "latex":
             timelines["timeline"] = timeline_figure(traced)
     charts = {} if format == "latex" else exhibits.charts
     figures = {
         file_name(name): draw(look.apply(chart)) for name, chart in charts.items()
     } | timelines
     tables = {file_name(name): table for name, table in exhibits.tables.items()}
-    texts = {name: latex_table(table, f"{out.name}-{name}") for name, table in tables.items()}
+    tex_files = {name: latex_table(table, f"{out.name}-{name}") for name, table in tables.items()}
     if format == "document":
         captions = [f"{c.title.rstrip('.')}. {c.caption}".lstrip(". ") for c in charts.values()]
-        shown = zip(figures.items(), [*captions, TIMELINE], strict=False)
-        included = [(name, text, figure.get_figwidth()) for (name, figure), text in shown]
-        texts["main"] = latex_document(exhibits, included, list(texts))
+        # The timeline, if there is one, is the last figure.
+        captioned = zip(figures.items(), [*captions, TIMELINE], strict=False)
+        included = [(name, text, figure.get_figwidth()) for (name, figure), text in captioned]
+        tex_files["main"] = latex_document(exhibits, included, list(tex_files))
     elif format != "latex":
-        texts = {}
-    if not figures and not texts:
+        tex_files = {}
+    if not figures and not tex_files:
         other = "figures with --format pdf" if format == "latex" else "tables with --format latex"
         raise ValueError(f"{directories[0]} has nothing in this format; export its {other}")
     out.mkdir(parents=True, exist_ok=True)
     suffix = "pdf" if format == "document" else format
     paths = [save_figure(f, out / f"{name}.{suffix}", PRINT_DPI) for name, f in figures.items()]
-    for name, text in texts.items():
+    for name, text in tex_files.items():
         paths.append(out / f"{name}.tex")
         with whole(paths[-1]) as part:
             part.write_text(text, encoding="utf-8")
@@ -118,10 +123,10 @@ def saved_exhibits(
         for_runs: arguments that must be None unless the directories hold runs.
     """
     markers = (EXHIBITS, ".study", SWEEP, "analysis.json", "hogwild.json")
-    found = [(path, name) for path in directories for name in markers if (path / name).is_file()]
-    if not found:
+    present = [(path, name) for path in directories for name in markers if (path / name).is_file()]
+    if not present:
         return None
-    directory, marker = found[0]
+    directory, marker = present[0]
     if len(directories) > 1:
         raise ValueError(f"{directory} cannot be combined with other results; export it alone")
     if marker == ".study":
@@ -147,13 +152,15 @@ def saved_exhibits(
 
 def refuse(for_runs: dict[str, object]) -> None:
     """Raise ValueError if one of these arguments is set."""
-    for name in (name for name, value in for_runs.items() if value is not None):
-        raise ValueError(f"{name} applies only to runs and comparisons; remove it")
+    for name, value in for_runs.items():
+        if value is not None:
+            raise ValueError(f"{name} applies only to runs and comparisons; remove it")
 
 
 def with_figures(exhibits: Exhibits, names: Sequence[str] | None) -> Exhibits:
     """Keep only the named figures, or all of them if `names` is None."""
-    for name in set(names or ()) - exhibits.charts.keys():
+    if unknown := set(names or ()) - exhibits.charts.keys():
+        name = next(iter(unknown))
         raise ValueError(f"unknown figure {name!r}; choose from {', '.join(exhibits.charts)}")
     return replace(exhibits, charts={n: exhibits.charts[n] for n in names or exhibits.charts})
 
@@ -162,7 +169,8 @@ def _selected(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] 
     """Rename the series and choose the columns. A table with none of them is left out."""
     keys = dict.fromkeys(key for table in exhibits.tables.values() for key in table.keys)
     columns = [name if name in keys else _RENAMED.get(name, name) for name in columns or ()]
-    for name in set(columns) - keys.keys():
+    if unknown := set(columns) - keys.keys():
+        name = next(iter(unknown))
         raise ValueError(f"unknown column {name!r}; choose from {', '.join(keys)}")
     tables = {
         name: table.select(columns or None)
@@ -173,19 +181,23 @@ def _selected(exhibits: Exhibits, labels: Labels | None, columns: Sequence[str] 
 
 
 def _run_exhibits(
-    found: Sequence[Ranking], metrics: Sequence[str] | None, x: str, columns: Sequence[str] | None
+    by_problem: Sequence[Ranking],
+    metrics: Sequence[str] | None,
+    x: str,
+    columns: Sequence[str] | None,
 ) -> Exhibits:
     charts: dict[str, Chart] = {}
     tables: dict[str, Table] = {}
-    for k, ranking in enumerate(found, 1):
-        suffix = f"-{k}" * (len(found) > 1)
+    for k, ranking in enumerate(by_problem, 1):
+        suffix = f"-{k}" if len(by_problem) > 1 else ""
         for names in [text.split("+") for text in metrics or ()] or default_figures(ranking):
             charts["-".join(names) + suffix] = chart_of(ranking, names, x)
-        notes = [CHOSEN] * ranking.is_chosen + [n for n in ranking.notes if MISSED not in n]
+        notes = [CHOSEN] if ranking.is_chosen else []
+        notes += [note for note in ranking.notes if MISSED not in note]
         tables[f"results{suffix}"] = ranking.table.table(columns, notes)
         finals = final_exhibits(ranking, [text for text in metrics or () if "+" not in text])
         charts |= {name + suffix: chart for name, chart in finals.charts.items()}
         tables |= {name + suffix: table for name, table in finals.tables.items() if not columns}
-    problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in found)
-    answer = " ".join(ranking.answer for ranking in found)
+    problems = dict.fromkeys(problem_name(each.table.runs[0].description) for each in by_problem)
+    answer = " ".join(ranking.answer for ranking in by_problem)
     return Exhibits(charts, tables, f"Results on {' and '.join(problems)}", answer)

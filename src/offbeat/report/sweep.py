@@ -1,4 +1,4 @@
-"""The tables and charts of a saved sweep."""
+"""Rebuild a sweep's charts and tables from its saved sweep.csv, for plots and exports."""
 
 from __future__ import annotations
 
@@ -27,7 +27,8 @@ def sweep_exhibits(directory: Path, metrics: Sequence[str] | None = None) -> Exh
         completed(row, cells / row.cell) for row in _read_rows(directory / "sweep.csv", over)
     )
     rows.split = manifest.get("experiment.evaluate_on", "test")
-    with suppress(KeyError, TypeError, ValueError):  # The tables do not depend on the cells.
+    # Ignore unreadable cell folders here, since only the captions need them.
+    with suppress(KeyError, TypeError, ValueError):
         rows.describe(
             lambda r: describe_saved(read_settings(cells / r.cell / "experiment.yaml"), None)
         )
@@ -53,16 +54,16 @@ def _read_rows(path: Path, over: dict[str, list[str]]) -> list[Row]:
         ]
     except ValueError:
         rows = []
-    found = sorted(tuple(row.values.values()) for row in rows)
-    if found != sorted(itertools.product(*over.values())):
+    combinations = sorted(tuple(row.values.values()) for row in rows)
+    if combinations != sorted(itertools.product(*over.values())):
         raise ValueError(f"{path} was changed; repeat the sweep's command to write it again")
     return rows
 
 
 def _own_metrics(row: dict[str, str]) -> dict[str, float]:
-    """Return the numbers after the error column. Users may have added remarks there."""
-    found: dict[str, float] = {}
+    """Return the problem's own metrics, which follow the error column. Text there is skipped."""
+    metrics: dict[str, float] = {}
     for name in list(row)[list(row).index("error") + 1 :]:
         with suppress(ValueError):
-            found[name.removeprefix("metric.")] = float(row[name])
-    return {name: value for name, value in found.items() if name not in OTHERS}
+            metrics[name.removeprefix("metric.")] = float(row[name])
+    return {name: value for name, value in metrics.items() if name not in OTHERS}

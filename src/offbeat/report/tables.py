@@ -35,6 +35,7 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
         for name in table.varying
     ]
     names = ("lr", table.measure, "at", "seconds_to_target", "samples_to_target", *table.own)
+    present = [table.columns[name] for name in (*names, *_COSTS) if name in table.columns]
     columns = [
         Column(
             title=escape(column.title).replace(" ", "\n", 1),
@@ -43,8 +44,7 @@ def comparison_tables(comparison: Comparison, width: int = 130) -> list[Table]:
                 for text, _ in column.cells
             ],
         )
-        for name in (*names, *_COSTS)
-        if (column := table.columns.get(name))
+        for column in present
     ]
     return fitted(head, columns, width)
 
@@ -68,12 +68,16 @@ def footnotes(comparison: Comparison) -> list[str]:
         if never := join(name for name, e in named if e.runs and not e.reached):
             notes.append(f"not reached: {never} did not reach {goal} within the budget")
         if never and not any(entry.reached for entry in entries):
-            best = f"; --target {table.measure} selects the best value that every run reaches"
-            notes.append("use --target to choose another target" + best * (table.measure in MODES))
+            advice = "use --target to choose another target"
+            if table.measure in MODES:
+                advice += (
+                    f"; --target {table.measure} selects the best value that every run reaches"
+                )
+            notes.append(advice)
         if some := join(name for name, e in named if 0 < e.reached < len(e.runs)):
             notes.append(f"{some} reached {goal}, but not on every seed")
-    if own := ", ".join(table.columns[name].title for name in table.own):
-        notes.append(f"{own}: the last value of each run, not a mean over training")
+    if custom_metrics := ", ".join(table.columns[name].title for name in table.own):
+        notes.append(f"{custom_metrics}: the last value of each run, not a mean over training")
     return notes + list(comparison.notes)
 
 
@@ -97,11 +101,11 @@ def rate_notes(entries: Sequence[Entry]) -> list[str]:
 
 def _points(trials: Sequence[Trial]) -> str:
     """List the learning rates of these trials for each combination of the other tuned settings."""
-    found: dict[str, set[float]] = {}
+    by_settings: dict[str, set[float]] = {}
     for trial in trials:
         others = " and ".join(f"{k}={v}" for k, v in sorted(shown(trial.settings).items()))
-        found.setdefault(others and f" with {others}", set()).add(trial.rate)
+        by_settings.setdefault(f" with {others}" if others else "", set()).add(trial.rate)
     return "; ".join(
         f"learning rate {', '.join(f'{rate:g}' for rate in sorted(rates))}{others}"
-        for others, rates in found.items()
+        for others, rates in by_settings.items()
     )

@@ -1,4 +1,7 @@
-"""A table of the communication cost and mixing speed of topologies."""
+"""The table of `offbeat topologies`: the communication cost and mixing speed of each topology.
+
+W is a round's mixing matrix, with which the workers average their neighbors' parameters.
+"""
 
 from __future__ import annotations
 
@@ -87,37 +90,37 @@ def topologies_table(known: Mapping[str, Properties | None], size: int, message:
         "all\nsend",
     ):
         table.add_column(column, justify="right", no_wrap=True)
-    for label, found in known.items():
-        table.add_row(label, *(_cells(found, message) if found else ["none", *[""] * 8]))
+    for label, entry in known.items():
+        table.add_row(label, *(_cells(entry, message) if entry else ["none", *[""] * 8]))
     return table
 
 
 def notes(known: Iterable[Properties | None]) -> list[str]:
     """Return the notes that explain the table's columns."""
-    found = [entry for entry in known if entry is not None]
+    existing = [entry for entry in known if entry is not None]
     lines = [
         "eigenvalue and gap are per round; bytes are given for the busiest worker and in total"
     ]
-    if any(entry.period is None for entry in found):
+    if any(entry.period is None for entry in existing):
         lines.append("random: estimated square root of the second eigenvalue of E[W'W]")
-    if any(entry.contraction is not None and not entry.doubly_stochastic for entry in found):
+    if any(entry.contraction is not None and not entry.doubly_stochastic for entry in existing):
         lines.append("if W is not doubly stochastic, only push-sum methods converge to the mean")
     return lines
 
 
-def _cells(found: Properties, message: int) -> Sequence[str]:
-    low, high = found.degree
-    factor, rounds = found.contraction, found.rounds_to_tenth
+def _cells(entry: Properties, message: int) -> Sequence[str]:
+    low, high = entry.degree
+    factor, rounds = entry.contraction, entry.rounds_to_tenth
     near_one = factor is not None and factor > 0.999
     return (
         str(low) if low == high else f"{low}-{high}",
-        "-" if found.diameter is None else str(found.diameter),
-        "random" if found.period is None else str(found.period),
+        "-" if entry.diameter is None else str(entry.diameter),
+        "random" if entry.period is None else str(entry.period),
         "-" if factor is None else f"{factor:.6f}" if near_one else f"{factor:.3f}",
         "-" if factor is None else f"{1 - factor:.2g}" if near_one else f"{1 - factor:.3f}",
         "-" if math.isnan(rounds) else "never" if math.isinf(rounds) else _rounds(rounds),
-        "yes" if found.doubly_stochastic else "no",
-        *(_bytes(messages * message) for messages in found.sends),
+        "yes" if entry.doubly_stochastic else "no",
+        *(_bytes(messages * message) for messages in entry.sends),
     )
 
 

@@ -1,4 +1,8 @@
-"""The charts and the table of an analysis."""
+"""The charts of `offbeat analyze`, which measures the loss landscape around trained models.
+
+`sections` lists them for the HTML page, and `analysis_exhibits` collects them for export. Runs that
+differ only in their seed form a group, which is drawn as one series.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +26,14 @@ Figures = Iterator[Chart]
 
 def analysis_exhibits(results: Results) -> Exhibits:
     """Return the summary table and the charts of the page, for export."""
-    found = [(c, note) for _, note, charts in sections(results) for c in charts if c.panels]
+    with_notes = [(c, note) for _, note, charts in sections(results) for c in charts if c.panels]
     parts = [results.setup, f"Measured on the {results.settings.split} split.", results.seeds_note]
     caption = " ".join(filter(None, parts))
     charts: dict[str, Chart] = {}
-    for k, (chart, note) in enumerate(found, 1):
+    for k, (chart, note) in enumerate(with_notes, 1):
         name = re.sub(r"\W+", "-", chart.title.lower()).strip("-")[:60]
-        has_bars = not chart.is_map and chart.panels[0].y != "density"
-        text = caption if has_bars else caption.replace(" ± standard deviation", "")
+        has_error_bars = not chart.is_map and chart.panels[0].y != "density"
+        text = caption if has_error_bars else caption.replace(" ± standard deviation", "")
         charts[f"{k}-{name}"] = replace(chart, caption=f"{chart.caption or note} {text}")
     rows = [[title, *cells] for title, cells in results.table().items()]
     table = Table("Shape of the minimum", ["", *results.groups], rows, caption)
@@ -69,14 +73,16 @@ def sections(results: Results) -> list[tuple[str, str, Figures]]:
 def _sharpness(results: Results) -> Figures:
     """Plot the top eigenvalue against a numeric setting that varies, or else by group."""
     title = TITLES["top_eigenvalue"]
-    rows = [
-        Row(cell=m.group, values=m.values, shortfall=m.shortfall, extra={title: a.eigenvalues[0]})
-        for name, a in results.analyses.items()
-        if a.eigenvalues is not None and (m := results.member(name))
-    ]
+    rows: list[Row] = []
+    for name, analysis in results.analyses.items():
+        if analysis.eigenvalues is not None:
+            group, values, shortfall = results.member(name)
+            extra = {title: analysis.eigenvalues[0]}
+            rows.append(Row(cell=group, values=values, shortfall=shortfall, extra=extra))
     if len({row.cell for row in rows}) > 1:
-        found = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
-        if len((chart := found.chart(title)).panels) == 1:  # Plotly charts have one panel.
+        sweep = grid_rows(rows) or Rows(replace(row, values={"": row.cell}) for row in rows)
+        chart = sweep.chart(title)
+        if len(chart.panels) == 1:  # Plotly charts have one panel.
             yield replace(chart, title="Top Hessian eigenvalue", caption="")
 
 
@@ -95,25 +101,25 @@ def _ball(results: Results) -> Figures:
 
 
 def _curvature(results: Results) -> Figures:
-    named = results.analyses.items()
+    by_run = results.analyses.items()
     top = {
         name: (np.arange(len(a.eigenvalues)) + 1, a.eigenvalues)
-        for name, a in named
+        for name, a in by_run
         if a.eigenvalues is not None
     }
     chart = _lines(results, "Largest Hessian eigenvalues", top, "rank", "eigenvalue")
     yield replace(chart, discrete=True)
     densities = {
         name: (a.density.grid, np.maximum(a.density.density, 1e-8 * a.density.density.max()))
-        for name, a in named
+        for name, a in by_run
         if a.density
     }
     chart = _lines(results, "Spectral density", densities, "eigenvalue", "density", log=True)
     for series in (series for panel in chart.panels for series in panel.series):
-        # Peaks move between seeds, so a band would only show where one seed has none.
+        # Draw only the mean. Peaks move between seeds, so a band would be misleading.
         series.marks[:] = [Mark(mark.x, [mark.mean]) for mark in series.marks]
     yield replace(chart, kind="curve")
-    values = {name: (a.sensitivity, a.sensitivity.values()) for name, a in named if a.sensitivity}
+    values = {name: (a.sensitivity, a.sensitivity.values()) for name, a in by_run if a.sensitivity}
     yield _lines(results, "Sensitivity", values, "parameter", "sensitivity", log=True)
 
 
@@ -136,11 +142,11 @@ def _surfaces(results: Results) -> Figures:
     surfaces = {name: a.surface for name, a in results.analyses.items() if a.surface}
     losses = np.ma.masked_invalid([surface.losses for surface in surfaces.values()])
     for name, runs in results.groups.items():
-        if not (own := [surfaces[run] for run in runs if run in surfaces]):
+        if not (seeds := [surfaces[run] for run in runs if run in surfaces]):
             continue
         series = [
-            _series(float(step), [(each.steps, each.losses[:, k]) for each in own])
-            for k, step in enumerate(own[0].steps)
+            _series(float(step), [(each.steps, each.losses[:, k]) for each in seeds])
+            for k, step in enumerate(seeds[0].steps)
         ]
         yield Chart(
             kind="contour",
@@ -179,9 +185,9 @@ def _lines(
 def _series(name: Position, seeds: Sequence[tuple[Any, Any]]) -> Series:
     """Collect the seeds' values at each position, by interpolation if their positions differ."""
     xs = list(seeds[0][0]) if seeds else []
-    if any(list(own) != xs for own, _ in seeds):
-        xs = np.unique(np.concatenate([own for own, _ in seeds]))[:: len(seeds)]
-        seeds = [(xs, np.interp(xs, own, ys)) for own, ys in seeds]
+    if any(list(seed_xs) != xs for seed_xs, _ in seeds):
+        xs = np.unique(np.concatenate([seed_xs for seed_xs, _ in seeds]))[:: len(seeds)]
+        seeds = [(xs, np.interp(xs, seed_xs, ys)) for seed_xs, ys in seeds]
     points = zip(xs, *(ys for _, ys in seeds), strict=True)
     marks = [Mark(x if isinstance(x, str) else float(x), [*map(float, ys)]) for x, *ys in points]
     return Series(name, marks)

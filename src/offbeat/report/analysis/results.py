@@ -1,4 +1,4 @@
-"""Analyses of several runs as a table, CSV and JSON."""
+"""Collect the results of `offbeat analyze` for several runs, and tabulate, save and load them."""
 
 from __future__ import annotations
 
@@ -50,7 +50,13 @@ TITLES = {
 
 
 class Member(NamedTuple):
-    """A run's group of seeds, the settings that define that group, and its shortfall or ""."""
+    """A run's place in the report.
+
+    Attributes:
+        group: the name shared by the runs that differ only in their seed.
+        values: the settings that distinguish that group from the others.
+        shortfall: how the run fell short, such as "missed the target", or "".
+    """
 
     group: str
     values: dict[str, str]
@@ -76,16 +82,16 @@ class Results:
     @property
     def groups(self) -> dict[str, list[str]]:
         """The names of the runs in each group of seeds."""
-        found: dict[str, list[str]] = {}
+        by_group: dict[str, list[str]] = {}
         for name in self.analyses:
-            found.setdefault(self.member(name).group, []).append(name)
-        return found
+            by_group.setdefault(self.member(name).group, []).append(name)
+        return by_group
 
     @property
     def seeds_note(self) -> str:
         """The note that explains ±, or "" for a single seed."""
         seeds = max(map(len, self.groups.values()))
-        return f"Mean ± standard deviation over {seeds} seeds." * (seeds > 1)
+        return f"Mean ± standard deviation over {seeds} seeds." if seeds > 1 else ""
 
     @property
     def paired_paths(self) -> dict[tuple[str, str], LossPath]:
@@ -109,9 +115,9 @@ class Results:
         """Return one titled row per result, with a cell for each group of seeds."""
         table: dict[str, list[str]] = {}
         for key, values in self.columns(paired=True).items():
-            found = dict(zip(self.analyses, values, strict=True))
-            table[TITLES[key]] = [_cell([found[n] for n in own]) for own in self.groups.values()]
-        short = [tally([self.member(n).shortfall for n in own]) for own in self.groups.values()]
+            by_run = dict(zip(self.analyses, values, strict=True))
+            table[TITLES[key]] = [_cell([by_run[n] for n in runs]) for runs in self.groups.values()]
+        short = [tally([self.member(n).shortfall for n in runs]) for runs in self.groups.values()]
         return table | ({"runs that fell short": [s or "-" for s in short]} if any(short) else {})
 
     def save(self, directory: Path) -> None:
@@ -187,15 +193,16 @@ def _restored(kind: Any, saved: dict[str, Any]) -> Any:
 
 
 def _cell(seeds: list[Any]) -> str:
+    """Format one result over seeds: the mean and deviation of numbers, or the commonest text."""
     values = [value for value in seeds if value is not None]
     if not values or isinstance(values[0], str):
         text, count = Counter(values or ["-"]).most_common(1)[0]
-        return text + f" ({count} of {len(values)})" * (count < len(values))
-    found = Summary(values if len({*values}) > 1 else values[:1])
-    size = abs(found.mean)
-    if 100 <= size < 1e6 or (1e-4 <= size < 100 and found.deviation > 0):
-        return found.text(f",.{max(0, 2 - math.floor(math.log10(size)))}f")
-    return found.text(".3g")
+        return f"{text} ({count} of {len(values)})" if count < len(values) else text
+    summary = Summary(values if len({*values}) > 1 else values[:1])
+    size = abs(summary.mean)
+    if 100 <= size < 1e6 or (1e-4 <= size < 100 and summary.deviation > 0):
+        return summary.text(f",.{max(0, 2 - math.floor(math.log10(size)))}f")
+    return summary.text(".3g")
 
 
 def _plain(value: Any) -> Any:

@@ -1,4 +1,7 @@
-"""The charts of Hogwild! results."""
+"""The charts of `offbeat hogwild`: training progress, speedups and collision rates.
+
+A write collides if another worker wrote the same parameter after it was read.
+"""
 
 from __future__ import annotations
 
@@ -31,23 +34,23 @@ def hogwild_exhibits(outcomes: Sequence[Outcome]) -> Exhibits:
 def charts(rows: Sequence[Row]) -> dict[str, Chart]:
     """Return the charts that have data, by the stems of their file names."""
     problems = dict.fromkeys(row.outcome.problem for row in rows)
-    found = {
-        "objective" + f"-{k}" * (len(problems) > 1): _progress(
+    by_stem = {
+        (f"objective-{k}" if len(problems) > 1 else "objective"): _progress(
             [row for row in rows if row.outcome.problem == problem]
         )
         for k, problem in enumerate(problems, 1)
     }
-    found |= {"delay": _delays(rows), "speed-up": _workers(rows)}
-    found["collisions"] = _collisions_by_parameter(rows)
-    found["collisions-by-workers"] = _collisions_by_workers(rows)
-    found["collisions-by-sparsity"] = _collisions_by_sparsity(rows)
-    return {name: chart for name, chart in found.items() if chart.names}
+    by_stem |= {"delay": _speedup_by_delay(rows), "speed-up": _speedup_by_workers(rows)}
+    by_stem["collisions"] = _collisions_by_parameter(rows)
+    by_stem["collisions-by-workers"] = _collisions_by_workers(rows)
+    by_stem["collisions-by-sparsity"] = _collisions_by_sparsity(rows)
+    return {name: chart for name, chart in by_stem.items() if chart.names}
 
 
 def _collisions_by_parameter(rows: Sequence[Row]) -> Chart:
     """Return a panel for each problem, with a line for each of its lock-free runs."""
     lines: dict[str, list[Series]] = {}
-    for row in _met(rows):
+    for row in _with_collisions(rows):
         if row.outcome.settings.scheme == "hogwild":
             name = row.outcome.label.removeprefix("hogwild, ")
             lines.setdefault(row.outcome.problem, []).append(_line(name, _by_frequency(row)))
@@ -56,7 +59,7 @@ def _collisions_by_parameter(rows: Sequence[Row]) -> Chart:
         caption="Each point shows how often writes to that share of the most often written "
         "parameters collide. Parameters that were never written are left out.",
         x="most often written parameters (%)",
-        panels=[Panel(title=name, y=WRITES, series=own, log=True) for name, own in lines.items()],
+        panels=[Panel(title=name, y=WRITES, series=each, log=True) for name, each in lines.items()],
         log=True,
         discrete=True,
     )
@@ -71,7 +74,7 @@ def _progress(rows: Sequence[Row]) -> Chart:
     return _chart(title, "seconds", "objective", lines, log=False)
 
 
-def _delays(rows: Sequence[Row]) -> Chart:
+def _speedup_by_delay(rows: Sequence[Row]) -> Chart:
     """Plot the speedup against the delay per gradient, as in figure 5 of the Hogwild! paper."""
     lines = _grouped(
         [row for row in rows if not math.isnan(row.speed_up) and _workers_of(row) > 1],
@@ -87,10 +90,10 @@ def _delays(rows: Sequence[Row]) -> Chart:
     return _chart("Speedup vs. delay per gradient", "delay (us)", "speed-up", lines, log=False)
 
 
-def _workers(rows: Sequence[Row]) -> Chart:
+def _speedup_by_workers(rows: Sequence[Row]) -> Chart:
     lines = _grouped(
         [row for row in rows if not math.isnan(row.speed_up)],
-        _run_of,
+        _series_key,
         _workers_of,
         lambda row: row.speed_up,
     )
@@ -98,17 +101,18 @@ def _workers(rows: Sequence[Row]) -> Chart:
 
 
 def _collisions_by_workers(rows: Sequence[Row]) -> Chart:
-    title, met = "Collision rate vs. workers", _met(rows)
-    writes = _chart(title, "workers", WRITES, _grouped(met, _run_of, _workers_of, _percent))
-    known = [row for row in met if not math.isnan(_gradient_percent(row))]
-    lines = _grouped(known, _run_of, _workers_of, _gradient_percent)
+    title, counted = "Collision rate vs. workers", _with_collisions(rows)
+    write_lines = _grouped(counted, _series_key, _workers_of, _write_percent)
+    writes = _chart(title, "workers", WRITES, write_lines)
+    known = [row for row in counted if not math.isnan(_gradient_percent(row))]
+    lines = _grouped(known, _series_key, _workers_of, _gradient_percent)
     gradients = _chart(title, "workers", GRADIENTS, lines).panels if lines else []
     return replace(writes, panels=[*gradients, *writes.panels], discrete=True)
 
 
 def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
     lines = _grouped(
-        _met(rows),
+        _with_collisions(rows),
         lambda row: (
             row.outcome.settings.scheme,
             _workers_of(row),
@@ -116,7 +120,7 @@ def _collisions_by_sparsity(rows: Sequence[Row]) -> Chart:
             _delay_of(row),
         ),
         lambda row: row.outcome.sparsity.rho,
-        _percent,
+        _write_percent,
     )
     axis = "rho: largest share of samples that overlap one sample"
     title = "Collision rate vs. rho"
@@ -135,12 +139,12 @@ def _line(name: str, points: Iterable[tuple[float, float]]) -> Series:
     return Series(name, [Mark(x, [y]) for x, y in points])
 
 
-def _met(rows: Sequence[Row]) -> list[Row]:
+def _with_collisions(rows: Sequence[Row]) -> list[Row]:
     """Return the runs that have several workers and recorded collisions."""
     return [row for row in rows if row.outcome.collisions is not None and _workers_of(row) > 1]
 
 
-def _run_of(row: Row) -> tuple[object, ...]:
+def _series_key(row: Row) -> tuple[object, ...]:
     outcome = row.outcome
     return outcome.problem, outcome.settings.scheme, outcome.simulated, _delay_of(row)
 
@@ -150,14 +154,14 @@ def _delay_of(row: Row) -> str:
     return f"{delay * 1e6:g} us" if delay else ""
 
 
-def _percent(row: Row) -> float:
-    met = row.outcome.collisions
-    return 0.0 if met is None else 100 * met.collision_rate
+def _write_percent(row: Row) -> float:
+    collisions = row.outcome.collisions
+    return 0.0 if collisions is None else 100 * collisions.collision_rate
 
 
 def _gradient_percent(row: Row) -> float:
-    met = row.outcome.collisions
-    rate = None if met is None else met.gradient_collision_rate
+    collisions = row.outcome.collisions
+    rate = None if collisions is None else collisions.gradient_collision_rate
     return math.nan if rate is None else 100 * rate
 
 
@@ -175,25 +179,27 @@ def _grouped(
     for parts, group in groups.items():
         points = sorted((x(row), y(row)) for row in group)
         if len({point[0] for point in points}) > 1:
-            name = ", ".join(filter(None, map(_words, parts)))
+            name = ", ".join(filter(None, map(_key_text, parts)))
             lines.append(_line(name, points))
     return lines
 
 
-def _words(part: object) -> str:
+def _key_text(part: object) -> str:
+    """Format one item of a series key: a bool is `simulated`, and an int the number of workers."""
     if isinstance(part, bool):
         return "simulated" if part else "threads"
     return f"{part} workers" if isinstance(part, int) else str(part)
 
 
 def _by_frequency(row: Row) -> Iterable[tuple[float, float]]:
-    """Yield each percentile, and the percentage of the writes to its vertices that collided."""
-    met = row.outcome.collisions
-    assert met is not None
-    order = np.argsort(-met.updates, kind="stable")[: np.count_nonzero(met.updates)]
+    """Yield each percentile, and the percentage of the writes to its parameters that collided."""
+    counts = row.outcome.collisions
+    assert counts is not None
+    order = np.argsort(-counts.updates, kind="stable")[: np.count_nonzero(counts.updates)]
     for percentile in PERCENTILES:
         if len(group := order[: len(order) * percentile // 100]):
-            yield percentile, float(100 * met.collided[group].sum() / met.updates[group].sum())
+            percent = 100 * counts.collided[group].sum() / counts.updates[group].sum()
+            yield percentile, float(percent)
 
 
 def _workers_of(row: Row) -> int:

@@ -35,13 +35,13 @@ class Row:
             "objective": f"{outcome.objective:.4g}",
         }
         cells |= {name: f"{value:.4g}" for name, value in outcome.errors.items()}
-        met = outcome.collisions
-        if met is not None:
-            gradients = met.gradient_collision_rate
+        collisions = outcome.collisions
+        if collisions is not None:
+            gradients = collisions.gradient_collision_rate
             cells["gradients collided"] = "" if gradients is None else _percentage(gradients)
-            cells["writes collided"] = _percentage(met.collision_rate)
-            cells["writes lost"] = _percentage(met.loss_rate)
-            cells["staleness"] = f"{met.mean_lag:.2f}"
+            cells["writes collided"] = _percentage(collisions.collision_rate)
+            cells["writes lost"] = _percentage(collisions.loss_rate)
+            cells["staleness"] = f"{collisions.mean_lag:.2f}"
         return cells
 
 
@@ -52,19 +52,21 @@ def _percentage(fraction: float) -> str:
 def rows(outcomes: Sequence[Outcome]) -> list[Row]:
     """Return a row per outcome. Speedups refer to a serial run of equal problem, mode and delay."""
     serial = {
-        _alike(outcome): outcome for outcome in outcomes if outcome.settings.scheme == "serial"
+        _baseline_key(outcome): outcome
+        for outcome in outcomes
+        if outcome.settings.scheme == "serial"
     }
-    found = list[Row]()
+    result = list[Row]()
     for outcome in outcomes:
-        alone = serial.get(_alike(outcome))
+        serial_run = serial.get(_baseline_key(outcome))
         # Averaging gets no speedup value, because each of its workers makes a full pass.
         compared = outcome.settings.scheme != "averaging" and outcome.seconds > 0
-        ratio = alone.seconds / outcome.seconds if alone and compared else math.nan
-        found.append(Row(outcome=outcome, speed_up=ratio))
-    return found
+        ratio = serial_run.seconds / outcome.seconds if serial_run and compared else math.nan
+        result.append(Row(outcome=outcome, speed_up=ratio))
+    return result
 
 
-def _alike(outcome: Outcome) -> tuple[str, bool, float]:
+def _baseline_key(outcome: Outcome) -> tuple[str, bool, float]:
     return outcome.problem, outcome.simulated, outcome.settings.delay
 
 
@@ -112,18 +114,18 @@ def key(group: Sequence[Row]) -> list[str]:
 def notes(group: Sequence[Row]) -> list[str]:
     """Return notes on how the numbers were measured."""
     machines = [row.outcome.machine for row in group if not row.outcome.simulated]
-    said = [f"threads on {machine}" for machine in dict.fromkeys(machines)]
+    texts = [f"threads on {machine}" for machine in dict.fromkeys(machines)]
     if any(row.outcome.simulated for row in group):
-        said.append(
+        texts.append(
             "simulated workers report virtual seconds, based on the access times in --times"
         )
-    if any(row.outcome.settings.adds == "plain" and _lost_by_threads(row) for row in group):
-        said.append("lost writes of threads are estimated from counters incremented alongside x")
-    said += [note for row in group for note in row.outcome.notes]
-    return list(dict.fromkeys(said))
+    if any(row.outcome.settings.adds == "plain" and _has_thread_collisions(row) for row in group):
+        texts.append("lost writes of threads are estimated from counters incremented alongside x")
+    texts += [note for row in group for note in row.outcome.notes]
+    return list(dict.fromkeys(texts))
 
 
-def _lost_by_threads(row: Row) -> bool:
+def _has_thread_collisions(row: Row) -> bool:
     return row.outcome.collisions is not None and not row.outcome.simulated
 
 

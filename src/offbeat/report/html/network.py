@@ -44,6 +44,6 @@ def network_data(run: Run) -> dict[str, Any] | None:
 
 def _hosts(run: Run) -> list[int]:
     """Return the host of each node. Colocated server k shares the host of worker k."""
-    about, workers = run.description, run.description.workers
-    first = 0 if about.colocated else workers
-    return [*range(workers), *(first + k for k in range(about.servers))]
+    description, workers = run.description, run.description.workers
+    first = 0 if description.colocated else workers
+    return [*range(workers), *(first + k for k in range(description.servers))]

@@ -1,4 +1,8 @@
-"""Assemble the report's sections, scripts and styles into one HTML file."""
+"""Assemble the report's sections, scripts and styles into one HTML file.
+
+There is one section per problem, described by a `Ranking`. The `*_view` functions supply the
+template's variables, and the `*_data` functions the JSON that the page's scripts plot.
+"""
 
 from __future__ import annotations
 
@@ -50,17 +54,17 @@ def write_report(
         ValueError: if there are no runs, one cannot be read, or `target` or `baseline` is invalid.
         OSError: if the file cannot be written.
     """
-    found = rankings(runs, target, baseline)
-    named = [entry for ranking in found for entry in ranking.named]
-    data = {"groups": [_group_data(ranking, EVENTS // len(named)) for ranking in found]}
+    by_problem = rankings(runs, target, baseline)
+    all_runs = [entry for ranking in by_problem for entry in ranking.named]
+    data = {"groups": [_group_data(ranking, EVENTS // len(all_runs)) for ranking in by_problem]}
     page = render_template(
         "offbeat.report.html",
         "page.html.jinja",
         {"breakable": breakable},
-        title=_title(found),
-        subtitle=_subtitle(named),
+        title=_title(by_problem),
+        subtitle=_subtitle(all_runs),
         style_of=style_of,
-        groups=list(map(_group_view, found)),
+        groups=list(map(_group_view, by_problem)),
         scripts=SCRIPTS,
         data=json_in_html(data),
     )
@@ -80,8 +84,8 @@ def _with_series(ranking: Ranking) -> list[tuple[Named, int]]:
     return list(zip(ranking.named, indices, strict=True))
 
 
-def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
-    """Return the data that the page's scripts plot, with up to `most` timeline events per run."""
+def _group_data(ranking: Ranking, max_events: int) -> dict[str, Any]:
+    """Return the data that the page's scripts plot, with up to `max_events` events per run."""
     return {
         "metric": ranking.target.metric,
         **progress_data(ranking),
@@ -91,7 +95,7 @@ def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
                 "color": style_of(series).color,
                 "virtual": entry.run.mode == "simulated",
                 "staleness": staleness_data(entry.run),
-                "timeline": timeline_data(entry.run, most),
+                "timeline": timeline_data(entry.run, max_events),
                 "network": network_data(entry.run),
             }
             for entry, series in _with_series(ranking)
@@ -101,18 +105,19 @@ def _group_data(ranking: Ranking, most: int) -> dict[str, Any]:
 
 def _group_view(ranking: Ranking) -> dict[str, Any]:
     """Return the template variables for one problem's section."""
-    about = ranking.table.runs[0].description
+    description = ranking.table.runs[0].description
     summary = ranking.table.runs[0].summary if len(ranking.named) == 1 else ""
+    opening = f"{summary[:1].upper()}{summary[1:]}. " if summary else ""
     return {
-        "title": f"{problem_name(about)}, {about.evaluate_on} set",
-        "answer": f"{summary[:1].upper()}{summary[1:]}. " * bool(summary) + ranking.answer,
+        "title": f"{problem_name(description)}, {description.evaluate_on} set",
+        "answer": opening + ranking.answer,
         "setup": ranking.table.setup,
         "ranking": ranking_view(ranking),
         "table": runs_view(ranking),
         **progress_view(ranking),
         "errors": grouped_notes(ranking, errors=True),
         "remarks": grouped_notes(ranking, errors=False),
-        # Each seed of a method would repeat the same note.
+        # Remove duplicates, since each seed of a method has the same note.
         "notes": list(dict.fromkeys(rate_notes(ranking.tuned))),
         "runs": [
             {
@@ -149,13 +154,14 @@ def repeat_command(named: Named) -> str:
     return shlex.join(["offbeat", command, "--config", str(path)])
 
 
-def _title(found: Sequence[Ranking]) -> str:
-    runs = [run for ranking in found for run in ranking.table.runs]
-    on = problem_name(runs[0].description) if len(found) == 1 else f"{len(found)} problems"
+def _title(by_problem: Sequence[Ranking]) -> str:
+    runs = [run for ranking in by_problem for run in ranking.table.runs]
+    problem = problem_name(runs[0].description)
+    problems = problem if len(by_problem) == 1 else f"{len(by_problem)} problems"
     methods = dict.fromkeys(run.description.method for run in runs)
     count = len({run.description.label for run in runs})
-    what = " and ".join(methods) if len(methods) <= 2 else f"{count} methods"
-    return f"{what} on {on}"
+    subject = " and ".join(methods) if len(methods) <= 2 else f"{count} methods"
+    return f"{subject} on {problems}"
 
 
 def _subtitle(named: Sequence[Named]) -> str:

@@ -29,12 +29,13 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
     """Return the axes and metrics that these runs can be plotted with, the main metric first."""
     rows, main = [row for run in ranking.table.runs for row in run.metrics], ranking.target.metric
     names = recorded(rows)
-    # Identical parameters still have a tiny consensus distance, due to rounding.
+    # Hide the consensus distance if it is only rounding error, as with identical parameters.
     if not any(row.consensus > 1e-5 for row in rows):
         names = [name for name in names if name != "consensus"]
     metrics = sorted(
         (n for n in names if n not in AXES), key=lambda n: (n != main, n in DIAGNOSTICS)
     )
+    titles = {name: metric_label(name, ranking.table.split) for name in metrics}
     return {
         "axes": {
             name: "time" if name == "seconds" else metric_label(name, ranking.table.split)
@@ -44,10 +45,10 @@ def progress_view(ranking: Ranking) -> dict[str, Any]:
         "curves": [
             {
                 "name": name,
-                "title": (title := metric_label(name, ranking.table.split))[0].upper() + title[1:],
+                "title": title[0].upper() + title[1:],
                 "shown": name == main or name not in DIAGNOSTICS,
             }
-            for name in metrics
+            for name, title in titles.items()
         ],
     }
 
@@ -64,6 +65,7 @@ def progress_data(ranking: Ranking) -> dict[str, Any]:
             (panel,) = chart.panels
             series = [_with_faults(one, groups[str(one.name)][0], x) for one in panel.series]
             figure = plotly_figure(replace(chart, panels=[replace(panel, series=series)]))
+            # Replace coordinates by indices into `arrays`, so that equal ones are stored once.
             for trace in figure["data"]:
                 trace |= {key: arrays.setdefault(tuple(trace[key]), len(arrays)) for key in "xy"}
             figures.setdefault(name, {})[x] = figure

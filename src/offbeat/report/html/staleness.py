@@ -22,23 +22,23 @@ def staleness_data(run: Run) -> dict[str, Any] | None:
     if not len(steps):
         return None
     owners = gradient_owners(run)
-    top = int(steps["staleness"].max())
-    width = max(1, -(-(top + 1) // BINS))
-    bins = top // width + 1
-    shown = np.unique(owners)
-    counts = np.zeros((len(shown), bins), dtype=np.int64)
-    np.add.at(counts, (np.searchsorted(shown, owners), steps["staleness"] // width), 1)
+    largest = int(steps["staleness"].max())
+    width = max(1, -(-(largest + 1) // BINS))  # Rounds up.
+    bins = largest // width + 1
+    nodes = np.unique(owners)
+    counts = np.zeros((len(nodes), bins), dtype=np.int64)
+    np.add.at(counts, (np.searchsorted(nodes, owners), steps["staleness"] // width), 1)
     names = node_names(run)
     return {
         "width": width,
-        "max": top,
+        "max": largest,
         "from": packed(np.arange(bins) * width, "i4"),
         "counts": packed(counts, "i4"),
         "total": packed(counts.sum(axis=0), "i4"),
-        "nodes": [names[node] for node in shown.tolist()],
-        "means": [round(float(steps["staleness"][owners == n].mean()), 3) for n in shown],
+        "nodes": [names[node] for node in nodes.tolist()],
+        "means": [round(float(steps["staleness"][owners == n].mean()), 3) for n in nodes],
         "averaging": run.description.family == "decentralized",
-        "by_worker": bool((shown < run.description.workers).all()),
+        "by_worker": bool((nodes < run.description.workers).all()),
     }
 
 
@@ -53,16 +53,17 @@ def gradient_owners(run: Run) -> NDArray[np.int64]:
     owners = steps["node"].astype(np.int64)
     first = run.description.workers
     for server in range(first, first + run.description.servers):
-        mine = np.flatnonzero(steps["node"] == server)
-        mine = mine[np.argsort(steps["version"][mine], kind="stable")]
+        server_steps = np.flatnonzero(steps["node"] == server)
+        server_steps = server_steps[np.argsort(steps["version"][server_steps], kind="stable")]
         pushed = messages[(messages["to"] == server) & (messages["outcome"] == DELIVERED)]
         pushed = pushed[np.argsort(pushed["end_ns"], kind="stable")]
         for kind in np.unique(pushed["kind"]):
-            same = pushed[pushed["kind"] == kind]
-            ends = same["end_ns"]
-            # Messages that arrived simultaneously may have been processed in either order.
-            apart = len(ends) < 2 or bool((np.diff(ends) > 0).all())
-            if len(same) == len(mine) and apart and bool((steps["at_ns"][mine] >= ends).all()):
-                owners[mine] = same["source"]
+            of_kind = pushed[pushed["kind"] == kind]
+            ends = of_kind["end_ns"]
+            # Require distinct arrival times, since ties may have been processed in either order.
+            is_ordered = len(ends) < 2 or bool((np.diff(ends) > 0).all())
+            one_per_step = len(of_kind) == len(server_steps)
+            if one_per_step and is_ordered and bool((steps["at_ns"][server_steps] >= ends).all()):
+                owners[server_steps] = of_kind["source"]
                 break
     return owners

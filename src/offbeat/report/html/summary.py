@@ -1,4 +1,4 @@
-"""The report's tables and notes."""
+"""Template data for the HTML report's ranking table, table of runs, and notes."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def ranking_view(ranking: Ranking) -> dict[str, Any]:
     timed = ("seconds_to_target", "speedup", "samples_to_target")
     names = table.filled(*timed, table.measure, *table.own, *table.varying, "lr", "sent")
     columns = [table.columns[name] for name in names]
-    chosen = [f"{CHOSEN} Use --target to choose another."] * ranking.is_chosen
+    chosen = [f"{CHOSEN} Use --target to choose another."] if ranking.is_chosen else []
     return {
         "notes": list(filter(None, [table.seeds_note, *ranking.notes, *chosen])),
         "columns": ["rank", *(column.title for column in columns)],
@@ -72,7 +72,8 @@ def runs_view(ranking: Ranking) -> dict[str, Any]:
     rows: list[list[str]] = []
     for k, run in enumerate(table.runs):
         workers, servers = run.description.workers, run.description.servers
-        nodes = f"{workers}" + f" + {servers} server{'s' * (servers != 1)}" * bool(servers)
+        noun = "server" if servers == 1 else "servers"
+        nodes = f"{workers} + {servers} {noun}" if servers else f"{workers}"
         cells = [table.columns[name].cells[k][0] for name in names]
         rows.append([nodes, *cells, stop_text(run)])
     titles = [(table.columns[name].title, COSTS.get(name)) for name in names]
@@ -85,28 +86,29 @@ def grouped_notes(ranking: Ranking, *, errors: bool) -> list[tuple[str, str]]:
 
     Of notes that differ only in their numbers, as between seeds, the first is shown.
     """
-    found: dict[str, dict[int, str]] = {}
+    by_wording: dict[str, dict[int, str]] = {}  # Each run's text, by the text without its numbers.
     for k, entry in enumerate(ranking.named):
         for text in filter(None, [entry.run.error] if errors else entry.run.notes):
             wording = re.sub(r"\d[\d.,e+-]*", "", text)
-            if k in found.setdefault(wording, {}):  # A second note of one run is another event.
+            # List a second such note of the same run separately, since it is another event.
+            if k in by_wording.setdefault(wording, {}):
                 wording = text
-            found.setdefault(wording, {})[k] = text
+            by_wording.setdefault(wording, {})[k] = text
     notes: list[tuple[str, str]] = []
-    for texts in found.values():
+    for texts in by_wording.values():
         (first, text), *_ = texts.items()
         if len(set(texts.values())) > 1:
             text += f" (the numbers are those of {ranking.named[first].name})"
-        notes.append((_concerned(ranking, list(texts)), text))
+        notes.append((_run_names(ranking, list(texts)), text))
     return notes
 
 
-def _concerned(ranking: Ranking, indices: list[int]) -> str:
+def _run_names(ranking: Ranking, indices: list[int]) -> str:
     """Name these runs, or their series if all of its seeds are among them."""
-    if 1 < len(indices) == len(ranking.named):
+    if len(indices) > 1 and len(indices) == len(ranking.named):
         return "All runs"
     runs = [ranking.named[k].run for k in indices]
-    whole = {name: group for name, group in ranking.groups.items() if {*group} <= {*runs}}
-    covered = {run for group in whole.values() for run in group}
+    full_series = {name: group for name, group in ranking.groups.items() if {*group} <= {*runs}}
+    covered = {run for group in full_series.values() for run in group}
     rest = [ranking.named[k].name for k in indices if ranking.named[k].run not in covered]
-    return "; ".join([*whole, *rest])
+    return "; ".join([*full_series, *rest])

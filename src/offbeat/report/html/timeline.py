@@ -54,13 +54,13 @@ def timeline_data(run: Run, most: int = EVENTS) -> dict[str, Any]:
         for name in ("gradients", "waits")
     }
     begin = 0.0 if run.mode == "simulated" else total / 2
-    start, end = _stretch(tables, begin, total, most)
+    start, end = _kept_window(tables, begin, total, most)
     kept = {
         name: table[(table["end_ns"] / 1e9 >= start) & (table["start_ns"] / 1e9 <= end)]
         for name, table in tables.items()
     }
     messages = kept["messages"]
-    view = min(_view(run, tables, begin), end - start)
+    view = min(_initial_view_seconds(run, tables, begin), end - start)
     return {
         "nodes": node_names(run),
         "workers": run.description.workers,
@@ -95,7 +95,7 @@ def _bars(table: NDArray[Any]) -> dict[str, Any]:
     }
 
 
-def _stretch(
+def _kept_window(
     tables: dict[str, NDArray[Any]], begin: float, total: float, most: int
 ) -> tuple[float, float]:
     """Return the time window to keep: the whole run, or `most` events starting at `begin`."""
@@ -111,23 +111,25 @@ def _spans(table: NDArray[Any]) -> NDArray[Any]:
     return table[["node", "start_ns", "end_ns"]].astype(SPAN)
 
 
-def _view(run: Run, tables: dict[str, NDArray[Any]], begin: float) -> float:
+def _initial_view_seconds(run: Run, tables: dict[str, NDArray[Any]], begin: float) -> float:
     """Return the initial view's length in seconds, short enough to show individual events."""
     gradients, messages = run.trace.gradients, tables["messages"]
     if not len(gradients):
         return max(run.traced, 1e-9)
     workers = run.description.workers
-    wanted, least, most_each = GRADIENTS
-    each = min(max(wanted // workers, least), most_each)
+    total, min_per_worker, max_per_worker = GRADIENTS
+    per_worker = min(max(total // workers, min_per_worker), max_per_worker)
+    # Start with the time that the median worker needs for `per_worker` gradients.
     ended = [gradients["end_ns"][gradients["node"] == worker] / 1e9 for worker in range(workers)]
-    ended = [np.sort(ends[ends >= begin])[:each] for ends in ended]
-    lasts = [ends[-1] for ends in ended if len(ends)]
-    span = float(np.median(lasts)) - begin if lasts else run.traced
-    # Local methods compute long before they send anything.
+    ended = [np.sort(ends[ends >= begin])[:per_worker] for ends in ended]
+    last_ends = [ends[-1] for ends in ended if len(ends)]
+    span = float(np.median(last_ends)) - begin if last_ends else run.traced
+    # Widen the view to include the first message, which local methods send late.
     sent = messages["end_ns"][messages["start_ns"] / 1e9 >= begin] / 1e9
     if len(sent):
         span = max(span, 1.2 * (float(sent.min()) - begin))
+    # Limit it to `DRAWN` bars.
     bars = np.concatenate([tables["gradients"]["start_ns"], tables["waits"]["start_ns"]]) / 1e9
     later = np.sort(bars[bars >= begin]) - begin
-    most = float(later[DRAWN]) if len(later) > DRAWN else run.traced
-    return max(min(span, most, run.traced), 1e-9)
+    longest = float(later[DRAWN]) if len(later) > DRAWN else run.traced
+    return max(min(span, longest, run.traced), 1e-9)

@@ -1,4 +1,7 @@
-"""The self-contained HTML report of a plan."""
+"""The HTML report of `offbeat plan`, which predicts each method's speed on a cluster.
+
+Besides the table, it shows which method wins as the bandwidth and the slowest worker's speed vary.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +51,15 @@ def write_page(plan: Plan, path: Path | str, command: str | None = None) -> Path
 
 
 def _cell(cell: MapCell, styles: Mapping[str, Any], titles: Mapping[str, str]) -> dict[str, Any]:
+    """Return the template data for one combination of bandwidth and straggler slowdown."""
     ranked = sorted(cell.predictions.items(), key=lambda item: item[1].step_seconds)
+    suffix = BALANCED if cell.predictions[cell.winner].is_balanced else ""
     return {
         "bandwidth": text.bandwidth(cell.bandwidth),
-        "winner": titles[cell.winner] + BALANCED * cell.predictions[cell.winner].is_balanced,
+        "winner": titles[cell.winner] + suffix,
         "color": styles[cell.winner].color,
         "seconds": text.number(cell.predictions[cell.winner].step_seconds),
-        "is_given": cell.bandwidth_factor == cell.straggler == 1,
+        "is_given": cell.bandwidth_factor == 1 and cell.straggler == 1,
         "ranking": "\n".join(f"{text.number(p.step_seconds)} s  {name}" for name, p in ranked),
     }
 
@@ -78,9 +83,9 @@ def _time_to_loss(plan: Plan) -> Chart | None:
     def marks(row: Row) -> Iterator[Mark]:
         if row.loss and (row.is_baseline or row is plan.alternative):
             for cell in plan.cells:
-                if cell.straggler == 1 and (own := cell.predictions.get(row.name)):
+                if cell.straggler == 1 and (prediction := cell.predictions.get(row.name)):
                     factors = row.loss.steps_factor, *row.loss.steps_range
-                    mean, low, high = (own.step_seconds * factor for factor in factors)
+                    mean, low, high = (prediction.step_seconds * factor for factor in factors)
                     yield _Estimate(text.bandwidth(cell.bandwidth), [mean], span=(low, high))
 
     # The other methods have empty series, so that colors match the other figures.
@@ -90,6 +95,7 @@ def _time_to_loss(plan: Plan) -> Chart | None:
 
 
 def _curves(plan: Plan) -> Chart:
+    """Plot each method's utilization against the bandwidth, without an added straggler."""
     cells = [cell for cell in plan.cells if cell.straggler == 1]
     series = [
         Series(

@@ -1,4 +1,8 @@
-"""The table and sentences that the terminal and the HTML report share."""
+"""The table and advice that `offbeat plan` shows in the terminal and in its HTML report.
+
+A plan has one row per method, with its predicted speed on the user's cluster. DDP is the baseline.
+`deployment.keeps` names the PyTorch wrapper ("DDP" or "FSDP") if a row needs no other method.
+"""
 
 from __future__ import annotations
 
@@ -90,23 +94,23 @@ def table(plan: Plan) -> list[dict[str, str]]:
     has_estimates = any(row.loss and not row.is_baseline for row in plan.rows)
 
     def cells(row: Row) -> dict[str, str]:
-        p, reached = row.prediction, row.seconds_to_target
+        prediction, reached = row.prediction, row.seconds_to_target
         proxy = {
             "seconds\nto target": "not reached" if reached is None else number(reached),
             "learning\nrate": "-" if row.learning_rate is None else f"{row.learning_rate:g}",
         }
         to_loss = "-" if row.seconds_to_loss is None else number(row.seconds_to_loss)
-        is_stale = has_staleness(row.deployment.method.family, p.staleness_max)
+        is_stale = has_staleness(row.deployment.method.family, prediction.staleness_max)
         return {
             "method": row.title,
             **(proxy if plan.target else {}),
-            "seconds\nper step": number(p.step_seconds),
-            **({"range": _span(row)} if row.step_range else {}),
+            "seconds\nper step": number(prediction.step_seconds),
+            **({"range": _range_text(row)} if row.step_range else {}),
             **({"seconds to\nsame loss": to_loss} if has_estimates else {}),
-            "batches/s": number(p.throughput),
-            "utilization": f"{p.utilization:.1%}",
-            "sent per\nstep": size(p.bytes_per_step),
-            "mean\nstaleness": f"{p.staleness_mean:.1f}" if is_stale else "-",
+            "batches/s": number(prediction.throughput),
+            "utilization": f"{prediction.utilization:.1%}",
+            "sent per\nstep": size(prediction.bytes_per_step),
+            "mean\nstaleness": f"{prediction.staleness_mean:.1f}" if is_stale else "-",
             "GPU\nmemory": size(row.memory_bytes),
             "bottleneck": row.bottleneck,
         }
@@ -114,14 +118,15 @@ def table(plan: Plan) -> list[dict[str, str]]:
     return [cells(row) for row in plan.rows]
 
 
-def _span(row: Row) -> str:
+def _range_text(row: Row) -> str:
     return " to ".join(dict.fromkeys(map(number, row.step_range or ())))
 
 
 def _speed(row: Row) -> str:
-    span = f" (range {_span(row)})" if " " in _span(row) else ""
-    p = row.prediction
-    return f"{number(p.step_seconds)} s per step{span} at {p.utilization:.0%} utilization"
+    span = f" (range {_range_text(row)})" if " " in _range_text(row) else ""
+    prediction = row.prediction
+    seconds = number(prediction.step_seconds)
+    return f"{seconds} s per step{span} at {prediction.utilization:.0%} utilization"
 
 
 def recommendation(plan: Plan) -> str:
@@ -139,16 +144,18 @@ def recommendation(plan: Plan) -> str:
     if plan.gpu_memory is not None:
         left = size(plan.gpu_memory - best.memory_bytes)
         sentences.append(f"Each GPU has {left} left for activations.")
-    for found in best.suggestions:
-        gain = found.prediction.utilization - best.prediction.utilization
-        if found.setting == "local_steps" and found.reached and gain > TIE:
-            sentences.append(f"Consider local_steps={found.value} for higher utilization.")
+    for suggestion in best.suggestions:
+        gain = suggestion.prediction.utilization - best.prediction.utilization
+        if suggestion.setting == "local_steps" and suggestion.reached and gain > TIE:
+            sentences.append(f"Consider local_steps={suggestion.value} for higher utilization.")
     return " ".join(sentences)
 
 
 def _name(row: Row) -> str:
     keeps = row.deployment.keeps
-    return keeps + " with balanced batches" * row.prediction.is_balanced if keeps else row.name
+    if not keeps:
+        return row.name
+    return f"{keeps} with balanced batches" if row.prediction.is_balanced else keeps
 
 
 def _balancing(plan: Plan) -> Iterator[str]:
@@ -269,27 +276,26 @@ def suggestions(plan: Plan) -> list[tuple[str, str]]:
     """Return pairs of a method's name and a suggestion. After a search, only DDP has any."""
     has_searched = any(row.is_tuned for row in plan.rows)
     rows = [row for row in plan.rows if not has_searched or row.is_baseline]
-    return [(row.name, _suggestion(row, found)) for row in rows for found in row.suggestions]
+    return [(row.name, _suggestion(row, each)) for row in rows for each in row.suggestions]
 
 
-def _suggestion(row: Row, found: Suggestion) -> str:
-    p = found.prediction
-    result = f"{number(p.step_seconds)} s per step, {p.utilization:.1%} utilization"
-    if found.setting == "bandwidth":
-        if not found.reached:
-            over = " over TCP" * (row.deployment.cluster.network == "tcp")
+def _suggestion(row: Row, suggestion: Suggestion) -> str:
+    predicted = suggestion.prediction
+    result = f"{number(predicted.step_seconds)} s per step, {predicted.utilization:.1%} utilization"
+    if suggestion.setting == "bandwidth":
+        if not suggestion.reached:
+            over = " over TCP" if row.deployment.cluster.network == "tcp" else ""
             return f"not reached at any bandwidth{over} (at best {result})"
         is_uniform = row.deployment.cluster.uniform
         where = "links" if is_uniform else "on the slowest link, all links scaled alike"
-        return f"{bandwidth(found.value)} {where} ({result})"
-    setting = f"{found.setting}={found.value}"
-    if not found.reached:
+        return f"{bandwidth(suggestion.value)} {where} ({result})"
+    setting = f"{suggestion.setting}={suggestion.value}"
+    if not suggestion.reached:
         return f"not reached up to {setting} ({result})"
-    return (
-        f"{setting} instead of {current} ({result})"
-        if (current := getattr(row.deployment.method, found.setting)) != found.value
-        else f"{setting}, as planned ({result})"
-    )
+    current = getattr(row.deployment.method, suggestion.setting)
+    if current != suggestion.value:
+        return f"{setting} instead of {current} ({result})"
+    return f"{setting}, as planned ({result})"
 
 
 def notes(plan: Plan) -> list[str]:

@@ -1,4 +1,8 @@
-"""The standard charts of a set of runs."""
+"""The standard charts of a set of runs, for saved plots and exports.
+
+`chart_of` draws training curves. If the runs vary a numeric setting such as the batch size,
+`final_exhibits` also charts and tabulates their final values against it, as a sweep does.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
-from ...charts.model import Chart, Exhibits
+from ...charts.model import Chart, Exhibits, Table
 from ...experiments.curves import curve_chart, metric_label, own_metrics, recorded
 from ...experiments.naming import value_label
 from ...experiments.setting_text import setup_text
@@ -27,49 +31,58 @@ def default_figures(ranking: Ranking) -> list[list[str]]:
 
 
 def final_exhibits(ranking: Ranking, metrics: Sequence[str] = ()) -> Exhibits:
-    """Return the final values against a numeric setting, if the runs form a grid over one."""
+    """Return charts and tables of the final values against a numeric setting.
+
+    The result is empty unless the runs form a grid over such a setting.
+    """
     labels = [name for name, runs in ranking.groups.items() for _ in runs]
-    rows = grid_rows(
-        [
-            Row(cell=label, values=entry.group.values, **results_of(entry.run))
-            for label, entry in zip(labels, ranking.named, strict=True)
-            if entry.run.metrics
-        ]
-    )
-    if rows is None or ranking.table.runs[0].description.is_script:
+    rows = [
+        Row(cell=label, values=entry.group.values, **results_of(entry.run))
+        for label, entry in zip(labels, ranking.named, strict=True)
+        if entry.run.metrics
+    ]
+    sweep = grid_rows(rows)
+    if sweep is None or ranking.table.runs[0].description.is_script:
         return Exhibits({}, {})
-    tuned = " Learning rates are tuned for each point." * any(e.trials for e in ranking.tuned)
+    descriptions = [(run.description, run.mode) for run in ranking.table.runs]
+    sweep.split = ranking.table.split
+    sweep.setup = setup_text(descriptions, ranking.named[0].group.values)
+    if any(entry.trials for entry in ranking.tuned):
+        sweep.setup += " Learning rates are tuned for each point."
     if edges := [entry.label for entry in ranking.table.entries if entry.at_edge]:
-        tuned += f" The best is at the edge of the grid for {'; '.join(edges)}."
-    about = [(run.description, run.mode) for run in ranking.table.runs]
-    rows.split, rows.setup = (
-        ranking.table.split,
-        setup_text(about, ranking.named[0].group.values) + tuned,
-    )
-    stems = {f"final-{name}": name for name in metrics or [ranking.target.metric]}
-    tables = {k: t for stem, name in stems.items() for k, t in rows.tables(name, stem).items()}
-    return Exhibits({stem: rows.chart(name) for stem, name in stems.items()}, tables)
+        sweep.setup += f" The best is at the edge of the grid for {'; '.join(edges)}."
+    stems = {f"final-{metric}": metric for metric in metrics or [ranking.target.metric]}
+    tables: dict[str, Table] = {}
+    for stem, metric in stems.items():
+        tables |= sweep.tables(metric, stem)
+    return Exhibits({stem: sweep.chart(metric) for stem, metric in stems.items()}, tables)
 
 
 def grid_rows(rows: Sequence[Row]) -> Rows | None:
     """Return the rows as a sweep if they form a full grid with a numeric setting, or else None.
 
-    The `cell` of each row names its group. Series take these names, which the user may have chosen.
+    Each row is one run, and its `cell` is the name of its group of seeds, such as "LARS, batch
+    size 32". The numeric setting becomes the x-axis, and the rest of the name ("LARS") the series.
     """
-    if len({tuple(row.values) for row in rows}) != 1 or (axis := Rows(rows).axis) is None:
+    have_same_settings = len({tuple(row.values) for row in rows}) == 1
+    axis = Rows(rows).axis if have_same_settings else None
+    if axis is None:
         return None
+    # In a full grid, every combination of values occurs, and there is one group for each.
+    values = columns_of(rows)
+    combinations = math.prod(map(len, values.values()))
     points = {tuple(row.values.values()) for row in rows}
-    if (
-        not len({row.cell for row in rows})
-        == len(points)
-        == math.prod(map(len, columns_of(rows).values()))
-    ):
+    groups = {row.cell for row in rows}
+    if len(points) != combinations or len(groups) != combinations:
         return None
-    lines = [row.cell.removesuffix(f", {value_label(axis, row.values[axis])}") for row in rows]
-    if len({*lines}) * len(columns_of(rows)[axis]) == len(points) and len({*lines}) > 1:
+    names = [row.cell.removesuffix(f", {value_label(axis, row.values[axis])}") for row in rows]
+    # Use the names, which the user may have chosen, only if they give one series per line of the
+    # grid. Otherwise the sweep labels its series by their settings.
+    series_count = len(set(names))
+    if series_count > 1 and series_count * len(values[axis]) == combinations:
         return Rows(
-            replace(row, values={axis: row.values[axis], "method": line})
-            for row, line in zip(rows, lines, strict=True)
+            replace(row, values={axis: row.values[axis], "method": name})
+            for row, name in zip(rows, names, strict=True)
         )
     return Rows(rows)
 
@@ -86,6 +99,5 @@ def chart_of(
     title = " and ".join(metric_label(name, table.split) for name in metrics)
     seeds = max(map(len, groups.values()))
     bands = f" Lines are means over {seeds} seeds, and bands show one standard deviation."
-    return replace(
-        chart, title=title[0].upper() + title[1:], caption=table.setup + bands * (seeds > 1)
-    )
+    caption = table.setup + bands if seeds > 1 else table.setup
+    return replace(chart, title=title[0].upper() + title[1:], caption=caption)

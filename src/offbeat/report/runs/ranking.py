@@ -1,4 +1,8 @@
-"""Group runs by problem and over seeds, rank them, and state the result in a sentence."""
+"""Group runs by problem and over seeds, rank them, and state the result in a sentence.
+
+HTML reports, plots and exports all start from `rankings`. Methods are ranked by how soon they reach
+a target value of a metric.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +35,7 @@ class Ranking:
     """The runs of one problem. Runs that differ only in their seed form one entry of `table`.
 
     Args:
+        named: every run with its display name, in the order of the entries.
         tuned: the comparison entries that record how these runs were tuned.
         is_chosen: whether the target was chosen from the results rather than by the user.
     """
@@ -74,15 +79,15 @@ class Ranking:
             text += f" The learning rate is at the edge of the grid for {', '.join(edges)}."
         short = [entry for entry in (best, *others) if any(run.shortfall for run in entry.runs)]
         text += "".join(f" {entry.label}: {failure(entry.runs)}." for entry in short)
-        return text + " This is a single seed." * (bool(others) and len(best.runs) == 1)
+        return f"{text} This is a single seed." if others and len(best.runs) == 1 else text
 
     def _headline(self, best: Entry) -> str:
         table, baseline = self.table, self.table.baseline
         goal, metric = self.target.describe(table.split), metric_label(table.measure, table.split)
         times, base = (table.summary(entry, "seconds_to_target") for entry in (best, baseline))
         if self.is_chosen and len(self.named) == 1:
-            value = table.columns[table.measure].cells[0][0]
-            if math.isnan(table.columns[table.measure].cells[0][1]):
+            value, number = table.columns[table.measure].cells[0]
+            if math.isnan(number):
                 return f"{best.label} {'diverged' if value == 'diverged' else 'has no result'}."
             return f"{best.label} ends at {metric} {value}."
         if math.isnan(self.target.value):
@@ -98,9 +103,8 @@ class Ranking:
         if best is baseline:
             return f"{text}." if len(self.groups) == 1 else f"{text}; no other method is faster."
         if math.isnan(base.mean):
-            return (
-                f"{text}; {baseline.label} does not {'always ' * bool(baseline.reached)}reach it."
-            )
+            always = "always " if baseline.reached else ""
+            return f"{text}; {baseline.label} does not {always}reach it."
         return f"{text}, {base.mean / times.mean:.2f} times as fast as {baseline.label}."
 
 
@@ -123,27 +127,25 @@ def rankings(
     problems: dict[str, dict[str, list[Named]]] = {}
     for entry in named:
         problems.setdefault(entry.group.problem, {}).setdefault(entry.group.name, []).append(entry)
-    series, groups = (
-        list(problems.values()),
-        list(dict.fromkeys(entry.group.name for entry in named)),
-    )
-    # A method's own label selects its group too, such as "DPSGD" for "Ring".
+    groups = list(dict.fromkeys(entry.group.name for entry in named))
+    # Let `labels` and `baseline` use a method's label, such as "DPSGD" for a group named "Ring".
     methods = {e.run.description.label: e.group.name for e in named}
     methods = {text: group for text, group in methods.items() if text not in groups}
     if isinstance(labels, Mapping):
         labels = {methods.get(old, old): new for old, new in labels.items()}
-    names, baseline = renaming(groups, labels), baseline and methods.get(baseline, baseline)
-    if baseline is not None and baseline not in (*names, *names.values()):
-        choices = ", ".join(map(repr, names.values()))
+    new_names = renaming(groups, labels)
+    baseline = baseline and methods.get(baseline, baseline)
+    if baseline is not None and baseline not in (*new_names, *new_names.values()):
+        choices = ", ".join(map(repr, new_names.values()))
         raise ValueError(f"unknown baseline {baseline!r}; choose from {choices}")
     return [
         _rank(
-            {names[name]: members for name, members in each.items()},
+            {new_names[name]: members for name, members in each.items()},
             goal,
-            baseline and names.get(baseline, baseline),
+            baseline and new_names.get(baseline, baseline),
             comparison,
         )
-        for each in series
+        for each in problems.values()
     ]
 
 
@@ -160,23 +162,25 @@ def _rank(
     directories = [entry.directory for entry in named if entry.directory]
     asked = given or (comparison.goal if comparison else kept_target(directories))
     notes: list[str] = []
+    # A target with only a metric lets `resolve` choose a value that every run reaches.
     if asked is None or asked.metric not in recorded(rows):
         asked = Target.parse(main_metric(rows))
     elif not given and asked == Target.parse(DEFAULT_TARGET) and not any(map(asked.first, runs)):
         notes.append(f"{MISSED}, {asked.describe(split)}.")
         asked = Target.parse(main_metric(rows))
     target = asked.resolve(runs)
-    known, without = kept_of(directories)
-    tuned = comparison.entries if comparison else [*known.values(), *without]
-    kept = {run: entry for entry in tuned for run in entry.runs}
-    kept |= {each.run: known[each.directory] for each in named if each.directory in known}
+    # Find how each run was tuned, from the comparison object or from its saved tables.
+    saved, without_runs = kept_of(directories)
+    tuned = comparison.entries if comparison else [*saved.values(), *without_runs]
+    tuning_of = {run: entry for entry in tuned for run in entry.runs}
+    tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}
     entries = [
         Entry(
             label=name,
             family=first.run.description.family,
             rate=first.run.description.learning_rate,
-            at_edge=first.run in kept and kept[first.run].at_edge,
-            varying=kept[first.run].tuned if first.run in kept else {},
+            at_edge=first.run in tuning_of and tuning_of[first.run].at_edge,
+            varying=tuning_of[first.run].tuned if first.run in tuning_of else {},
             trials=[],
             runs=[entry.run for entry in (first, *rest)],
             error=next(filter(None, (incomplete(entry.run) for entry in (first, *rest))), None),
@@ -187,16 +191,18 @@ def _rank(
         for name, (first, *rest) in series.items()
     ]
     seconds = common_seconds(entries) if all(run.metrics for run in runs) else None
+    # Methods that failed without producing a run still get a row.
     failed = [e for e in tuned if e.error and not e.runs and (comparison or e.rate is None)]
     entries += [replace(e, label=e.key or e.label, varying=e.tuned) for e in failed]
-    shown = [name for entry in (*entries, *tuned) for name in entry.varying]
+    explained = [name for entry in (*entries, *tuned) for name in entry.varying]
     differences = dict.fromkeys(
         name
         for run in runs
         for name in differing(settings_of(runs[0]), settings_of(run))
-        if not any(within(name, field) for field in (*FREE, *NOTED, *shown))
+        if not any(within(name, field) for field in (*FREE, *NOTED, *explained))
     )
-    notes += [f"These runs also differ in {', '.join(differences)}."] * bool(differences)
+    if differences:
+        notes.append(f"These runs also differ in {', '.join(differences)}.")
     is_chosen = math.isnan(asked.value)
     goal = None if math.isnan(target.value) or (is_chosen and len(runs) == 1) else target
     table = ResultsTable(entries, target.metric, split, goal, seconds, baseline)

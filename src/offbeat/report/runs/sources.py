@@ -38,20 +38,21 @@ def find_runs(directories: Iterable[Path | str]) -> list[Path]:
     Raises:
         ValueError: if a directory contains no finished run.
     """
-    found: list[Path] = []
-    for given in map(Path, directories):
-        if not given.is_dir():
-            raise ValueError(f"directory not found: {given}")
-        order = {name: k for k, name in enumerate(kept_entries(given) or _swept(given))}
+    paths: list[Path] = []
+    for folder in map(Path, directories):
+        if not folder.is_dir():
+            raise ValueError(f"directory not found: {folder}")
+        listed = kept_entries(folder) or _sweep_cell_names(folder)
+        order = {name: k for k, name in enumerate(listed)}
         # Runs that the table does not list come last, in their original order.
-        inside = sorted(run_directories(given), key=lambda p: order.get(p.name, len(order)))
+        inside = sorted(run_directories(folder), key=lambda p: order.get(p.name, len(order)))
         if not inside:
-            require_finished(given)
-        found += inside
-    return list(dict.fromkeys(found))
+            require_finished(folder)
+        paths += inside
+    return list(dict.fromkeys(paths))
 
 
-def _swept(directory: Path) -> list[str]:
+def _sweep_cell_names(directory: Path) -> list[str]:
     """Return the names of a sweep's cells, or none if its table is missing or was damaged."""
     with suppress(OSError, ValueError):
         return [row["cell"] for row in read_rows(directory / "sweep.csv", ["cell"])]
@@ -72,27 +73,32 @@ def named_runs(runs: Sources) -> list[Named]:
         is_varied = any(entry.key for entry in runs.entries)
     elif isinstance(runs, Mapping):
         loaded = [
-            (re.sub(r",? seed \d+$", "", str(name)), *found)
+            (re.sub(r",? seed \d+$", "", str(name)), *pair)
             for name, source in runs.items()
-            for found in _loaded(source)
+            for pair in _loaded(source)
         ]
     else:
-        found = _loaded(runs)
-        kept, _ = kept_of(directory for _, directory in found if directory)
-        loaded = [(kept[at].label if at in kept else r.description.label, r, at) for r, at in found]
-        is_varied = all(at in kept and bool(kept[at].key) for _, at in found)
+        pairs = _loaded(runs)
+        # A run from a saved comparison keeps the label that it had there.
+        entries, _ = kept_of(path for _, path in pairs if path)
+        loaded = [
+            (entries[path].label if path in entries else run.description.label, run, path)
+            for run, path in pairs
+        ]
+        is_varied = all(path in entries and bool(entries[path].key) for _, path in pairs)
     if not loaded:
         raise ValueError("no runs to report; pass at least one run directory")
-    labels, every, directories = zip(*loaded, strict=True)
-    groups = group_runs(every, labels, tuned=[RATE] * is_varied, by_problem=not is_varied)
+    labels, all_runs, paths = zip(*loaded, strict=True)
+    tuned = [RATE] if is_varied else []
+    groups = group_runs(all_runs, labels, tuned=tuned, by_problem=not is_varied)
     problems = [group.problem for group in groups]
     named: dict[int, Named] = {}
     for group, name in zip(groups, _numbered([g.name for g in groups], problems), strict=True):
-        seeds = [every[k].description.seed for k in group.members]
+        seeds = [all_runs[k].description.seed for k in group.members]
         names = [f"{name}, seed {seed}" if len({*seeds}) > 1 else name for seed in seeds]
-        for k, own in zip(group.members, _numbered(names, names), strict=True):
+        for k, unique in zip(group.members, _numbered(names, names), strict=True):
             named[k] = Named(
-                name=own, group=replace(group, name=name), run=every[k], directory=directories[k]
+                name=unique, group=replace(group, name=name), run=all_runs[k], directory=paths[k]
             )
     return [named[k] for k in sorted(named)]
 
