@@ -111,6 +111,8 @@ def _split_arguments(arguments: Arguments) -> tuple[Namespace, Arguments]:
     _add_sweep_options(parser := command_parser("sweep"))
     rest = arguments.without(*(action.dest for action in actions_of(parser)))
     parsed = parse_values(parser, [each for each in arguments.options if each not in rest.options])
+    for name in ("out", "ray_working_dir"):  # A directory may be called `null`.
+        parsed[name] = arguments.value(name)
     for name in ("rows", "columns", "stable"):
         parsed[name] = parsed[name] and field_name(parsed[name])
     if parsed.out is None and not parsed.over:

@@ -17,7 +17,6 @@ LIBRARY = Library("jsonargparse", "4.53")
 (_ACTIONS,) = LIBRARY.declare("jsonargparse:ArgumentParser", "_actions")
 (_TYPE_HINT,) = LIBRARY.declare("jsonargparse._typehints:ActionTypeHint", "_typehint")
 LIBRARY.declare("jsonargparse:DefaultHelpFormatter", "_prog", "_format_usage", "_get_help_string")
-require(_TYPE_HINT)  # Without it, every option would silently appear to be untyped.
 
 
 def actions_of(parser: argparse.ArgumentParser) -> list[argparse.Action]:
@@ -32,6 +31,7 @@ def options_of(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
 
 def type_hint(action: argparse.Action | None, default: Any = None) -> Any:
     """Return the type that jsonargparse checks an option against, or `default` if it has none."""
+    require(_TYPE_HINT)  # Without it, every option would silently appear to be untyped.
     return getattr(action, _TYPE_HINT.name, default)
 
 
