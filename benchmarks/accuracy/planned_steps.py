@@ -38,7 +38,7 @@ from offbeat.methods import AllReduceSGD, LocalSGD, StochasticGradientPush, Stre
 from offbeat.planning import plan
 from offbeat.problems import Problem, Split, Supervised
 from offbeat.system.allocator import keep_freed_memory
-from offbeat.util.files import whole
+from offbeat.util.files import atomic_write
 from tests.support.namespaces import Network, skip_reason
 
 OPTIMIZERS = {"transformer": "AdamW(lr=1e-4)", "cnn": "SGD(lr=0.01, momentum=0.9)"}
@@ -154,7 +154,7 @@ def on_both_machines(mbit: int, work: Callable[..., None], *arguments: Any) -> N
 
 
 def save(path: Path, value: object) -> None:
-    with whole(path) as draft:
+    with atomic_write(path) as draft:
         draft.write_text(json.dumps(value, indent=2) + "\n")
 
 

@@ -14,7 +14,7 @@ from offbeat.methods import SGD, LocalSGD
 from offbeat.optim import LAMB
 from offbeat.problems import CIFAR100
 from offbeat.schedule import Schedule
-from offbeat.util.files import whole
+from offbeat.util.files import atomic_write
 
 from .tables import Row
 
@@ -63,7 +63,7 @@ def run(row: Row, folder: Path) -> dict[str, object]:
     began = time.process_time() - (float(clock.read_text()) if clock.exists() else 0)
 
     def report(metrics: Metrics) -> None:
-        with whole(clock) as part:
+        with atomic_write(clock) as part:
             part.write_text(f"{time.process_time() - began:.0f}")
         done, ours = metrics.samples // epoch, 100 * metrics.accuracy
         print(f"{row['run']}, epoch {done}: {ours:.2f}, published {published[done]}", flush=True)

@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from offbeat.util.files import hold, whole
+from offbeat.util.files import atomic_write, hold
 
 Row = dict[str, str]
 
@@ -35,7 +35,7 @@ def _update(table: Path, index: int, result: dict[str, object], lock: Path) -> N
             time.sleep(0.1)
         rows = read(table)
         rows[index] |= {key: str(value) for key, value in result.items()}
-        with whole(table) as part, part.open("w", newline="") as file:
+        with atomic_write(table) as part, part.open("w", newline="") as file:
             writer = csv.DictWriter(file, list(rows[0]), lineterminator="\n")
             writer.writeheader()
             writer.writerows(rows)

@@ -38,7 +38,7 @@ from offbeat.hogwild import Instance, Scheme, Settings, SparseSVM, simulate, tra
 from offbeat.hogwild.kernels.compiling import compiled
 from offbeat.hogwild.outcome import machine
 from offbeat.hogwild.schemes import orders
-from offbeat.hogwild.training import go_through
+from offbeat.hogwild.training import train_serially
 
 BLOCKS = (1, 8)
 SHARING: tuple[tuple[Scheme, str], ...] = (
@@ -196,7 +196,7 @@ def _apart(instance: Instance, epochs: int, step: float) -> float:
     def take(share: Any) -> None:
         x = instance.start.copy()
         for _ in range(epochs):
-            go_through(instance, share, x, np.float32(step))
+            train_serially(instance, share, x, np.float32(step))
 
     halves = np.array_split(order, 2)
     return together(lambda mine: take(halves[mine]))

@@ -14,7 +14,7 @@ from .experiments.config import load_cluster
 from .experiments.experiment import DEFAULT_SAMPLES, Budget, Experiment, OptimizerClass
 from .experiments.progress import with_progress
 from .experiments.runs import Run
-from .experiments.simulator.default_rate import with_fitted_rate
+from .experiments.simulator.default_rate import with_stable_learning_rate
 from .experiments.simulator.run_directory import checkpointed, clean_up, finished_run, simulate_in
 from .experiments.training.experiment_setup import Progress
 from .problems import IID, Digits, Partition, Problem
@@ -112,7 +112,7 @@ def simulate(
         clip_mean=clip_mean,
     )
     if optimizer is None:
-        experiment = with_fitted_rate(experiment)
+        experiment = with_stable_learning_rate(experiment)
     return simulate_experiment(
         experiment, progress, directory, checkpoint=checkpoint, resume=resume
     )

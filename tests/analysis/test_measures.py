@@ -97,7 +97,7 @@ def test_eigenvalues_and_trace_match_the_dense_hessian():
     assert trace.standard_error == pytest.approx(error, rel=0.4)
 
 
-def test_density_has_the_mass_of_each_cluster():
+def test_spectral_density_has_the_mass_of_each_eigenvalue_cluster():
     result = spectral_density(*quadratic([1.0] * 3000 + [5.0] * 1000))
     for center, mass in (1, 0.75), (3, 0), (5, 0.25):
         near = abs(result.grid - center) < 0.5

@@ -155,7 +155,7 @@ def test_a_synchronous_run_is_finished_when_surviving_workers_reach_their_quotas
         nodes=tuple(states),
         states=states,
     )
-    assert resuming.is_over(checkpoint, planned) == words
+    assert resuming.reached_limit(checkpoint, planned) == words
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ SCHEDULES = int(os.environ.get("OFFBEAT_SCHEDULES", "300"))
 
 
 @pytest.mark.parametrize("name", METHODS)
-def test_surviving_workers_agree_and_finish_under_random_faults(name):
+def test_surviving_workers_agree_and_finish_under_membership_faults(name):
     seeds = range(list(METHODS).index(name), SCHEDULES, len(METHODS))
     finished = retried = transferred = dropped = expelled = 0
     for seed in seeds:

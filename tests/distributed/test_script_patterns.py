@@ -36,7 +36,7 @@ from tests.support.runtime import (
     Router,
     Sent,
     distribute,
-    store_of_start,
+    store_for_attempt,
 )
 
 
@@ -117,13 +117,13 @@ def test_restarted_job_gets_fresh_keys_in_the_same_store():
         for attempt in range(3):
             # Rank 0 arrives first or last, and finds the keys of the previous attempt.
             ranks = range(3) if attempt else range(2, -1, -1)
-            coming = {rank: pool.submit(store_of_start, store, rank, 3, 30.0) for rank in ranks}
+            coming = {rank: pool.submit(store_for_attempt, store, rank, 3, 30.0) for rank in ranks}
             stores = {rank: found.result() for rank, found in coming.items()}
             assert not stores[2].check(["word"])
             stores[0].set("word", f"{attempt}")
             assert {found.get("word") for found in stores.values()} == {b"%d" % attempt}
     with pytest.raises(torch.distributed.DistError):
-        store_of_start(torch.distributed.HashStore(), 0, 2, 0.05)
+        store_for_attempt(torch.distributed.HashStore(), 0, 2, 0.05)
 
 
 def save_at_every_step(out: Path) -> None:

@@ -33,7 +33,7 @@ from offbeat.hogwild.kernels.kinds import HINGE, LOGISTIC, SQUARED
 from offbeat.hogwild.kernels.loops import Rules, work
 from offbeat.hogwild.kernels.ring import ring_of
 from offbeat.hogwild.schemes import dealt, orders
-from offbeat.hogwild.training import go_through, no_watch, shared_by_threads
+from offbeat.hogwild.training import no_watch, shared_by_threads, train_serially
 from offbeat.system.forks import start_fork_server
 from tests.support.hosts import wait_until
 
@@ -165,7 +165,7 @@ def test_one_thread_matches_the_algorithm_of_the_paper():
         slope = -label if label * (values @ x[touched]) < 1 else 0
         x[touched] -= 0.1 * (slope * values + 2 * 0.5 * x[touched] / degrees[touched])
     found = np.zeros(100, np.float32)
-    go_through(instance, order, found, np.float32(0.1))
+    train_serially(instance, order, found, np.float32(0.1))
     np.testing.assert_allclose(found, x, rtol=1e-5, atol=1e-6)
 
 
@@ -176,7 +176,7 @@ def test_the_step_size_decays_only_between_epochs():
     x = instance.start.copy()
     for step in (0.2, 0.1, 0.05):
         (order,) = orders(300, outcome.settings, rng)
-        go_through(instance, order, x, np.float32(step))
+        train_serially(instance, order, x, np.float32(step))
     assert np.array_equal(outcome.x, x)
 
 
@@ -226,7 +226,7 @@ def test_the_averaging_scheme_returns_the_mean_of_independent_runs():
     ends = []
     for order in orders(300, outcome.settings, rng):
         x = instance.start.copy()
-        go_through(instance, order, x, np.float32(problem.step))
+        train_serially(instance, order, x, np.float32(problem.step))
         ends.append(x)
     np.testing.assert_array_equal(outcome.x, np.mean(ends, axis=0))
 
@@ -268,8 +268,8 @@ def test_round_robin_threads_update_in_the_serial_order():
     (order,) = orders(2000, settings, np.random.default_rng(5))
     x, alone, reverse = (instance.start.copy() for _ in range(3))
     run_epoch(instance, x, settings, step=1e15, seed=5)
-    go_through(instance, order, alone, np.float32(1e15))
-    go_through(instance, order[::-1].copy(), reverse, np.float32(1e15))
+    train_serially(instance, order, alone, np.float32(1e15))
+    train_serially(instance, order[::-1].copy(), reverse, np.float32(1e15))
     assert np.array_equal(x, alone)
     assert not np.array_equal(x, reverse)
 
@@ -325,12 +325,12 @@ def test_a_cut_edge_with_equal_labels_leaves_them_unchanged():
     x = np.zeros((cut.vertices, cut.costs.ways), np.float32)
     for label in labels.astype(np.float32):
         x[first] = x[second] = label
-        go_through(cut, edge, x.reshape(-1), np.float32(0.1))
+        train_serially(cut, edge, x.reshape(-1), np.float32(0.1))
         assert np.array_equal(x[first], label)
         assert np.array_equal(x[second], label)
     x[first] = np.roll(x[first], 1)
     before = x.copy()
-    go_through(cut, edge, x.reshape(-1), np.float32(0.1))
+    train_serially(cut, edge, x.reshape(-1), np.float32(0.1))
     assert not np.array_equal(x, before)
 
 

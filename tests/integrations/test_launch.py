@@ -434,7 +434,7 @@ class Mine(LocalSGD):
 
 
 @pytest.mark.parametrize("options", [[], ["--nproc-per-node=2"]], ids=["spawn", "torchrun"])
-def test_the_command_runs_a_script(options, tmp_path):
+def test_launch_runs_a_spawning_script_with_a_custom_method(options, tmp_path):
     for name in ("site", "methods"):
         (tmp_path / name).mkdir()
     (tmp_path / "site/sitecustomize.py").write_text(

@@ -66,7 +66,7 @@ _NAMES = {
         "reachable",
     ],
     "runtime.rendezvous.store": ["claim", "discard", "find_store", "follow", "serve_store"],
-    "runtime.rendezvous.torchrun": ["Rank", "VARIABLES", "store_of_start"],
+    "runtime.rendezvous.torchrun": ["Rank", "VARIABLES", "store_for_attempt"],
     "experiments.processes.coordination": [
         "checkpointing",
         "coordinator",

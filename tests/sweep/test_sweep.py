@@ -86,7 +86,7 @@ def test_every_combination_of_settings_is_a_separate_run():
     assert len({row.loss for row in rows}) == 8
 
 
-def test_fields_of_every_kind_from_the_command_line(capsys):
+def test_sweep_command_parses_classes_mappings_lists_and_null_as_values(capsys):
     cells = {
         "method": "AsyncSGD,LocalSGD(local_steps=4),SlowMo(inner=LocalSGD(local_steps=2),beta=0)",
         "problem": "LeastSquares,Digits(hidden=8)",

@@ -13,7 +13,7 @@ from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
 from offbeat.report.analysis.results import Results
 from offbeat.runtime.recording.journal import JournalError, are_legacy
-from offbeat.studies.store import kept_settings
+from offbeat.studies.store import directory_settings
 
 NEWER = r"has format version 99, but offbeat \S+ reads only up to version \d; upgrade offbeat$"
 
@@ -23,7 +23,7 @@ NEWER = r"has format version 99, but offbeat \S+ reads only up to version \d; up
     [
         ("run.json", '{"format": 99}', offbeat.load_run),
         ("sweep.yaml", "format: 99", lambda folder: read_flat(folder / "sweep.yaml")),
-        (".study", "format: 99", kept_settings),
+        (".study", "format: 99", directory_settings),
         ("exhibits.json", '{"format": 99}', Exhibits.load),
         ("analysis.json", '{"format": 99}', Results.load),
         ("hogwild.json", '[{"format": 99}]', hogwild.load),

@@ -22,7 +22,7 @@ from offbeat.experiments.serialization import to_config
 from offbeat.methods import SGD
 from offbeat.problems import LeastSquares
 from offbeat.textio import yaml12
-from offbeat.util.userfile import found_again, import_path, is_reference
+from offbeat.util.userfile import import_path, import_saved_reference, is_reference
 
 FILE = '''
 import functools
@@ -218,7 +218,11 @@ def test_only_saved_references_fall_back_to_the_working_directory(
     gone = f"/nowhere/{file.name}"
     with pytest.raises(ValueError, match=f"^cannot import Mine: file {gone} does not exist$"):
         experiment_of("--method", f"{gone}:Mine")
-    assert found_again(f"{gone}:Mine") == found_again(f"{gone}:Mine") == "own_things.Mine"
+    assert (
+        import_saved_reference(f"{gone}:Mine")
+        == import_saved_reference(f"{gone}:Mine")
+        == "own_things.Mine"
+    )
     assert capsys.readouterr().err == f"offbeat: {gone} does not exist; using {file} instead\n"
 
 

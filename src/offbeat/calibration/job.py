@@ -32,7 +32,7 @@ from ..runtime.rendezvous import torchrun
 from ..runtime.rendezvous.launchers import local_rank
 from ..system.allocator import keep_freed_memory
 from ..system.forks import exit_immediately, remove_process_files, start_fork_server
-from ..util.errors import RunError, place_of
+from ..util.errors import RunError, user_code_location
 from ..util.labels import label
 from .fitting import fit_compute, fit_network, model_settings
 from .group import Group
@@ -147,7 +147,9 @@ def _exit_with_parent() -> None:
 def _failure(rank: int, error: Exception) -> RunError:
     if isinstance(error, RunError):
         return RunError(str(error))
-    return RunError(f"rank {rank} failed: {type(error).__name__}: {error}{place_of(error)}")
+    return RunError(
+        f"rank {rank} failed: {type(error).__name__}: {error}{user_code_location(error)}"
+    )
 
 
 def _measure(

@@ -11,7 +11,7 @@ from typing import Any
 from ..cluster import Cluster
 from ..experiments.serialization import to_config
 from ..textio import yaml12
-from ..util.files import whole
+from ..util.files import atomic_write
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +43,7 @@ class Calibration:
         if shapes:  # Block style would take a line per tensor.
             text += "  shapes:\n"
             text += textwrap.indent(yaml12.dump(shapes, default_flow_style=True), "    ")
-        with whole(Path(path)) as draft:
+        with atomic_write(Path(path)) as draft:
             draft.write_text(text, encoding="utf-8")
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from ..util.files import whole
+from ..util.files import atomic_write
 
 SCREEN_DPI = 200
 PRINT_DPI = 300
@@ -42,6 +42,6 @@ def literal(text: object) -> str:
 def save_figure(figure: Figure, path: Path, dpi: int = SCREEN_DPI) -> Path:
     """Write a figure atomically, in the format of the path's suffix."""
     undated = {".pdf": {"CreationDate": None}, ".svg": {"Date": None}}.get(path.suffix)
-    with mpl.rc_context(_OUTPUT), whole(path) as part:
+    with mpl.rc_context(_OUTPUT), atomic_write(path) as part:
         figure.savefig(part, format=path.suffix[1:], dpi=dpi, metadata=undated)
     return path

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ..textio.text import read_text
-from ..util.files import whole
+from ..util.files import atomic_write
 from ..util.formats import FormatError, stamp, take_format
 from .summary import Summary
 
@@ -259,7 +259,7 @@ class Exhibits:
 
     def save(self, directory: Path) -> None:
         """Write exhibits.json, so that an export does not need the code that made the results."""
-        with whole(directory / EXHIBITS) as path:
+        with atomic_write(directory / EXHIBITS) as path:
             path.write_text(
                 json.dumps(stamp("exhibits") | asdict(self), default=float), encoding="utf-8"
             )

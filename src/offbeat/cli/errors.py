@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import contextmanager
 
-from ..util.errors import place_of
+from ..util.errors import user_code_location
 
 
 class UsageError(ValueError):
@@ -27,7 +27,9 @@ def usage_errors(*also: type[Exception]) -> Generator[None]:
 
 def usage_error(error: Exception, *also: type[Exception]) -> UsageError:
     """Return the UsageError that `usage_errors` raises, or raise `error` if it is unexpected."""
-    if where := place_of(error):  # The user's own code raised it, so name the file and line.
+    if where := user_code_location(
+        error
+    ):  # The user's own code raised it, so name the file and line.
         return UsageError(one_line(f"{type(error).__name__}: {error}{where}"))
     if isinstance(error, (ValueError, TypeError, *also)):
         return UsageError(one_line(error))

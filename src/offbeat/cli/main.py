@@ -59,7 +59,7 @@ def _ignore_interrupts() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
-def is_alone() -> bool:
+def is_safe_to_fork() -> bool:
     """Return whether this process had one thread when `main` began, and so is safe to fork."""
     return _began_with_one_thread
 

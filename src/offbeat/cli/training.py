@@ -25,7 +25,7 @@ from ..system.interrupts import set_sigterm_callback, uninterrupted
 from ..tensors.flat_optimizer import ParameterOptimizer
 from ..util.notices import say
 from .errors import UsageError, one_line, usage_errors
-from .main import INTERRUPTED, is_alone
+from .main import INTERRUPTED, is_safe_to_fork
 from .output import print_summary
 from .parsers import HelpFormatter
 
@@ -116,7 +116,7 @@ def checked(experiment: Experiment) -> ExperimentSetup:
 
 def prepare_jobs(jobs: int, experiment: Experiment) -> None:
     """Start the fork server for parallel jobs now, while this process is still safe to fork."""
-    if is_alone() and jobs > 1:
+    if is_safe_to_fork() and jobs > 1:
         start_fork_server_early(experiment.device, experiment.problem.imports)
 
 

@@ -17,8 +17,8 @@ import numpy as np
 from ..util.fields import OMIT_DEFAULT
 from .checks import require_positive, require_rate, require_seconds
 from .compute import ComputeTime, Lognormal
-from .faults import Fault, comings_and_goings, require_sense
-from .links import Access, Backbone, Outage, Site, require_apart
+from .faults import Fault, check_fault_order, membership_faults
+from .links import Access, Backbone, Outage, Site, check_sites_disjoint
 from .units import (
     Count,
     Quantity,
@@ -155,9 +155,9 @@ class Cluster:
         for rank in self.computes:
             self._require_worker("computes", rank)
         self._check_transfer_time()
-        require_apart(self.sites)
+        check_sites_disjoint(self.sites)
         self._require_backbone(self.workers)
-        require_sense(self.faults)
+        check_fault_order(self.faults)
         if all(self.begins_absent(rank) for rank in range(self.workers)):
             raise ValueError(
                 "cluster.faults makes every worker join late; at least one must be present at "
@@ -277,7 +277,7 @@ class Cluster:
 
     def begins_absent(self, rank: int) -> bool:
         """Return whether a node is absent at the start of the run."""
-        events = comings_and_goings(self.faults, rank)
+        events = membership_faults(self.faults, rank)
         return bool(events) and events[0].kind == "join"
 
     def compute_times(self, rank: int, seed: int, share: float = 1.0) -> Iterator[float]:

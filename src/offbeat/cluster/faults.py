@@ -59,13 +59,13 @@ class Fault:
                 )
 
 
-def comings_and_goings(faults: Sequence[Fault], rank: int) -> list[Fault]:
+def membership_faults(faults: Sequence[Fault], rank: int) -> list[Fault]:
     """Return a node's crashes, departures and joins in chronological order."""
     events = [fault for fault in faults if fault.rank == rank and fault.kind != "slow"]
     return sorted(events, key=lambda fault: fault.at)
 
 
-def require_sense(faults: Sequence[Fault]) -> None:
+def check_fault_order(faults: Sequence[Fault]) -> None:
     """Check that only present nodes depart and only absent nodes join.
 
     Raises:
@@ -73,7 +73,7 @@ def require_sense(faults: Sequence[Fault]) -> None:
     """
     for rank in sorted({fault.rank for fault in faults}):
         previous: Fault | None = None
-        for fault in comings_and_goings(faults, rank):
+        for fault in membership_faults(faults, rank):
             if previous is not None and fault.at == previous.at:
                 raise ValueError(
                     f"cluster.faults: node {rank} has both a {previous.kind} and a {fault.kind} at "

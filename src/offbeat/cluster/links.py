@@ -92,7 +92,7 @@ class Outage:
             )
 
 
-def require_apart(sites: tuple[Site, ...]) -> None:
+def check_sites_disjoint(sites: tuple[Site, ...]) -> None:
     """Check that sites have unique names and share no nodes."""
     home: dict[int, str] = {}
     names: list[str] = []

@@ -19,7 +19,7 @@ from .ring import ring_mean as ring_mean
 from .server import SERVER
 from .sharded import sharded_step as sharded_step
 from .shared import SHARED as SHARED
-from .shared import is_whole as is_whole
+from .shared import is_unchunked as is_unchunked
 from .shared import shared_all_reduce as shared_all_reduce
 from .tree import TREE
 from .whole_ring import WHOLE_RING
@@ -47,7 +47,7 @@ def algorithm_for(name: str, on_one_machine: bool) -> Algorithm:
     return SHARED if name == "ring" and on_one_machine else ALGORITHMS[name]
 
 
-def require_carried(all_reduce: str, device: str | torch.device) -> None:
+def require_backend_supports_device(all_reduce: str, device: str | torch.device) -> None:
     """Raise ValueError if the backend does not support the device."""
     kind = torch.device(device).type
     if BACKENDS.get(all_reduce, kind) != kind:

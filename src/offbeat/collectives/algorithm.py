@@ -34,7 +34,7 @@ class Chunk:
         return (self.key, self.sequence)
 
 
-class Lines(Protocol):
+class LinkModel(Protocol):
     """A network of identical links, as seen by a cost model. Times are in nanoseconds."""
 
     def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]:
@@ -49,7 +49,7 @@ class Lines(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Price:
+class CollectiveCost:
     """The modelled cost of a collective for each member.
 
     Args:
@@ -79,7 +79,7 @@ class Algorithm:
 
     run: Callable[[Node, Tensor, Group, Tag], Coroutine[Any, Any, Tensor]]
     mean: Callable[[Sequence[Tensor]], Tensor]
-    price: Callable[[Lines, Sequence[int], Sequence[int], Tensor], Price]
+    price: Callable[[LinkModel, Sequence[int], Sequence[int], Tensor], CollectiveCost]
     seconds: Callable[[int, float, float, float], float]
     in_step: bool = False
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, mean_in_order, message_size
 from .exchange import exchange
 
 
@@ -22,8 +22,8 @@ async def direct_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 
 
 def direct_price(
-    lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
-) -> Price:
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     """Model the timing of `direct_all_reduce`.
 
     The result is exact if all members start together, so that each round's receivers are distinct.
@@ -36,7 +36,7 @@ def direct_price(
         sent = [lines.transfer(hosts[i], hosts[(i + s) % n], size, finished[i]) for i in range(n)]
         finished = [max(finished[i], sent[(i - s) % n][1]) for i in range(n)]
     following = [(i + 1) % n for i in range(n)]
-    return Price(finished=finished, sent=[(n - 1) * size] * n, first_to=following)
+    return CollectiveCost(finished=finished, sent=[(n - 1) * size] * n, first_to=following)
 
 
 def direct_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:

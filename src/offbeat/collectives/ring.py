@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message_size
 
 
 def chunk_bounds(size: int, parts: int) -> list[int]:
@@ -77,7 +77,9 @@ def ring_mean(values: Sequence[Tensor]) -> Tensor:
     return result.view(values[0].shape)
 
 
-def ring_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor) -> Price:
+def ring_price(
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     n = len(hosts)
     bounds = chunk_bounds(values.numel(), n)
     header, itemsize = message_size(values, 0), values.element_size()
@@ -88,7 +90,7 @@ def ring_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], value
     total = sum(sizes)
     sent = [2 * total - sizes[(i + 1) % n] - sizes[(i + 2) % n] for i in range(n)]
     following = [(i + 1) % n for i in range(n)]
-    return Price(finished=finished.tolist(), sent=sent, first_to=following)
+    return CollectiveCost(finished=finished.tolist(), sent=sent, first_to=following)
 
 
 def ring_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:

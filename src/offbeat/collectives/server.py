@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, mean_in_order, message_size
 
 
 async def server_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
@@ -30,8 +30,8 @@ async def server_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 
 
 
 def server_price(
-    lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
-) -> Price:
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     n, size = len(hosts), message_size(values)
     finished = list(entered)
     for i in sorted(range(1, n), key=lambda i: entered[i]):
@@ -40,7 +40,7 @@ def server_price(
     for i in range(1, n):
         _, finished[i] = lines.transfer(hosts[0], hosts[i], size, finished[0])
     sent = [(n - 1) * size, *[size] * (n - 1)]
-    return Price(finished=finished, sent=sent, first_to=[min(1, n - 1), *[0] * (n - 1)])
+    return CollectiveCost(finished=finished, sent=sent, first_to=[min(1, n - 1), *[0] * (n - 1)])
 
 
 def server_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:

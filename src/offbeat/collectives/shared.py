@@ -18,7 +18,7 @@ from ..core.node import Node
 from ..core.suspensions import Group
 from ..tensors.parameters import Dense, joined
 from ..tensors.vectors import concatenate, mean_of
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message_size
 from .exchange import exchange, exchange_each
 from .ring import chunk_bounds, ring_mean
 
@@ -38,7 +38,7 @@ async def shared_all_reduce(
     """
     if len(group) == 1:
         return joined(x).detach().clone()
-    if is_whole(len(group), x.nbytes):
+    if is_unchunked(len(group), x.nbytes):
         mean = await _reduce_whole(node, x, group, tag)
     else:
         mean = await _reduce_by_chunks(node, x, group, tag, read_only)
@@ -107,14 +107,14 @@ def joined_to_send(node: Node, parts: Sequence[Tensor], at: int = 0) -> Tensor:
     return concatenate(parts, size, out)
 
 
-def is_whole(n: int, nbytes: float) -> bool:
+def is_unchunked(n: int, nbytes: float) -> bool:
     """Return whether n members exchange vectors of this size in bytes without chunking."""
     return (n - 1) * nbytes <= WHOLE
 
 
 def shared_price(
-    lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
-) -> Price:
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     """Model the timing of `shared_all_reduce`. Exact if all members start together."""
     n, size = len(hosts), message_size(values)
     finished = list(entered)
@@ -130,18 +130,18 @@ def shared_price(
                 sent[i] += sizes[i][to]
             finished[:] = map(max, finished, ended)
 
-    if is_whole(n, values.nbytes):
+    if is_unchunked(n, values.nbytes):
         exchange([[size] * n] * n)
     else:
         bounds = chunk_bounds(values.numel(), n)
         chunks = [message_size(values, end - start) for start, end in pairwise(bounds)]
         exchange([chunks] * n)
         exchange([[chunk] * n for chunk in chunks])
-    return Price(finished=finished, sent=sent, first_to=[(i + 1) % n for i in range(n)])
+    return CollectiveCost(finished=finished, sent=sent, first_to=[(i + 1) % n for i in range(n)])
 
 
 def shared_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:
-    if is_whole(n, size):
+    if is_unchunked(n, size):
         return (n - 1) * (size / bandwidth + latency)
     return 2 * (n - 1) * (size / n / bandwidth + latency)
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, message_size
 
 
 def children(here: int, n: int) -> list[int]:
@@ -62,7 +62,9 @@ def tree_mean(values: Sequence[Tensor]) -> Tensor:
     return sums[0].div_(n)
 
 
-def tree_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor) -> Price:
+def tree_price(
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     """Model the timing of `tree_all_reduce`: first up the tree, then down."""
     n, size = len(hosts), message_size(values)
     ready = list(entered)
@@ -79,7 +81,7 @@ def tree_price(lines: Lines, hosts: Sequence[int], entered: Sequence[int], value
     # The root first sends to its farthest child, and every other member to its parent.
     root_first_to = children(0, n)[-1] if n > 1 else 0
     first_to = [parent(i) if i else root_first_to for i in range(n)]
-    return Price(finished=finished, sent=sent, first_to=first_to)
+    return CollectiveCost(finished=finished, sent=sent, first_to=first_to)
 
 
 def tree_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from ..core.node import Node
 from ..core.suspensions import Group
-from .algorithm import Algorithm, Chunk, Lines, Price, Tag, mean_in_order, message_size
+from .algorithm import Algorithm, Chunk, CollectiveCost, LinkModel, Tag, mean_in_order, message_size
 
 
 async def whole_ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = (0, 0)) -> Tensor:
@@ -29,12 +29,12 @@ async def whole_ring_all_reduce(node: Node, x: Tensor, group: Group, tag: Tag = 
 
 
 def whole_ring_price(
-    lines: Lines, hosts: Sequence[int], entered: Sequence[int], values: Tensor
-) -> Price:
+    lines: LinkModel, hosts: Sequence[int], entered: Sequence[int], values: Tensor
+) -> CollectiveCost:
     n, size = len(hosts), message_size(values)
     finished = lines.ring(hosts, entered, [size] * n, rounds=n - 1)
     following = [(i + 1) % n for i in range(n)]
-    return Price(finished=finished.tolist(), sent=[(n - 1) * size] * n, first_to=following)
+    return CollectiveCost(finished=finished.tolist(), sent=[(n - 1) * size] * n, first_to=following)
 
 
 def whole_ring_seconds(n: int, size: float, latency: float, bandwidth: float) -> float:

@@ -36,7 +36,7 @@ def has_comparison(directory: Path) -> bool:
     return (directory / "comparison.csv").is_file() and bool(run_directories(directory))
 
 
-def as_started(experiment: Experiment, directory: Path | str | None) -> Experiment:
+def with_data_version_of(experiment: Experiment, directory: Path | str | None) -> Experiment:
     """Return the experiment with the data version of the comparison in `directory`, if any."""
     if directory is None:
         return experiment

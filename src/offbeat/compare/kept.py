@@ -70,7 +70,7 @@ def kept_entries(folder: Path) -> dict[str, Entry]:
     return entries
 
 
-def kept_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
+def saved_entries_of(runs: Iterable[Path]) -> tuple[dict[Path, Entry], list[Entry]]:
     """Return the saved comparison entry of each run directory, and the entries that have no runs.
 
     An entry without runs is included only if `runs` contains every run of its comparison.

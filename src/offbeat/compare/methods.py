@@ -23,7 +23,7 @@ from ..grid.search import Score, Values, run_searches
 from ..grid.tasks import Result, Task
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
-from .directory import as_started, opened, write_csv
+from .directory import opened, with_data_version_of, write_csv
 from .results import Comparison, Entry, Trial, Tune, TuneFor, common_seconds
 from .search import HALF_DECADES, RateSearch, best_trial, rate_search, score_rate, tuning_seeds
 from .settings import Settings, Varying, candidates, equal_grids, shown, spaces
@@ -103,7 +103,7 @@ def compare(
         if len(named) < len(methods):
             raise ValueError("two methods have the same name; pass a dict keyed by display name")
         methods = named
-    contenders = candidates(methods, as_started(experiment, directory), varying or {})
+    contenders = candidates(methods, with_data_version_of(experiment, directory), varying or {})
     base_rate = learning_rate(experiment)
     tried_rates = (base_rate,) if tune == "none" else tuple(sorted(set(rates)))
     _check(methods, tried_rates, seeds, trials)

@@ -11,7 +11,7 @@ from ..experiments.config_diff import differing, shown, within
 from ..experiments.naming import group_runs, settings_of
 from ..experiments.runs import Run, load_run, run_directories
 from ..experiments.saved import held_experiment
-from .kept import kept_of, kept_target
+from .kept import kept_target, saved_entries_of
 from .methods import check_goals
 from .results import Comparison, Entry, common_seconds, incomplete
 from .target import DEFAULT_TARGET, Target
@@ -72,7 +72,7 @@ def compare_runs(
     for field in varying:
         if not any(within(name, field) for name in setting_names):
             raise ValueError(f"--varying {field}: these runs have no such setting")
-    kept, without_runs = kept_of(saved.where for saved in loaded)
+    kept, without_runs = saved_entries_of(saved.where for saved in loaded)
     _require_alike(loaded, [*varying, *(name for entry in kept.values() for name in entry.varying)])
     groups = _groups(loaded)
     if not any(within("seed", field) for field in varying):

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.distributed import PrefixStore
 from torch.optim import Optimizer
 
-from ..collectives import require_carried
+from ..collectives import require_backend_supports_device
 from ..core.node import Node
 from ..runtime.rendezvous.rendezvous import Rendezvous
 from ..system.signals import DeferredSignals
@@ -34,7 +34,7 @@ from .checkpointing.optimizer_state import (
     OptimizerStates,
     load_states,
 )
-from .checkpointing.remains import Remains, require_finite
+from .checkpointing.remains import StoppedState, require_finite
 from .consensus import consensus_model
 from .model.buffers import SharedStatistics, broadcast_buffers, restoring_buffers
 from .model.inner_optimizer import require_copyable
@@ -170,11 +170,11 @@ class MethodTrainer(RankTrainer):
         require_possible(method, self.size)
         if trained.mesh is not None:
             require_shardable(method, optimizer)
-        require_carried(all_reduce := options.all_reduce or "ring", trained.device)
+        require_backend_supports_device(all_reduce := options.all_reduce or "ring", trained.device)
         self.completed_steps = 0 if previous is None else previous.completed_steps
         self.consensus_ranks = list(range(self.size))
         self._has_restored_optimizer = self._is_released = self._has_started = False
-        self._remains: Remains | None = None
+        self._remains: StoppedState | None = None
         """The source of `state_dict()` once an error has stopped training."""
         self.log: GradientLog | None = None
         self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)

@@ -15,7 +15,7 @@ from ..methods.capabilities import allows_backend, can_offload, is_built_in_type
 from ..methods.elastic import min_workers_of
 from ..runtime.rendezvous.access import Access
 from ..transport.wire import liveness
-from ..util.arguments import require_made
+from ..util.arguments import require_instance
 from .output import Output
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Options:
     access: Access = dataclasses.field(default_factory=Access.of)
 
     def __post_init__(self) -> None:
-        require_made("method", self.method, Method, "ADPSGD()")
+        require_instance("method", self.method, Method, "ADPSGD()")
         if self.clip_norm is not None and not self.clip_norm > 0:
             raise ValueError(f"clip_norm is {self.clip_norm:g}; it must be positive")
         if self.timeout <= 0:

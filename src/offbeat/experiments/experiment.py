@@ -22,7 +22,7 @@ from ..problems.tasks.common import note
 from ..problems.tasks.user_data import DataVersion, UserData
 from ..schedule import Constant, Schedule
 from ..tensors.flat_optimizer import UNUSABLE
-from ..util.arguments import require_made
+from ..util.arguments import require_instance
 from ..util.fields import OMIT_DEFAULT, Default
 from ..util.labels import optimizer_class
 from .metrics import Metrics
@@ -150,7 +150,7 @@ class Experiment:
         if isinstance(self.cluster, str):
             object.__setattr__(self, "cluster", preset(self.cluster))
         for part, (kind, example) in _PARTS.items():
-            require_made(part, getattr(self, part), kind, example)
+            require_instance(part, getattr(self, part), kind, example)
         self._apply_data_version()
         if isinstance(self.optimizer, Optimizer):
             made = type(self.optimizer).__name__

@@ -23,7 +23,7 @@ UNNAMED = ("seed", "evaluator", "threads", "device", "fuse_conv", "problem.argum
 """Settings left out of names: they only affect how a run is computed, or are added separately."""
 MARKS = {"processes": "real", "loop": "real", "replay": "replay", "predicted": "predicted"}
 """The suffix that each mode adds to a group's name."""
-TOLD = 4
+MAX_SETTINGS_IN_NAME = 4
 """The maximum number of settings in a name."""
 
 _WORDS = {RATE: "learning rate", "cluster.compute.seconds": "seconds per gradient"}
@@ -130,10 +130,10 @@ def _names(
 
 
 def _joined(first: str, values: Mapping[str, str]) -> str:
-    """Join `first` and up to `TOLD` settings into a name, such as "DPSGD, Ring, lr 0.1"."""
+    """Join `first` and the first few settings into a name, such as "DPSGD, Ring, lr 0.1"."""
     classes_first = sorted(values.items(), key=lambda item: not _is_class(item[1]))
     phrases = [value_label(name, text) for name, text in classes_first if text]
-    return ", ".join(filter(None, [first, *phrases[:TOLD]]))
+    return ", ".join(filter(None, [first, *phrases[:MAX_SETTINGS_IN_NAME]]))
 
 
 def _differences(
@@ -218,5 +218,5 @@ def _with_arguments(names: Sequence[str], flats: Sequence[Mapping[str, Any]]) ->
     for name, run_options in zip(names, options, strict=True):
         peers = [each for each, other in zip(options, names, strict=True) if other == name]
         varied = [text for text in run_options if text and any(text not in each for each in peers)]
-        extended.append(", ".join([name, *varied[:TOLD]]))
+        extended.append(", ".join([name, *varied[:MAX_SETTINGS_IN_NAME]]))
     return extended

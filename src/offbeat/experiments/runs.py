@@ -29,7 +29,7 @@ from ..tensors.parameters import Layout
 from ..textio import yaml12
 from ..textio.csv_output import append_row, unescape, write_rows
 from ..textio.tables import Table, is_missing, read_table
-from ..util.files import PART, whole
+from ..util.files import PART, atomic_write
 from ..util.formats import stamp, take_format
 from ..util.version import __version__
 from .curves import AXES, main_metric, metric_label, plot_curves, recorded
@@ -229,14 +229,14 @@ class Run:
         directory.mkdir(parents=True, exist_ok=True)
         if not is_script:
             (directory / "run.json").unlink(missing_ok=True)
-        with whole(directory / "experiment.yaml") as path:
+        with atomic_write(directory / "experiment.yaml") as path:
             config = self.description.config | self.resolved
             path.write_text(yaml12.dump(config), encoding="utf-8")
         _write_metrics(directory / "metrics.csv", self.metrics)
-        with whole(directory / "trace.npz") as path:
+        with atomic_write(directory / "trace.npz") as path:
             self.trace.save(path)
         if not is_script:
-            with whole(directory / "model.safetensors") as path:
+            with atomic_write(directory / "model.safetensors") as path:
                 _save_tensors(self.state_dict, path)
                 # safetensors makes the file private to its owner. Give it the other files' mode.
                 shutil.copymode(directory / "experiment.yaml", path)
@@ -259,7 +259,7 @@ class Run:
             summary |= {"dtype": str(self.vector.dtype), "summary": self.summary}
         else:
             summary["bytes"] = {name: (directory / name).stat().st_size for name in FILES}
-        with whole(directory / "run.json") as path:
+        with atomic_write(directory / "run.json") as path:
             path.write_text(json.dumps(summary, indent=2) + "\n", encoding="utf-8")
 
 

@@ -28,7 +28,7 @@ from ..experiments.runs import versions
 from ..problems.tasks.user_data import DataVersion
 from ..textio import yaml12
 from ..textio.text import read_text
-from ..util.files import hold, whole
+from ..util.files import atomic_write, hold
 from ..util.formats import stamp, take_format
 from ..util.notices import say
 
@@ -50,7 +50,7 @@ def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -
         has_inputs = _require_same(path, manifest, inputs)
     else:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with whole(path) as partial:
+        with atomic_write(path) as partial:
             partial.write_text(
                 yaml12.dump({**stamp("grid"), **manifest, "inputs": inputs}), encoding="utf-8"
             )

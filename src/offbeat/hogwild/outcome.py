@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..system.cores import available_cores
-from ..util.files import whole
+from ..util.files import atomic_write
 from ..util.formats import FormatError, stamp, take_format
 from .hypergraph import Sparsity
 from .schemes import Settings
@@ -184,10 +184,10 @@ def save(outcomes: list[Outcome], directory: Path | str) -> None:
         for name in _COLLISION_ARRAYS
         if outcome.collisions is not None
     }
-    # `whole` yields a temporary path, and moves it into place only if the write succeeds.
-    with whole(directory / ARRAYS) as part, part.open("wb") as file:
+    # The file is moved into place only if the write succeeds.
+    with atomic_write(directory / ARRAYS) as part, part.open("wb") as file:
         np.savez_compressed(file, **arrays)
-    with whole(directory / FILE) as part:
+    with atomic_write(directory / FILE) as part:
         saved = [stamp("hogwild") | _to_json(outcome) for outcome in outcomes]
         part.write_text(json.dumps(saved, indent=1), encoding="utf-8")
 

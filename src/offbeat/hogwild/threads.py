@@ -19,7 +19,7 @@ from .kernels.ring import go_round, ring_of
 from .outcome import Collisions, Outcome, machine
 from .problem import Instance, SparseProblem
 from .schemes import Settings, orders
-from .training import Report, Training, go_through, no_watch, shared_by_threads
+from .training import Report, Training, no_watch, shared_by_threads, train_serially
 
 MOST_BLOCKS = 64
 """The maximum number of blocks that a thread claims at a time."""
@@ -88,7 +88,7 @@ def train(problem: SparseProblem, settings: Settings, report: Report | None = No
     with ThreadPoolExecutor(settings.workers) as pool:
         try:
             # Compile the kernels on empty inputs, so that compilation is not timed.
-            go_through(instance, np.empty(0, np.int64), training.x[0], training.x.dtype.type(0))
+            train_serially(instance, np.empty(0, np.int64), training.x[0], training.x.dtype.type(0))
             go_round(instance.costs, ring_of(training.x[:, :0], 0))
             training.run(epoch, report)
         except BaseException:

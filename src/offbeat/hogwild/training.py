@@ -146,7 +146,9 @@ def shared_by_threads(vertices: int) -> Shared:
     )
 
 
-def go_through(instance: Instance, order: NDArray[np.int64], x: NDArray[Any], step: Any) -> None:
+def train_serially(
+    instance: Instance, order: NDArray[np.int64], x: NDArray[Any], step: Any
+) -> None:
     """Train x (d,) on the edges of `order`, using only the calling thread."""
     rules = Rules(locked=NOTHING, atomic=False, delay_ns=0, most=instance.most, chunk=len(order))
     ring = ring_of(x[None, :0], 0)

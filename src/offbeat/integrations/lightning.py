@@ -21,7 +21,7 @@ from ..core.method import Method
 from ..distributed import DistributedOptimizer, distribute
 from ..methods import METHODS as METHODS  # LightningCLI knows imported classes by short names.
 from ..runtime.rendezvous.launchers import temporary_variables
-from ..util.arguments import require_made
+from ..util.arguments import require_instance
 from ..util.patches import replace
 from ..util.private_names import Library
 from ..util.torch_private import UNSCALES
@@ -81,7 +81,7 @@ class OffbeatStrategy(DDPStrategy):
         share_batches: bool = False,
         **kwargs: Any,
     ) -> None:
-        require_made("method", method, Method, "DiLoCo()")
+        require_instance("method", method, Method, "DiLoCo()")
         if share_batches:
             raise ValueError(LIGHTNING_CANNOT_SHARE)
         super().__init__(**kwargs)

@@ -17,7 +17,7 @@ from ..core.method import Method
 from ..distributed import DistributedOptimizer
 from ..distributed.sharing.job import require_shareable
 from ..runtime.rendezvous.rendezvous import Rendezvous
-from ..util.arguments import require_made
+from ..util.arguments import require_instance
 from ..util.notices import say
 from ..util.patches import Patch, replace
 from ._common import overridden, require
@@ -73,7 +73,7 @@ class OffbeatTrainer(Trainer):
         share_batches: bool = False,
         **kwargs: Any,
     ) -> None:
-        require_made("method", method, Method, "DiLoCo()")
+        require_instance("method", method, Method, "DiLoCo()")
         if share_batches:
             require_shareable(method)
         super().__init__(*args, **kwargs)

@@ -88,7 +88,7 @@ class GatheringSGD(AsyncSGD):
             gathered.add(push.gradient, weight, [push.taken_at] * self.gradients_of_push)
         if gathered.pushes == self.gathers(workers):
             gradient, weight, taken_at = gathered.take()
-            if weight != 1.0 and node.optimizer.heeds_length:
+            if weight != 1.0 and node.optimizer.step_scales_with_gradient:
                 # With SGD, scale the gradient instead of the learning rate. Otherwise the momentum
                 # would keep a stale gradient at full weight.
                 gradient, weight = gradient.mul_(weight), 1.0

@@ -41,7 +41,7 @@ from ..methods.elastic import min_workers_of, supports_min_workers
 from ..problems import IID, Partition, Problem
 from ..schedule import Constant, Schedule
 from ..system.parallel import parallel_map
-from ..util.arguments import require_made
+from ..util.arguments import require_instance
 from ..util.errors import RunError
 from ..util.labels import label, optimizer_class
 from ..util.progress import count_runs
@@ -178,7 +178,7 @@ def plan(
         raise ValueError(f"task is {task!r}; it must be 'pretraining' or 'other'")
     goal = Target.parse("loss" if target is None else target)
     cluster = load_cluster(cluster or Cluster())
-    require_made("cluster", cluster, Cluster, "Cluster(workers=4)")
+    require_instance("cluster", cluster, Cluster, "Cluster(workers=4)")
     if cluster.workers > MAX_WORKERS:
         raise ValueError(
             f"the plan has {cluster.workers:,} workers; the limit is {MAX_WORKERS:,}, so count "
@@ -271,7 +271,7 @@ def _by_name(methods: Mapping[str, Method] | Sequence[Method]) -> dict[str, Meth
     if len(by_name) < len(methods):
         raise ValueError("two methods have the same name; pass a dict keyed by display name")
     for method in by_name.values():
-        require_made("method", method, Method, "DiLoCo()")
+        require_instance("method", method, Method, "DiLoCo()")
     return by_name
 
 

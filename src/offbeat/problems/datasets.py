@@ -18,7 +18,7 @@ from offbeat.problems.batch import Batch, as_batch, to_device
 from offbeat.problems.problem import DataError
 from offbeat.problems.samples import Samples
 from offbeat.problems.seeding import GlobalRandomState
-from offbeat.util.errors import place_of
+from offbeat.util.errors import user_code_location
 
 Collate = Callable[[list[Any]], Any]
 MAX_COUNTED = 1_000_000
@@ -55,7 +55,9 @@ class _LazySplit(Samples):
         return as_batch(to_device(collated, self._device))
 
     def _error(self, action: str, error: Exception, advice: str = "") -> DataError:
-        reason = f"{type(error).__name__}: {' '.join(str(error).split())}{place_of(error)}"
+        reason = (
+            f"{type(error).__name__}: {' '.join(str(error).split())}{user_code_location(error)}"
+        )
         return DataError(f"cannot {action} of {type(self.dataset).__name__}: {reason}{advice}")
 
 

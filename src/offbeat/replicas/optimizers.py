@@ -59,7 +59,7 @@ class ReplicaOptimizer(ABC):
 
     @property
     @abstractmethod
-    def heeds_length(self) -> bool:
+    def step_scales_with_gradient(self) -> bool:
         """Whether the step is proportional to the gradient's magnitude, as with SGD."""
 
     @abstractmethod
@@ -98,7 +98,7 @@ class Batched(ReplicaOptimizer):
         return self._settings.lr * self._scale
 
     @property
-    def heeds_length(self) -> bool:
+    def step_scales_with_gradient(self) -> bool:
         return isinstance(self, BatchedSGD)
 
     def reset(self) -> None:
@@ -179,8 +179,8 @@ class Separate(ReplicaOptimizer):
         return max((self._optimizers[replica].delay for replica in self._running[:1]), default=0)
 
     @property
-    def heeds_length(self) -> bool:
-        return self._optimizers[0].heeds_length
+    def step_scales_with_gradient(self) -> bool:
+        return self._optimizers[0].step_scales_with_gradient
 
     def reset(self) -> None:
         for optimizer in self._optimizers:

@@ -12,7 +12,7 @@ from ..core.trace import FAULT_KINDS, LOST, TABLES
 from ..experiments.runs import Run
 from ..experiments.setting_text import problem_name
 from ..textio.csv_output import write_rows
-from ..util.files import whole
+from ..util.files import atomic_write
 from .html.progress import node_names
 
 PROCESS = 1
@@ -29,7 +29,7 @@ def write_perfetto(run: Run, path: Path | str) -> Path:
     Format: https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
     """
     path = Path(path)
-    with whole(path) as part, part.open("w", encoding="utf-8") as file:
+    with atomic_write(path) as part, part.open("w", encoding="utf-8") as file:
         file.write('{"displayTimeUnit": "ms", "traceEvents": [\n')
         for k, event in enumerate(trace_events(run)):
             file.write((",\n" if k else "") + json.dumps(event))

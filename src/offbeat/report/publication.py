@@ -20,7 +20,7 @@ from ..charts.markup import latex_document, latex_table
 from ..charts.model import EXHIBITS, Chart, Exhibits, Table
 from ..experiments.setting_text import problem_name
 from ..sweep.execute import MANIFEST as SWEEP
-from ..util.files import whole
+from ..util.files import atomic_write
 from ..util.labels import file_name
 from .plots import timeline_figure
 from .runs.curves import chart_of, default_figures, final_exhibits
@@ -108,7 +108,7 @@ def export_results(
     paths = [save_figure(f, out / f"{name}.{suffix}", PRINT_DPI) for name, f in figures.items()]
     for name, text in tex_files.items():
         paths.append(out / f"{name}.tex")
-        with whole(paths[-1]) as part:
+        with atomic_write(paths[-1]) as part:
             part.write_text(text, encoding="utf-8")
     return paths
 

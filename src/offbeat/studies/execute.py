@@ -22,7 +22,7 @@ from .report import write_report
 from .results import StudyResult, reported_measures
 from .saved import save_results
 from .schema import CATALOG, Settings, Study, StudyError
-from .store import Store, kept_settings, open_store
+from .store import Store, directory_settings, open_store
 from .tuning import Search, searches
 from .validation import check_study, located
 
@@ -30,7 +30,7 @@ from .validation import check_study, located
 def as_saved(study: Study, directory: Path) -> Study:
     """Return the study at the scale saved in `directory`. Version 0.2.0's laptop is now quick."""
     is_default = study.scale == "laptop" and study.path.parent == CATALOG
-    if not is_default or kept_settings(directory).get("data_version") != 1:
+    if not is_default or directory_settings(directory).get("data_version") != 1:
         return study
     say(f"{directory} is from version 0.2.0, so it resumes as --scale quick")
     return reloaded(study, "quick", {})
@@ -69,7 +69,7 @@ def run_study(
         raise StudyError(str(error)) from error
     study = study if isinstance(study, Study) else load_study(study)
     study = for_own_problem(with_fallback(as_saved(study, Path(directory))))
-    counts = check_study(study, load_data=True, kept=kept_settings(Path(directory)))
+    counts = check_study(study, load_data=True, kept=directory_settings(Path(directory)))
     total = sum(map(sum, counts.values()))
     planner, data = Planner(study), Measurements(study)
     tuned: list[Search] = []

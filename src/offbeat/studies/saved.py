@@ -21,7 +21,7 @@ from ..experiments.runs import versions
 from ..grid.search import Score
 from ..textio.csv_output import read_rows, write_rows
 from ..textio.text import read_text
-from ..util.files import whole
+from ..util.files import atomic_write
 from ..util.formats import stamp, take_format
 from .adapting.own_problem import for_own_problem
 from .cells import Planner, digest, unquoted
@@ -91,7 +91,7 @@ def save_results(result: StudyResult) -> None:
         measures=measures,
         caveats=caveats,
     )
-    with whole(result.directory / MANIFEST) as path:
+    with atomic_write(result.directory / MANIFEST) as path:
         path.write_text(json.dumps(stamp("study results") | dict(manifest), indent=1), "utf-8")
 
 

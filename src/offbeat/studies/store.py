@@ -30,8 +30,8 @@ from ..problems.tasks.user_data import LATEST_VERSION
 from ..sweep.cells import cell_name
 from ..textio import yaml12
 from ..textio.text import read_text
-from ..util.errors import place_of
-from ..util.files import hold, whole
+from ..util.errors import user_code_location
+from ..util.files import atomic_write, hold
 from ..util.formats import stamp, take_format
 from ..util.labels import label
 from .cells import Cell
@@ -61,7 +61,7 @@ class Store:
         self.directory = directory
         self.records: dict[str, Record] = {}
         self.executor = executor
-        self._saved_settings = kept_settings(directory)
+        self._saved_settings = directory_settings(directory)
         self._folders = {p.name.rpartition("-")[2]: p.name for p in (directory / CELLS).iterdir()}
         self._adopted = _read_pairs(directory / ADOPTED)
         self._first_seed_counts = _read_pairs(directory / LOOKS)
@@ -134,7 +134,7 @@ def open_store(
                 raise StudyError(
                     f"{directory} is not empty and contains no study; choose another directory"
                 )
-            kept_settings(directory)  # Checks the format version.
+            directory_settings(directory)  # Checks the format version.
             header = yaml12.dump({**stamp("study directory"), "data_version": LATEST_VERSION})
             content = b"" if (directory / MARKER).exists() else header.encode()
             lock = stack.enter_context((directory / MARKER).open("ab", buffering=0))
@@ -148,7 +148,7 @@ def open_store(
         yield Store(directory, stack.enter_context(Executor(execution, directory, progress)))
 
 
-def kept_settings(directory: Path) -> Settings:
+def directory_settings(directory: Path) -> Settings:
     """Return the settings that make new cells match those already in a study directory."""
     marker = directory / MARKER
     if not os.path.isfile(marker):
@@ -164,7 +164,7 @@ def kept_settings(directory: Path) -> Settings:
 
 def save_record(record: Record, folder: Path) -> None:
     """Write a cell's record atomically."""
-    with whole(folder / RESULT) as path:
+    with atomic_write(folder / RESULT) as path:
         path.write_text(json.dumps(record.model_dump(), default=float), encoding="utf-8")
 
 
@@ -236,4 +236,4 @@ class _CellTask(TrialTask[Record]):
             raise
         except Exception as error:
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-            raise StudyError(f"{self.name}: {kind}{error}{place_of(error)}") from error
+            raise StudyError(f"{self.name}: {kind}{error}{user_code_location(error)}") from error

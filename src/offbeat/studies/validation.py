@@ -36,7 +36,7 @@ def check_study(
 ) -> dict[str, tuple[int, int]]:
     """Validate a study, and return each part's number of tuning runs and of reported runs.
 
-    `kept` are the `kept_settings` of the study's directory, with which data is loaded.
+    `kept` are the `directory_settings` of the study's directory, with which data is loaded.
 
     Raises:
         StudyError: If the study is invalid, or if `load_data` is set and data is unavailable.

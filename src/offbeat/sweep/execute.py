@@ -92,7 +92,7 @@ def run_cells(
     """
     execution = Execution(max(1, jobs), backend, replicas, early_stopping)
     directory, over = Path(directory), columns_of(cells)
-    cells = as_started(cells, directory)
+    cells = with_data_version_of(cells, directory)
     manifest: dict[str, Any] = {"over": over, "light": light, "experiment": cells[0].config}
     if version := max(cell.experiment.data_version or 0 for cell in cells):
         manifest["data_version"] = version
@@ -120,7 +120,7 @@ def run_cells(
     return rows
 
 
-def as_started(cells: Sequence[Cell], directory: Path) -> Sequence[Cell]:
+def with_data_version_of(cells: Sequence[Cell], directory: Path) -> Sequence[Cell]:
     """Return the cells with the data version of the sweep in `directory`, if there is one.
 
     The data version selects how data is split and encoded, which must not change on resuming.

@@ -40,7 +40,7 @@ def require_shapes(module: nn.Module, before: str) -> None:
             raise ValueError(f"{name} is uninitialized: run a forward pass before {before}")
 
 
-def require_alike(named: Sequence[tuple[str, nn.Parameter]]) -> None:
+def require_same_dtype_and_device(named: Sequence[tuple[str, nn.Parameter]]) -> None:
     """Raise ValueError unless all parameters have the same dtype and device."""
     first_name, first = named[0]
     for name, parameter in named:

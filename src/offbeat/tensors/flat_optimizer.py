@@ -64,7 +64,7 @@ class ParameterOptimizer:
         with marked(OWN_OPTIMIZERS):
             self.inner = factory(list(zip(layout.names, self._tensors, strict=True)))
         self._groups: list[list[nn.Parameter]] = [g["params"] for g in self.inner.param_groups]
-        self._only_reads = _only_reads(self.inner)
+        self._preserves_gradients = _preserves_gradients(self.inner)
         self.part: slice | None = None
         """The slice of the vector that is updated, or None for all of it."""
         self._may_join = (
@@ -130,7 +130,7 @@ class ParameterOptimizer:
     @property
     def only_reads(self) -> bool:
         """Whether a step leaves its gradient unchanged, which also requires having no hooks."""
-        return self._only_reads and is_untouched(self.inner)
+        return self._preserves_gradients and is_untouched(self.inner)
 
     def states(self) -> tuple[dict[str, Any] | None, ...]:
         """Return each parameter's optimizer state, or None, in the order of the groups.
@@ -228,7 +228,7 @@ class ParameterOptimizer:
         self.joined = joined
         limit = COPIED_AS_ONE if joined else COPIED
         # Copy the gradient if the optimizer may modify it, or if that is cheaper than new views.
-        copies = not self._only_reads or self._vector.nbytes <= limit
+        copies = not self._preserves_gradients or self._vector.nbytes <= limit
         self._copies_gradient = copies and not self.is_separate
         self._reset_gradient_buffer(len(self._vector))
 
@@ -352,7 +352,7 @@ class ParameterOptimizer:
         return rates
 
     @property
-    def heeds_length(self) -> bool:
+    def step_scales_with_gradient(self) -> bool:
         """Whether the step is proportional to the gradient's magnitude, as with SGD."""
         return type(self.inner) is SGD
 
@@ -426,10 +426,10 @@ def steps_alike_in_parts(optimizer: Optimizer, threads: int) -> bool:
     return threads == 1 or _has_wide_dtypes(optimizer)
 
 
-def _only_reads(optimizer: Optimizer) -> bool:
+def _preserves_gradients(optimizer: Optimizer) -> bool:
     """Return whether the optimizer never modifies gradients, so large ones need not be copied."""
     if type(optimizer) is Combined:
-        return all(map(_only_reads, optimizer.optimizers))
+        return all(map(_preserves_gradients, optimizer.optimizers))
     if isinstance(optimizer, SGD):
         # With `foreach`, PyTorch adds the Nesterov momentum to the gradients in place.
         groups = optimizer.param_groups

@@ -77,7 +77,7 @@ class MixedPrecisionOptimizer(ParameterOptimizer):
 
         Subclasses may return None to make the optimizer skip the parameter.
         """
-        return tensor.to(self._tensors[index].dtype, copy=not self._only_reads)
+        return tensor.to(self._tensors[index].dtype, copy=not self._preserves_gradients)
 
 
 def converted(value: Any, old: torch.dtype, new: torch.dtype) -> Any:

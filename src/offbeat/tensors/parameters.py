@@ -182,7 +182,7 @@ class PiecewiseVector:
         self.tensors = self.layout.views(self.dense())
 
     @property
-    def can_stand(self) -> bool:
+    def is_directly_usable(self) -> bool:
         """Whether an optimizer can use the tensors directly: dense, contiguous and of one dtype."""
         dtype = self.tensors[0].dtype
         return all(not t.is_sparse and t.is_contiguous() and t.dtype == dtype for t in self.tensors)

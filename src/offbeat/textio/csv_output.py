@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from ..util.files import whole
+from ..util.files import atomic_write
 from .tables import read_table
 from .text import DataError
 
@@ -19,7 +19,7 @@ _SIGNED_NUMBER = re.compile(r"[-+](\d+\.?\d*|\.\d+)([eE][-+]?\d+)?|-inf")
 
 def write_rows(path: Path, names: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
     """Write a CSV file atomically. Text that starts like a formula gets a leading apostrophe."""
-    with whole(path) as part, part.open("w", newline="", encoding="utf-8") as file:
+    with atomic_write(path) as part, part.open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(map(_escape, names))
         writer.writerows(map(_escape, row) for row in rows)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from .egress import MIN_SCHEDULED_BYTES, LinkScheduler, limit_unsent
 from .reactor import Reactor
-from .wire.addresses import outlast
+from .wire.addresses import extend_tcp_timeout
 from .wire.framing import Kind
 from .wire.liveness import HEARTBEAT_SECONDS, Liveness
 from .wire.send_queue import Outbox
@@ -73,7 +73,7 @@ class Stream:
         self.is_local = sock.family == socket.AF_UNIX
         self.liveness = None if self.is_local else Liveness(sock, time.monotonic(), timeout)
         for each in () if self.is_local else sockets_of(sock):
-            outlast(each, timeout)
+            extend_tcp_timeout(each, timeout)
         self.scheduled_socket = None if self.is_local or isinstance(sock, Bundle) else sock
         """The socket, if its large frames take turns.
 

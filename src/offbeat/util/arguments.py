@@ -8,7 +8,7 @@ _LONGEST = 60
 """The maximum length of a value's repr in an error message."""
 
 
-def require_made(name: str, value: Any, kind: type, example: str) -> None:
+def require_instance(name: str, value: Any, kind: type, example: str) -> None:
     """Raise ValueError, with an example, unless argument `name` is an instance of `kind`."""
     if isinstance(value, kind):
         return

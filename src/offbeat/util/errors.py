@@ -55,7 +55,7 @@ def is_failure(error: BaseException | None) -> bool:
     return error is not None and not (isinstance(error, SystemExit) and error.code in (None, 0))
 
 
-def place_of(error: BaseException) -> str:
+def user_code_location(error: BaseException) -> str:
     """Return the innermost traceback location in user code, such as " (net.py:12)", or ""."""
     frames = traceback.extract_tb(error.__traceback__)
     frames = [f for f in frames if not f.filename.startswith((*_LIBRARY_DIRECTORIES, "<"))]

@@ -22,7 +22,7 @@ Content = bytes | memoryview
 
 
 @contextmanager
-def whole(path: Path) -> Generator[Path]:
+def atomic_write(path: Path) -> Generator[Path]:
     """Yield a temporary path that atomically replaces `path` if the `with` block succeeds."""
     part = path.with_name(f"{PART}{path.name}")
     try:

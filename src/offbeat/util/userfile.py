@@ -51,7 +51,7 @@ def _is_absolute(path: str) -> bool:
     return path.startswith("/") or PureWindowsPath(path).is_absolute()
 
 
-def found_again(reference: str) -> str:
+def import_saved_reference(reference: str) -> str:
     """Like `import_path`, for a reference that a run saved with an absolute path.
 
     If the file does not exist, as on another machine or after the project has moved, use the file
@@ -117,7 +117,7 @@ def imported_in(config: Any) -> Any:
     if isinstance(config, list):
         return [imported_in(value) for value in config]
     if isinstance(config, str) and is_reference(config):
-        return found_again(config)
+        return import_saved_reference(config)
     return config
 
 

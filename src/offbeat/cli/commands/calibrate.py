@@ -28,7 +28,7 @@ from ...system.platforms import require_linux
 from ...util.errors import RunError
 from ...util.notices import say
 from ..errors import UsageError, one_line, usage_errors
-from ..main import is_alone
+from ..main import is_safe_to_fork
 from ..output import console
 from ..parsers import HelpFormatter
 from ..spec import spec_of
@@ -168,7 +168,7 @@ def _measure(parser: ArgumentParser, parsed: Namespace, given: Sequence[str]) ->
             announce()  # After the rendezvous, so that the other ranks notice if this fails.
         result = calibrate_launched(experiment, options, rank)
         return result if rank.rank == 0 else None
-    if is_alone():
+    if is_safe_to_fork():
         start_fork_server_early(experiment.device, experiment.problem.imports)
     if experiment.device == "cpu":  # On an accelerator, the check would keep holding memory.
         checked(experiment)

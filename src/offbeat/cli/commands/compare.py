@@ -21,7 +21,7 @@ from jsonargparse import ArgumentParser, Namespace
 from ...cluster import Cluster
 from ...compare import HALF_DECADES, Comparison, compare_runs
 from ...compare import compare as compare_methods
-from ...compare.directory import as_started, has_comparison
+from ...compare.directory import has_comparison, with_data_version_of
 from ...compare.methods import EXTEND, run_count
 from ...compare.settings import check_varied, current
 from ...compare.target import DEFAULT_TARGET
@@ -218,7 +218,7 @@ def _compare_methods(
     first = next(iter(methods.values()))
     with usage_errors():
         # The first method is a placeholder. A resumed comparison keeps its data version.
-        experiment = as_started(build(parser, parsed, method=first), parsed.out)
+        experiment = with_data_version_of(build(parser, parsed, method=first), parsed.out)
         cells: list[Cell] = []
         if parsed.varying:
             values = listed_values("--varying", parsed.varying)

@@ -132,7 +132,7 @@ def compare_script(
         comparison.add_gaps(results)
         measured = results
         if given.intersection(_CLUSTER):
-            results = comparison.retimed(measured, cluster, parsed.step_seconds)
+            results = comparison.with_predicted_times(measured, cluster, parsed.step_seconds)
         goal = comparison.resolved(goal, results)
         metrics = [each.partition("=")[0] for each in parsed.metric]
         rows = _rows(results, goal, metrics)

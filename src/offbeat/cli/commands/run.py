@@ -29,7 +29,7 @@ from ..errors import one_line, usage_errors
 from ..machines import options as machine_options
 from ..machines import resuming
 from ..machines.joining import NotCoordinator
-from ..main import is_alone
+from ..main import is_safe_to_fork
 from ..training import (
     Execute,
     add_checkpoint_options,
@@ -65,7 +65,7 @@ def run(options: Sequence[str]) -> int:
         resume=resumed.checkpoint,
         over=ended,
     )
-    if is_alone() and parsed.nodes is None:
+    if is_safe_to_fork() and parsed.nodes is None:
         start_fork_server_early(experiment.device, experiment.problem.imports)
     try:
         with machine_options.machines(parsed, experiment, arguments, checkpointing) as execute:

@@ -11,7 +11,7 @@ from jsonargparse import ArgumentParser
 
 from ...experiments.parsing.command_options import Arguments, read_arguments
 from ...experiments.simulator.checkpoints import Checkpointing
-from ...experiments.simulator.default_rate import with_fitted_rate
+from ...experiments.simulator.default_rate import with_stable_learning_rate
 from ...experiments.simulator.run_directory import clean_up, finished_run, simulate_in
 from ...experiments.training.checkpoint import checkpoints
 from ...util.notices import say
@@ -59,7 +59,9 @@ def _simulate(parser: ArgumentParser, arguments: Arguments, resumed: Checkpointi
         checkpoint.require_same(experiment)
     checked(experiment)
     if checkpoint is None and not _sets_rate(arguments):
-        experiment = with_fitted_rate(experiment)  # Lower the default learning rate if it fails.
+        experiment = with_stable_learning_rate(
+            experiment
+        )  # Lower the default learning rate if it fails.
     with ExitStack() as stack:
         if resumed is not None:
             directory, checkpointing = resumed.directory, resumed

@@ -15,11 +15,11 @@ from ...experiments.parsing.options import parse_values
 from ...grid.early_stopping import is_stopped
 from ...report.columns import Column, fitted
 from ...sweep import Cell, Row, Rows, pivot, run_cells, stable_rates
-from ...sweep.execute import MANIFEST, as_started, is_done
+from ...sweep.execute import MANIFEST, is_done, with_data_version_of
 from ...sweep.pivot import markdown, measure_of, text_of
 from ...sweep.results import SEED, columns_of
 from ...sweep.stable import MARGIN, chance_of
-from ...util.files import whole
+from ...util.files import atomic_write
 from ...util.notices import say
 from ...util.progress import counting
 from ..errors import UsageError, one_line, usage_errors
@@ -51,7 +51,9 @@ def sweep(options: Sequence[str]) -> int:
         parsed, arguments = _split_arguments(read_arguments(parser, options))
         over, cell_parser = listed_values("--over", parsed.over), experiment_parser("offbeat sweep")
         # A resumed sweep keeps its data version.
-        cells = as_started(cells_of("--over", over, cell_parser, arguments), Path(parsed.out))
+        cells = with_data_version_of(
+            cells_of("--over", over, cell_parser, arguments), Path(parsed.out)
+        )
     execution = execution_arguments(parsed, cells[0].experiment.device)
     if parsed.backend == "local":
         prepare_jobs(execution["jobs"], cells[0].experiment)
@@ -237,6 +239,6 @@ def _print(
     for note in notes:
         out.print(note, markup=False, highlight=False, soft_wrap=True)
         markdown_parts.append(f"{note}\n")
-    with whole(directory / "sweep.md") as part:
+    with atomic_write(directory / "sweep.md") as part:
         part.write_text("\n".join(markdown_parts), encoding="utf-8")
     print(f"saved in {directory}")

@@ -138,7 +138,7 @@ class Resumption:
             self.checkpoint.require_same(experiment)
         except ValueError as error:
             raise UsageError(one_line(error)) from error
-        reached = is_over(self.checkpoint, experiment)
+        reached = reached_limit(self.checkpoint, experiment)
         results = _saved_results(Path(directory), self.checkpoint)
         if reached is None or results is None:
             return None
@@ -153,7 +153,7 @@ class Resumption:
         return Ended(line=line)
 
 
-def is_over(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
+def reached_limit(checkpoint: Checkpoint, experiment: Experiment) -> str | None:
     """Describe the budget limit or target that the checkpoint has reached, or return None."""
     budget = experiment.budget
     if _samples_exhausted(checkpoint, experiment):

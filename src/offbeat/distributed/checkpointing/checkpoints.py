@@ -63,7 +63,7 @@ from .portable import (
     standard_state_dict,
     with_optimizer,
 )
-from .remains import Remains, report_missing
+from .remains import StoppedState, report_missing
 
 _LOAD = "load_state_dict()"
 STATELESS_RANK = "offbeat_follower"
@@ -181,7 +181,7 @@ class Checkpoints:
             return result  # Such a method has no state of its own to embed.
         return embed(result, saved, self.trained.named)
 
-    def remains(self, steps: int) -> Remains:
+    def remains(self, steps: int) -> StoppedState:
         """Capture the method state that `state_dict()` needs after training has stopped."""
         saved = self._header(steps) | {"outer": {}}
         with suppress(RuntimeError):  # The device may have failed, or be out of memory.
@@ -189,7 +189,7 @@ class Checkpoints:
         servers = self._host.placement[self._channel.size :]
         missing = [rank for rank in servers if rank != self._channel.rank]
         embeds = not applies_mean_gradient(self._method)
-        return Remains(saved, self.trained, self.optimizer, embeds=embeds, missing=missing)
+        return StoppedState(saved, self.trained, self.optimizer, embeds=embeds, missing=missing)
 
     def _header(self, steps: int) -> dict[str, Any]:
         saved = header(self._channel, self.optimizer, self._shard)

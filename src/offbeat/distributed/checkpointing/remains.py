@@ -1,7 +1,7 @@
 """The state dict of a rank on which training has stopped, for the script's error handler.
 
 When an error stops training, `MethodTrainer` disconnects and frees its nodes. It first creates a
-`Remains`, so that `optimizer.state_dict()` still returns a checkpoint from which the job can
+`StoppedState`, so that `optimizer.state_dict()` still returns a checkpoint from which the job can
 resume.
 """
 
@@ -40,7 +40,7 @@ def report_missing(ranks: list[int]) -> None:
         )
 
 
-class Remains:
+class StoppedState:
     """Holds the method's state, and reads the rest from the user's objects on request.
 
     Creating it neither waits for the device, which a collective may block, nor keeps the model

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ...util.callers import user_line
-from ...util.errors import place_of
+from ...util.errors import user_code_location
 from ...util.notices import say
 from ...util.patches import wrap
 from .claims import Reserve, Search, Shard
@@ -362,6 +362,6 @@ class BatchLoop(SharedLoop[Any]):
 def _explain_index(cause: str, original: Any, kind: type, error: BaseException, trace: Any) -> None:
     """Stand in for `sys.excepthook`, and blame an `IndexError` on the extra batches."""
     if isinstance(error, IndexError):
-        say(f"error: {error}{place_of(error)}, after {cause}")
+        say(f"error: {error}{user_code_location(error)}, after {cause}")
     else:
         original(kind, error, trace)

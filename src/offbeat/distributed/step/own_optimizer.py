@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ...tensors.fast_paths import functional_step, has_original_step, is_simple_sgd, sgd_step_in_c
-from ...tensors.flat_optimizer import _only_reads
+from ...tensors.flat_optimizer import _preserves_gradients
 from ...tensors.missing import missing_parameters
 from ...tensors.optimizer_state import ExternalOptimizer, OptimizerState
 from ...tensors.parameters import COPIED, Dense, PiecewiseVector, joined
@@ -196,7 +196,7 @@ class OwnOptimizer(ExternalOptimizer):
         if self._vector.nbytes <= COPIED:
             return True  # The optimizer gets a copy of the gradient.
         stepped = (self.inner, *members(self.inner))
-        return _only_reads(self.inner) and not any(map(_is_intercepted, stepped))
+        return _preserves_gradients(self.inner) and not any(map(_is_intercepted, stepped))
 
     def retune(self, settings: Sequence[Mapping[str, Any]]) -> None:
         """Override the hyperparameters that differ from the user's, without changing the groups."""

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from ...core.method import Method
 from ...runtime.rendezvous.rendezvous import Rendezvous
-from ...runtime.rendezvous.torchrun import awaited, launched_rank_and_size, store_of_start
+from ...runtime.rendezvous.torchrun import awaited, launched_rank_and_size, store_for_attempt
 from ...tensors.flat_optimizer import ELEMENTWISE
 from ...util.notices import say
 from ..model.inner_optimizer import members
@@ -86,7 +86,7 @@ def worker_rendezvous(
     worker, rank = divmod(launched_rank_and_size()[0], ranks)
     with awaited(rank, f"the other ranks of worker {worker}"):
         connection = connect(f"offbeat/worker/{worker}")
-        store = store_of_start(connection, rank, ranks, timeout)
+        store = store_for_attempt(connection, rank, ranks, timeout)
     return worker, _Restartable(rank=rank, size=ranks, store=store, connection=connection)
 
 

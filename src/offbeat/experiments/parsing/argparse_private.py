@@ -7,6 +7,7 @@ can report one that the installed version lacks.
 from __future__ import annotations
 
 import argparse
+import functools
 from typing import Any
 
 from jsonargparse import DefaultHelpFormatter
@@ -31,8 +32,13 @@ def options_of(parser: argparse.ArgumentParser) -> dict[str, argparse.Action]:
 
 def type_hint(action: argparse.Action | None, default: Any = None) -> Any:
     """Return the type that jsonargparse checks an option against, or `default` if it has none."""
+    return getattr(action, _type_hint_name(), default)
+
+
+@functools.cache
+def _type_hint_name() -> str:
     require(_TYPE_HINT)  # Without it, every option would silently appear to be untyped.
-    return getattr(action, _TYPE_HINT.name, default)
+    return _TYPE_HINT.name
 
 
 class Formatter(DefaultHelpFormatter):

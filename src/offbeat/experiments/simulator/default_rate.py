@@ -17,7 +17,7 @@ _FAILED_RATIO = 2.0
 """Training has failed if the final loss exceeds this multiple of the initial loss."""
 
 
-def with_fitted_rate(experiment: Experiment) -> Experiment:
+def with_stable_learning_rate(experiment: Experiment) -> Experiment:
     """Return the experiment, with a lower learning rate if training fails with the default one.
 
     Call this only if the user did not set a learning rate. Short trial runs select the new one,

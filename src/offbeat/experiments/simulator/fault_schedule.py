@@ -19,20 +19,20 @@ from ...runtime.engine.tasks import Task
 from ...util.errors import Diverged, RunError
 from .coordinator import Coordinator
 from .delivery import Post
-from .modelled_collectives import Meetings
+from .modelled_collectives import ModelledCollectives
 
 NEVER = 1 << 62
 """A count of rounds or gradients that is never reached."""
 
 
-class Carrier(Protocol):
+class FaultTarget(Protocol):
     """The part of `Simulation` that `FaultSchedule` uses."""
 
     clock: VirtualClock
     scheduler: Scheduler
     trace: Trace
     post: Post
-    meetings: Meetings
+    meetings: ModelledCollectives
     on_departure: Callable[[Node], None]
 
     @property
@@ -50,7 +50,7 @@ class FaultSchedule:
     sequences of minibatches and compute times continue where they stopped.
     """
 
-    def __init__(self, simulation: Carrier, cluster: Cluster, quota: int | None) -> None:
+    def __init__(self, simulation: FaultTarget, cluster: Cluster, quota: int | None) -> None:
         self.departed: set[int] = set()
         self.leaving: set[int] = set()
         """The workers that will depart at the start of their next round."""

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from ...collectives import Algorithm
-from ...collectives.algorithm import Price
+from ...collectives.algorithm import CollectiveCost
 from ...core.node import Node
 from ...core.suspensions import Group, Meet, PeerLost
 from ...core.trace import DELIVERED, Trace
@@ -29,7 +29,7 @@ Members = dict[int, tuple[Task, Tensor, int]]
 """For each rank that has entered a collective: its task, values and entry time in nanoseconds."""
 
 
-class Meetings:
+class ModelledCollectives:
     """Tracks the collectives in progress. Each is computed and timed when its last member enters.
 
     Some cost models (`Algorithm.in_step`) are exact only if all members enter at the same instant.
@@ -123,7 +123,7 @@ class Meetings:
 
     def _price(
         self, group: Group, members: list[tuple[Task, Tensor, int]], mean: Tensor
-    ) -> tuple[Price, Sequence[int], int]:
+    ) -> tuple[CollectiveCost, Sequence[int], int]:
         """Return the collective's cost, when each member entered, and when it began."""
         hosts = [self.post.hosts[rank] for rank in group]
         entered = [at for _, _, at in members]

@@ -42,8 +42,8 @@ from .delivery import Post
 from .fault_schedule import FaultSchedule
 from .footprint import explaining_exhaustion, require_memory
 from .gradients import Gradients
-from .modelled_collectives import Meetings
-from .timing.collectives import TimedMeetings
+from .modelled_collectives import ModelledCollectives
+from .timing.collectives import TimedCollectives
 from .timing.costs import Costs
 from .timing.messages import TimedPost
 from .timing.sizes import ModelSizes
@@ -160,14 +160,14 @@ class Simulation(Executor):
         model.partition([layout.size * self.replicas for layout in setup.server_layouts])
         return Costs(cluster, model, self.clock, self.trace)
 
-    def _connect(self) -> tuple[Post, Meetings]:
+    def _connect(self) -> tuple[Post, ModelledCollectives]:
         cluster, setup = self.experiment.cluster, self.setup
         engine = self.clock, self.scheduler, self.trace
         if self.costs is None:
             post = Post(cluster, *engine, setup.hosts, setup.servers)
-            return post, Meetings(self._all_reduce, *engine, post)
+            return post, ModelledCollectives(self._all_reduce, *engine, post)
         post = TimedPost(self.costs, cluster, *engine, setup.hosts, setup.servers)
-        return post, TimedMeetings(cluster, self.costs, self._all_reduce, *engine, post)
+        return post, TimedCollectives(cluster, self.costs, self._all_reduce, *engine, post)
 
     @property
     def nodes(self) -> list[Node]:
@@ -498,7 +498,7 @@ class Simulation(Executor):
         flat = joined(values).detach()
         if not self._is_stable(node):
             flat = flat.clone()
-        if isinstance(self.meetings, TimedMeetings):
+        if isinstance(self.meetings, TimedCollectives):
             operand = self.read(self.meetings.operand, node, values, flat, tag)
             return self.meetings.enter(operand, Meet(flat, group, tag))
         if self._priced:

@@ -211,7 +211,7 @@ class SerialEvaluator(Evaluator):
             pieces = PiecewiseVector(
                 layout=layout, tensors=tensors, new=lambda: new(self.buffer.flat)
             )
-            job.vector = pieces if pieces.can_stand else pieces.dense()
+            job.vector = pieces if pieces.is_directly_usable else pieces.dense()
         if loss.is_cpu or any(map(_is_sparse, tensors)):
             job.loss = loss.item()
         else:

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from ...problems import Problem
-from ...tensors.checks import require_alike
+from ...tensors.checks import require_same_dtype_and_device
 from ...tensors.conv_pool import fuse_conv
 from ...tensors.parameters import trained_parameters
 from ...util.torch_private import ACCUMULATION_HOOKS, GRADIENT_HOOKS
@@ -65,7 +65,7 @@ class Models:
             if not self._legacy:
                 _copy_hooks(original, module)
                 self._enter_training_mode(module)
-            require_alike(trained_parameters(module))
+            require_same_dtype_and_device(trained_parameters(module))
         except ValueError as error:
             raise ValueError(f"{type(self._problem).__name__}: {error}") from None
         return fuse_conv(module) if self._fuse and not is_compiled(module) else module

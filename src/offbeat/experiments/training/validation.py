@@ -15,7 +15,7 @@ from ...problems.seeding import GlobalRandomState
 from ...tensors.batch_norm import is_batch_norm, require_reestimable
 from ...tensors.checks import require_separate, require_shapes
 from ...tensors.parameters import trained_parameters
-from ...util.errors import place_of
+from ...util.errors import user_code_location
 from ...util.random_state import global_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
@@ -195,7 +195,7 @@ def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
 
 def _error_text(error: Exception) -> str:
     """Return the message and the location of an error in the user's code."""
-    return (str(error) or type(error).__name__) + place_of(error)
+    return (str(error) or type(error).__name__) + user_code_location(error)
 
 
 def _minibatch(problem: Problem, part: Samples, start: int = 0) -> Tensor:

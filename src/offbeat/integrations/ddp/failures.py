@@ -28,7 +28,7 @@ from ...distributed.model.trained_parameters import EMBEDDED
 from ...distributed.sharing.schedule import CannotShare
 from ...distributed.state_dict import LOAD_LATEST, different_saves, saved_steps, steps_by_rank
 from ...util.callers import OWN_COLLECTIVES, is_called_from, marked
-from ...util.errors import Diverged, RunError, place_of
+from ...util.errors import Diverged, RunError, user_code_location
 from ...util.notices import named, say
 from ...util.patches import wrap
 from ...util.torch_private import default_store
@@ -165,7 +165,7 @@ def _print_error(original: Any, kind: type, error: BaseException, trace: Any) ->
     elif kind in (RunError, Diverged) and error.__cause__ is None:
         text = str(error).replace("pass a longer timeout to distribute()", "raise --timeout")
         text = text.partition(", or use a method with min_workers")[0]
-        say(f"error: {text}{place_of(error)}")
+        say(f"error: {text}{user_code_location(error)}")
     else:
         original(kind, error, trace)
 

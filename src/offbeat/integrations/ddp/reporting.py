@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from ...distributed.model.dtensors import is_dtensor
 from ...distributed.monitoring.monitor import Monitor
 from ...runtime.rendezvous.torchrun import Rank
-from ...util.files import whole
+from ...util.files import atomic_write
 from ...util.labels import label
 from ...util.notices import say
 from ...util.torch_private import uncompiled
@@ -120,7 +120,7 @@ class Reporter:
             for name, value in state.items():
                 state[name] = value.full_tensor().cpu() if is_dtensor(value) else value
             if self._is_rank_zero:
-                with whole(path) as partial, partial.open("wb") as file:
+                with atomic_write(path) as partial, partial.open("wb") as file:
                     torch.save(state, file)
                 say(f"saved the consensus model in {path}")
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from typing import Any
 
-from ...runtime.rendezvous.torchrun import store_of_start
+from ...runtime.rendezvous.torchrun import store_for_attempt
 
 
 def will_restart() -> bool:
@@ -22,4 +22,4 @@ def rendezvous_of_attempt(original: Any, /, *args: Any, **kwargs: Any) -> Iterat
     for store, rank, size in original(*args, **kwargs):
         if (timeout := kwargs.get("timeout")) is not None:
             store.set_timeout(timeout)
-        yield store_of_start(store, rank, size, store.timeout.total_seconds()), rank, size
+        yield store_for_attempt(store, rank, size, store.timeout.total_seconds()), rank, size

@@ -1,7 +1,7 @@
 """Tune and run each method on a script, and predict the runs' times on the user's cluster.
 
 `offbeat compare --script` calls `train` for each method, which measures the losses on this machine.
-If the user describes a cluster, `retimed` then replaces the measured times with predicted ones.
+If the user describes a cluster, `with_predicted_times` then replaces the measured times.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def depends_on_timing(method: Method) -> bool:
     return not method.synchronous or bool(method.absorbs)
 
 
-def retimed(
+def with_predicted_times(
     results: Sequence[Result], cluster: Cluster, step_seconds: float | str | None
 ) -> list[Result]:
     """Apply the step times that `plan` predicts to runs whose updates do not depend on timing.

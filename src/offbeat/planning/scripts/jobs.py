@@ -25,7 +25,7 @@ import numpy as np
 
 from ...experiments.runs import Metrics, Run, load_run
 from ...experiments.scripts import RESUMED
-from ...util.files import whole
+from ...util.files import atomic_write
 from ...util.formats import stamp, take_format
 from ...util.labels import file_name
 from ..results import BALANCED
@@ -120,7 +120,7 @@ class Jobs:
         """Save the settings, or check that they match those of any jobs that have finished."""
         path = self.directory / MANIFEST
         if not any(self.directory.glob("jobs/*/finished")):
-            with whole(path) as part:
+            with atomic_write(path) as part:
                 part.write_text(json.dumps(stamp("script comparison") | settings, indent=2))
             return
         try:

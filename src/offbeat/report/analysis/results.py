@@ -26,7 +26,7 @@ from ...charts.summary import Summary
 from ...experiments.outcome import tally
 from ...textio.csv_output import write_rows
 from ...textio.text import read_text
-from ...util.files import whole
+from ...util.files import atomic_write
 from ...util.formats import FormatError, stamp, take_format
 
 TITLES = {
@@ -142,7 +142,7 @@ class Results:
             "members": {name: member._asdict() for name, member in self.members.items()},
             "setup": self.setup,
         }
-        with whole(directory / "analysis.json") as path:
+        with atomic_write(directory / "analysis.json") as path:
             path.write_text(json.dumps(_plain(document), indent=1) + "\n", encoding="utf-8")
 
     @staticmethod

@@ -18,7 +18,7 @@ from ...charts.palette import style_of
 from ...experiments.runs import versions
 from ...experiments.setting_text import problem_name
 from ...textio import yaml12
-from ...util.files import whole
+from ...util.files import atomic_write
 from ..runs.ranking import Ranking, rankings
 from ..runs.sources import Named, Sources
 from ..tables import rate_notes
@@ -68,7 +68,7 @@ def write_report(
         scripts=SCRIPTS,
         data=json_in_html(data),
     )
-    with whole(Path(path)) as part:
+    with atomic_write(Path(path)) as part:
         part.write_text(page, encoding="utf-8")
     return Path(path)
 

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from ...charts.look import Labels, renaming
-from ...compare.kept import kept_of, kept_target
+from ...compare.kept import kept_target, saved_entries_of
 from ...compare.results import Comparison, Entry, common_seconds
 from ...compare.saved import FREE, NOTED
 from ...compare.table import ResultsTable, duration
@@ -170,7 +170,7 @@ def _rank(
         asked = Target.parse(main_metric(rows))
     target = asked.resolve(runs)
     # Find how each run was tuned, from the comparison object or from its saved tables.
-    saved, without_runs = kept_of(directories)
+    saved, without_runs = saved_entries_of(directories)
     tuned = comparison.entries if comparison else [*saved.values(), *without_runs]
     tuning_of = {run: entry for entry in tuned for run in entry.runs}
     tuning_of |= {each.run: saved[each.directory] for each in named if each.directory in saved}

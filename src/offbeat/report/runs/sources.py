@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from ...compare import Comparison
-from ...compare.kept import kept_entries, kept_of
+from ...compare.kept import kept_entries, saved_entries_of
 from ...experiments.naming import RATE, Group, group_runs
 from ...experiments.runs import Run, load_run, require_finished, run_directories
 from ...textio.csv_output import read_rows
@@ -80,7 +80,7 @@ def named_runs(runs: Sources) -> list[Named]:
     else:
         pairs = _loaded(runs)
         # A run from a saved comparison keeps the label that it had there.
-        entries, _ = kept_of(path for _, path in pairs if path)
+        entries, _ = saved_entries_of(path for _, path in pairs if path)
         loaded = [
             (entries[path].label if path in entries else run.description.label, run, path)
             for run, path in pairs

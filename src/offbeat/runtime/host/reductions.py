@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from ...collectives import BACKENDS, SHARED, Algorithm, algorithm_for, is_whole, shared_all_reduce
+from ...collectives import (
+    BACKENDS,
+    SHARED,
+    Algorithm,
+    algorithm_for,
+    is_unchunked,
+    shared_all_reduce,
+)
 from ...core.node import Node
 from ...core.suspensions import Group
 from ...tensors.parameters import Dense, joined
@@ -54,7 +61,7 @@ class Reductions:
             algorithm = algorithm_for(self._name, on_one_machine=len(machines) == 1)
             self._algorithms[group] = algorithm
         groups = self._groups
-        if groups and not is_whole(len(group), values.nbytes) and groups.can_run(group, tag):
+        if groups and not is_unchunked(len(group), values.nbytes) and groups.can_run(group, tag):
             self._records.bytes_sent += 2 * values.nbytes * (len(group) - 1) // len(group)
             return groups.all_reduce(node, joined(values), group, tag)
         if algorithm is SHARED:  # This algorithm accepts a vector in pieces, without joining them.

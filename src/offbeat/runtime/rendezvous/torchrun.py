@@ -258,7 +258,7 @@ def join_job(timeout: float, open_store: Callable[[int], Store] | None = None) -
             store = open_store(rank)
         else:
             store, *_ = next(rendezvous("env://", rank, size, timeout=timedelta(seconds=timeout)))
-        return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
+        return Rank(rank=rank, size=size, store=store_for_attempt(store, rank, size, timeout))
 
 
 def from_process_group(timeout: float) -> Rank | None:
@@ -274,10 +274,10 @@ def from_process_group(timeout: float) -> Rank | None:
         if clone := getattr(store, "clone", None):
             store = clone()
         store.set_timeout(timedelta(seconds=timeout))
-        return Rank(rank=rank, size=size, store=store_of_start(store, rank, size, timeout))
+        return Rank(rank=rank, size=size, store=store_for_attempt(store, rank, size, timeout))
 
 
-def store_of_start(store: Store, rank: int, size: int, timeout: float) -> Store:
+def store_for_attempt(store: Store, rank: int, size: int, timeout: float) -> Store:
     """Return a view of the job's store that is private to this attempt. All ranks must call this.
 
     torchrun may restart a job with the keys of the previous attempt, and its restart count differs

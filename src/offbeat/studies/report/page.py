@@ -12,7 +12,7 @@ from ...charts.markup import markdown_text
 from ...charts.model import Exhibits
 from ...experiments.runs import versions
 from ...report.html.document import render_template
-from ...util.files import whole
+from ...util.files import atomic_write
 from ..formatting import setup_of
 from ..results import StudyResult
 from ..schema import CATALOG, Figure
@@ -67,5 +67,5 @@ def write_report(result: StudyResult) -> None:
         text = render_template(
             "offbeat.studies.report", template, {"text": markdown_text}, **context
         )
-        with whole(result.directory / name) as path:
+        with atomic_write(result.directory / name) as path:
             path.write_bytes(text.encode())

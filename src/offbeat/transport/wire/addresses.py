@@ -66,7 +66,7 @@ def keep_alive(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
 
 
-def outlast(sock: socket.socket, seconds: float) -> None:
+def extend_tcp_timeout(sock: socket.socket, seconds: float) -> None:
     """Extend the kernel's TCP timeout, if necessary, so that it exceeds `seconds`.
 
     The kernel otherwise drops a silent connection after five minutes or more.

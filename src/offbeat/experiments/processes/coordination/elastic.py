@@ -17,7 +17,7 @@ import time
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from ....cluster.faults import comings_and_goings
+from ....cluster.faults import membership_faults
 from ....collectives.elastic import COORDINATOR, Quorum, Request, Verdict
 from ....util.errors import RunError
 from ....util.notices import say
@@ -112,7 +112,7 @@ class ElasticRecovery(Recovery):
         # other absent worker is replaced at once.
         now = 0.0 if state.resume is None else state.resume.seconds
         for member in members.all:
-            faults = comings_and_goings(state.experiment.cluster.faults, member.host)
+            faults = membership_faults(state.experiment.cluster.faults, member.host)
             is_scheduled = member.absence == NOT_JOINED or any(f.at <= now for f in faults)
             member.awaits_join = member.absence is not None and is_scheduled
 

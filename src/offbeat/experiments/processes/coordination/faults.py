@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ....cluster import Cluster, Fault
-from ....cluster.faults import comings_and_goings
+from ....cluster.faults import membership_faults
 from ...training.checkpoint import Checkpoint
 from ..worker import control
 from .membership import Members
@@ -19,7 +19,7 @@ def remaining_faults(cluster: Cluster, resume: Checkpoint | None) -> list[Fault]
     faults = [fault for fault in cluster.faults if resume is None or fault.at > resume.seconds]
     if resume is not None:
         for rank in range(cluster.workers):
-            past = [f for f in comings_and_goings(cluster.faults, rank) if f.at <= resume.seconds]
+            past = [f for f in membership_faults(cluster.faults, rank) if f.at <= resume.seconds]
             if past and past[-1].kind == "join" and rank not in resume.nodes:
                 faults.append(past[-1])
     return sorted(faults, key=lambda fault: fault.at)

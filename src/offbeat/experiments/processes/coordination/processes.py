@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from ....collectives import BACKENDS, require_carried
+from ....collectives import BACKENDS, require_backend_supports_device
 from ....runtime.host.elastic import require_cancellable
 from ....system.forks import exit_if_importing_main
 from ...experiment import Experiment
@@ -74,7 +74,7 @@ def require_supported(experiment: Experiment, rendezvous: RendezvousSettings | N
             f"{experiment.cluster.all_reduce} does not encrypt its traffic: remove --tls, or "
             "choose another cluster.all_reduce"
         )
-    require_carried(experiment.cluster.all_reduce, experiment.device)
+    require_backend_supports_device(experiment.cluster.all_reduce, experiment.device)
     require_cancellable(experiment.method, experiment.cluster.all_reduce)
     require_sendable(experiment)
 

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ....collectives import BACKENDS, algorithm_for, is_whole
+from ....collectives import BACKENDS, algorithm_for, is_unchunked
 from ....collectives.shared import SHARED
 from ....encoding import encode
 from ....runtime.engine.node_state import NodeState, OptimizerState, read_state
@@ -39,7 +39,7 @@ def may_share(setup: ExperimentSetup) -> bool:
         and initial.is_cpu
         and experiment.cluster.all_reduce not in BACKENDS
         and algorithm_for(experiment.cluster.all_reduce, on_one_machine=True) is SHARED
-        and not is_whole(workers, initial.nbytes)
+        and not is_unchunked(workers, initial.nbytes)
         and initial.nbytes > COPIED
         and steps_alike_in_parts(_optimizer(setup), experiment.threads)
     )

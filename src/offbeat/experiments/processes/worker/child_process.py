@@ -36,7 +36,7 @@ from ....runtime.host.router import COORDINATOR
 from ....system.allocator import keep_freed_memory
 from ....system.forks import exit_immediately
 from ....transport.wire.handshake import DuplicatePeerError, PeerTimeoutError
-from ....util.errors import RunError, place_of
+from ....util.errors import RunError, user_code_location
 from ...experiment import Experiment
 from ...training.determinism import reproducible
 from ...training.divergence import require_finite
@@ -258,7 +258,8 @@ class Child:
         if isinstance(error, RunError):
             self.send(control.Failed(text=str(error)))
         else:
-            text = f"process {self.host.index}: {type(error).__name__}: {error}{place_of(error)}"
+            place = user_code_location(error)
+            text = f"process {self.host.index}: {type(error).__name__}: {error}{place}"
             self.send(control.Failed(text=text))
 
     # Commands from the coordinator, handled in the transport thread

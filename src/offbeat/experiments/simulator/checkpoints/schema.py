@@ -30,10 +30,10 @@ from ...training.evaluation import Evaluation
 from ..coordinator import Coordinator
 from ..delivery import Link, Post
 from ..fault_schedule import FaultSchedule
-from ..modelled_collectives import Meetings
+from ..modelled_collectives import ModelledCollectives
 from ..network import UnequalNetwork, UniformNetwork
 from ..simulation import Simulation
-from ..timing.collectives import Operand, TimedMeetings
+from ..timing.collectives import Operand, TimedCollectives
 from ..timing.costs import Costs, Processor
 from ..timing.messages import TimedPost
 from ..timing.sizes import ModelSizes
@@ -142,9 +142,11 @@ declare(
     "outgoing_free=_outgoing_free incoming_free=_incoming_free backbone_free=_backbone_free",
 )
 declare(
-    Meetings, "open=_open passing=_passing", callbacks="ended=_ended instant_over=_instant_over"
+    ModelledCollectives,
+    "open=_open passing=_passing",
+    callbacks="ended=_ended instant_over=_instant_over",
 )
-declare(TimedMeetings, "operands=_operands buckets=_buckets traffic=_traffic")
+declare(TimedCollectives, "operands=_operands buckets=_buckets traffic=_traffic")
 declare(Costs, "processors")
 declare(ModelSizes, "parts=_parts")
 

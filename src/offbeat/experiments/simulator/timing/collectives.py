@@ -19,12 +19,12 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from ....cluster import Cluster
 from ....collectives import ALGORITHMS, BACKENDS
-from ....collectives.algorithm import Price, Tag
+from ....collectives.algorithm import CollectiveCost, Tag
 from ....core.node import Node, hash_of
 from ....core.suspensions import Group, Meet
 from ....runtime.engine.tasks import Task
 from ....tensors.parameters import Dense
-from ..modelled_collectives import Meetings
+from ..modelled_collectives import ModelledCollectives
 from ..network import Outages, network_of
 from .buckets import candidate_buckets
 from .costs import Costs
@@ -46,14 +46,14 @@ class Operand:
 class Profile:
     """An all-reduce that all members start at time 0 on an idle network."""
 
-    price: Price
+    price: CollectiveCost
     duration: int
     sent: NDArray[np.int64]
     busy: dict[int, int]
     """When each egress, ingress or backbone that it uses becomes free."""
 
 
-class TimedMeetings(Meetings):
+class TimedCollectives(ModelledCollectives):
     """Times each all-reduce as a sequence of buckets. The mean does not depend on the buckets."""
 
     def __init__(self, cluster: Cluster, costs: Costs, *args: Any) -> None:
@@ -96,7 +96,7 @@ class TimedMeetings(Meetings):
 
     def _price(
         self, group: Group, members: list[tuple[Task, Tensor, int]], mean: Tensor
-    ) -> tuple[Price, Sequence[int], int]:
+    ) -> tuple[CollectiveCost, Sequence[int], int]:
         """Time an all-reduce. Return its cost, each member's entry time and its start time."""
         hosts = tuple(self.post.hosts[rank] for rank in group)
         operands: list[Operand] = [self._operands.pop(values) for _, values, _ in members]
@@ -166,14 +166,14 @@ class TimedMeetings(Meetings):
                 slowdown += min(needed, profile.duration)
         return starts[0], end
 
-    def _reserve(self, hosts: Hosts, buckets: list[int], end: int) -> Price:
+    def _reserve(self, hosts: Hosts, buckets: list[int], end: int) -> CollectiveCost:
         """Occupy the links for a sequence of buckets that finishes at `end`."""
         last = self._profile(hosts, buckets[-1])
         start = end - last.duration
         for side, until in last.busy.items():
             self.post.network.occupy(side, start + until)
         sent = [self._profile(hosts, size).sent * buckets.count(size) for size in set(buckets)]
-        return Price(
+        return CollectiveCost(
             finished=[start + time for time in last.price.finished],
             sent=np.sum(sent, axis=0).tolist(),
             first_to=last.price.first_to,
