@@ -5,7 +5,7 @@ DCP calls the ordinary `state_dict()`, but has requirements that would be wastef
 - It loads in place, so every parameter needs state even before the first step.
 - It writes each tensor from an arbitrary rank, so all ranks must return the same state. Mixing one
   rank's first moment with another's second moment would produce arbitrarily large Adam steps.
-- It keeps only `state` and `param_groups`, so method state must travel with a parameter's.
+- It keeps only `state` and `param_groups`, so the method's state goes into a parameter's `state`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,6 @@ def initial_states(worker: LoopNode) -> dict[str, dict[str, Any]]:
     """Return the inner optimizer's initial state for each parameter, by name."""
     zeros = torch.zeros_like(worker.parameters)
     scratch = worker.copy_optimizer(zeros.clone())
-    scratch.step(zeros)
+    scratch.step(zeros)  # An optimizer creates its state only in its first step.
     states = scratch.states_by_name()
     return {name: before_first_step(states.get(name, {})) for name in worker.layout.names}

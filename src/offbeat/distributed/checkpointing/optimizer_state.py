@@ -47,7 +47,7 @@ class OptimizerStates:
 
     @classmethod
     def of(cls, nodes: Iterable[Node], *, copy: bool = True) -> Self:
-        """Collect the state. Without `copy`, only views of larger tensors are cloned."""
+        """Collect the nodes' state. Without `copy`, only views of larger tensors are cloned."""
         collected = cls()
         for node in nodes:
             optimizer = node._optimizer
@@ -65,7 +65,7 @@ class OptimizerStates:
 
     @classmethod
     def of_copies(cls, nodes: Iterable[Node]) -> Self:
-        """Collect the state that is not in the user's optimizer already."""
+        """Collect the state of the nodes that step a copy of the user's optimizer."""
         copies = (node for node in nodes if not isinstance(node._optimizer, ExternalOptimizer))
         return cls.of(copies, copy=False)
 
@@ -116,13 +116,16 @@ class StateService:
 
     def _reply(self, rank: int, request: StateRequest) -> None:
         self._await_step()
-        found = self.fetch(self._channel.rank, of_servers=request.of_servers)
+        states = self.fetch(self._channel.rank, of_servers=request.of_servers)
         with contextlib.suppress(RunError, ValueError):  # The receiver reports the failure.
-            send_checkpoint(self._channel, [rank], lambda: found)
+            send_checkpoint(self._channel, [rank], lambda: states)
 
 
 def send_checkpoint(channel: Channel, ranks: list[int], read: Callable[[], T]) -> T:
-    """Send and return the result of `read`, or raise ValueError here and on those ranks."""
+    """Send the result of `read` to `ranks`, which call `receive_checkpoint`, and return it.
+
+    If reading or sending raises ValueError, send its text instead, so that all ranks raise it.
+    """
     try:
         send_values(channel, [value := read()], "a state dict", to=ranks, tag=CHECKPOINT)
     except ValueError as error:
@@ -148,7 +151,7 @@ def gather_states(channel: Channel) -> OptimizerStates:
     """
     nodes = channel.host.scheduler.nodes.values()
     gathered = OptimizerStates.of_copies(node for node in nodes if not node.is_server)
-    for rank in channel.host.placement[channel.size :]:
+    for rank in channel.host.placement[channel.size :]:  # The rank that runs each server.
         if rank == channel.rank:
             local_servers = OptimizerStates.of_copies(node for node in nodes if node.is_server)
             _send_states(channel, local_servers, "its server's optimizer")
@@ -156,7 +159,8 @@ def gather_states(channel: Channel) -> OptimizerStates:
         else:
             what = f"the optimizer state of rank {rank}'s servers"
             with channel.tolerating_failure():
-                for part in [*receive_values(channel, rank, what)]:  # All parts or none.
+                # Receive all parts first, so that a failure adds none of them.
+                for part in [*receive_values(channel, rank, what)]:
                     gathered.add(part)
     return gathered
 
@@ -175,15 +179,15 @@ def broadcast_states(
         _send_states(channel, OptimizerStates(states), "its optimizer")
         return
     not_received = dict(named)
-    for found in receive_values(channel, 0, "rank 0's optimizer state"):
-        load_states(optimizer, [(name, not_received.pop(name)) for name in found.states], found)
+    for part in receive_values(channel, 0, "rank 0's optimizer state"):
+        load_states(optimizer, [(name, not_received.pop(name)) for name in part.states], part)
     for parameter in not_received.values():
         state.pop(parameter, None)
 
 
-def _send_states(channel: Channel, own: OptimizerStates, whose: str) -> None:
+def _send_states(channel: Channel, states: OptimizerStates, whose: str) -> None:
     omitted: list[str] = []
-    send_values(channel, own.split(omitted), "the optimizer state")
+    send_values(channel, states.split(omitted), "the optimizer state")
     if omitted:
         print(
             f"offbeat: rank {channel.rank} cannot send {whose} state for {', '.join(omitted)} to "
@@ -193,11 +197,11 @@ def _send_states(channel: Channel, own: OptimizerStates, whose: str) -> None:
 
 
 def load_states(
-    optimizer: Optimizer, named: Iterable[tuple[str, nn.Parameter]], found: OptimizerStates
+    optimizer: Optimizer, named: Iterable[tuple[str, nn.Parameter]], source: OptimizerStates
 ) -> None:
-    """Load these states into the user's optimizer, matching parameters by name."""
+    """Load `source` into the user's optimizer, matching parameters by name."""
     for name, parameter in named:
-        if name in found.states:
-            optimizer.state[parameter] = state_like(optimizer, parameter, found.states[name])
-    for position, counted in found.groups.items():
-        optimizer.param_groups[position].update(counted)
+        if name in source.states:
+            optimizer.state[parameter] = state_like(optimizer, parameter, source.states[name])
+    for position, counters in source.groups.items():
+        optimizer.param_groups[position].update(counters)

@@ -24,6 +24,7 @@ ROUND = "round"
 
 
 def has_outer_state(method: Method) -> bool:
+    """Return whether this is a synchronous local-update method without servers, like DiLoCo."""
     is_local = method.outer_steps or method.family == "local updates"
     return is_local and method.synchronous and not method.server_count
 
@@ -36,6 +37,7 @@ def of_node(worker: Node) -> dict[str, Tensor]:
 
 
 def of_saved(worker: NodeState) -> dict[str, Tensor]:
+    """Return the outer state of a worker in a snapshot."""
     outers = {
         name: (outer.vector, outer.optimizer.buffers[0] or {})
         for name, outer in worker.outer.items()
@@ -49,6 +51,7 @@ def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
     for key, tensor in _flatten(worker.round, worker.states.values(), outers).items():
         if key in saved:
             tensor.copy_(saved[key])
+    # An optimizer that has not stepped does not own these buffers yet; see `_buffers`.
     for name, (_, buffers) in outers.items():
         worker._outer[name]._optimizer.load_states([buffers or None])
 
@@ -56,7 +59,12 @@ def restore(worker: Node, saved: Mapping[str, Tensor]) -> None:
 def _flatten(
     round: int, states: Iterable[Any], outers: Mapping[str, tuple[Tensor, Mapping[str, Any]]]
 ) -> dict[str, Tensor]:
-    """Return the state's tensors, without copying, under keys such as "NAME/momentum_buffer"."""
+    """Return the state's tensors, without copying, under keys such as "NAME/momentum_buffer".
+
+    Args:
+        states: The worker's state objects, in which BMUF, SlowMo and NoLoCo keep their outer state.
+        outers: The parameters and the buffers of each outer optimizer, by name.
+    """
     outer_state_types = methods.bmuf.Block, methods.slowmo.Slow, methods.noloco.SlowWeights
     tables = {
         type(state).__name__: vars(state)

@@ -34,7 +34,7 @@ METHOD_STATE = "offbeat"
 CUSTOM = "custom"
 """The key of the wrapped optimizer's state dict, if that has a format of its own."""
 STANDARD = ("state", "param_groups")
-_PER_ELEMENT = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum")
+_PARAMETER_SHAPED_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer", "square_avg", "sum")
 
 
 @dataclass
@@ -47,6 +47,7 @@ class Portable:
     """Hyperparameters, by parameter group."""
     parameters: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
     outer: dict[str, Tensor] = field(default_factory=dict[str, Tensor])
+    """The state of a local-update method; see `outer_state`."""
     custom: dict[str, Any] = field(default_factory=dict[str, Any])
     """The state dict of an optimizer with its own format. It replaces `states` and `groups`."""
 
@@ -54,6 +55,7 @@ class Portable:
         """Read `state` and `param_groups`, matching parameters by position as torch does."""
         names = {parameter: name for name, parameter in named}
         pairs = zip(optimizer.param_groups, saved["param_groups"], strict=True)
+        # PyTorch casts loaded state to the parameter's dtype. An override may keep more precision.
         casts = type(optimizer).load_state_dict is Optimizer.load_state_dict
         for position, (group, saved_group) in enumerate(pairs):
             self.groups[position] = hyperparameters(saved_group)
@@ -65,7 +67,7 @@ class Portable:
                     if str(entry).startswith(METHOD_STATE):
                         self.outer = dict(value)
                     elif isinstance(value, Tensor) and value.dim():
-                        if entry in _PER_ELEMENT:
+                        if entry in _PARAMETER_SHAPED_KEYS:
                             _require_shape(f"{entry} of {names[parameter]}", parameter, value)
                         dtype = parameter.dtype if casts and value.is_floating_point() else None
                         state[entry] = local(value).to(dtype=dtype, copy=True)
@@ -91,12 +93,12 @@ class Portable:
         for node, state in zip(scratch, saved, strict=True):
             if state.optimizer is not None:
                 state.optimizer.restore(node.optimizer)
-        if isinstance(own := scratch[0]._optimizer, OwnOptimizer):
-            self.custom = own.restored_custom_state() or {}
+        if isinstance(worker_optimizer := scratch[0]._optimizer, OwnOptimizer):
+            self.custom = worker_optimizer.restored_custom_state() or {}
         collected = OptimizerStates.of(scratch)
         self.states = collected.states
-        for position, counted in collected.groups.items():
-            self.groups[position] |= counted
+        for position, counters in collected.groups.items():
+            self.groups[position] |= counters
 
     def fit(self, named: Named, outer: Mapping[str, Tensor]) -> None:
         """Rename the parameters to match the model, which may have gained or lost a wrapper.
@@ -121,27 +123,33 @@ def _require_shape(what: str, current: Tensor | None, saved: Tensor | None) -> N
         )
 
 
-def as_optimizer(optimizer: Optimizer, named: Named, found: OptimizerStates) -> Optimizer:
-    """Return a stand-in with the `state` and `param_groups` that `found` would give `optimizer`."""
+def as_optimizer(optimizer: Optimizer, named: Named, states: OptimizerStates) -> Optimizer:
+    """Return an object with only `state` and `param_groups`, as if `optimizer` held `states`."""
     groups = [dict(group) for group in optimizer.param_groups]
     stand_in = cast(Optimizer, SimpleNamespace(state={}, param_groups=groups))
-    load_states(stand_in, named, found)
+    load_states(stand_in, named, states)
     return stand_in
 
 
 def with_optimizer(
     saved: dict[str, Any], standard: dict[str, Any], custom: dict[str, Any] | None
 ) -> dict[str, Any]:
-    """Add the inner optimizer's state, in the form that the plain optimizer loads."""
+    """Return offbeat's entries `saved`, plus those that the user's optimizer can load by itself.
+
+    Args:
+        standard: The result of `standard_state_dict`.
+        custom: The optimizer's state dict, if it has a format of its own. Its entries take the
+            place of `standard`'s, and the whole is stored again under `CUSTOM`.
+    """
     if (custom := copy.deepcopy(custom)) is None:
         return saved | standard
     standard |= {key: custom[key] for key in STANDARD if key in custom}
     return custom | saved | standard | {CUSTOM: custom}
 
 
-def embed(saved: dict[str, Any], own: dict[str, Any], named: Named) -> dict[str, Any]:
-    """Copy the method's state into a parameter group, since a plain optimizer drops other keys."""
-    embedded = {key: value for key, value in own.items() if key not in STANDARD}
+def embed(saved: dict[str, Any], method_state: dict[str, Any], named: Named) -> dict[str, Any]:
+    """Add `method_state` to the first group of `saved`, as a plain optimizer drops other keys."""
+    embedded = {key: value for key, value in method_state.items() if key not in STANDARD}
     embedded["checksum"] = checksum_of_values(named)
     first, *others = saved["param_groups"]
     return saved | {"param_groups": [first | {EMBEDDED: embedded}, *others]}

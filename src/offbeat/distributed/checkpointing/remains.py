@@ -47,9 +47,9 @@ class StoppedState:
     alive.
 
     Args:
-        saved: The header and the outer state.
-        embeds: Whether the plain optimizer should carry `saved`.
-        missing: The other ranks that had servers.
+        saved: offbeat's entries of the state dict, which are the `header` and the outer state.
+        embeds: Whether to also store `saved` in a parameter group; see `embed`.
+        missing: The other ranks that ran servers, whose optimizer state cannot be fetched.
     """
 
     def __init__(
