@@ -26,10 +26,10 @@ class ElasticAverager(GradientAverager):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._reducer = None
+        self._reducer = None  # Turn off the buckets of the base class.
         self.is_scaled = False
         """Whether a GradScaler is in use, which has to see the overflows of all ranks."""
-        self._drops = 0
+        self._consecutive_drops = 0
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         channel, host, layout = self._channel, self._channel.host, self._trained.layout
@@ -51,13 +51,13 @@ class ElasticAverager(GradientAverager):
         return missing_tensors(tensors)
 
     def _contribution(self, gradient: Tensor) -> Tensor:
-        """Return the gradient, marked as missing if it is non-finite. It has not been applied."""
+        """Return the gradient, or mark it as missing if it is non-finite, so the mean omits it."""
         if self.is_scaled or all_finite([gradient]):
-            self._drops = 0
+            self._consecutive_drops = 0
             return gradient
-        self._drops += 1
+        self._consecutive_drops += 1
         text = f"rank {self._channel.rank} has a non-finite gradient"
-        if self._drops == MOST_DROPS:
+        if self._consecutive_drops == MOST_DROPS:
             raise Diverged(f"{text} in {MOST_DROPS} steps in a row; check its data and hardware")
         say(f"{text}, which is dropped")
         return gradient.fill_(MISSING)

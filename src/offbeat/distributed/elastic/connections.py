@@ -38,8 +38,8 @@ class Connections:
 
     def dial(self, earlier: Peers) -> None:
         """Connect to each of these processes, unless it is removed from the job meanwhile."""
-        self._dialed = {rank: end.addresses for rank, (_, end) in earlier.items()}
-        machines = {rank: end.machine for rank, (_, end) in earlier.items()}
+        self._dialed = {rank: endpoint.addresses for rank, (_, endpoint) in earlier.items()}
+        machines = {rank: endpoint.machine for rank, (_, endpoint) in earlier.items()}
         addresses = reachable(self._rank, machines | {self._rank: self.own.machine}, self._dialed)
         for rank, (incarnation, _) in earlier.items():
             address = addresses[rank]
@@ -51,7 +51,7 @@ class Connections:
                 raise RunError(f"rank {self._rank} {error}; {UNREACHABLE}") from None
 
     def require_reachable(self, registered: Set[int]) -> None:
-        """Raise RunError if one of these ranks has never had a connection to this one."""
+        """Raise RunError if one of these ranks has departed without ever connecting to this one."""
         with self._host.lock:
             unreached = sorted(registered & (self._host.router.departed - self._has_connected))
             if not unreached or self._host.host_lock.failure is not None:
@@ -67,17 +67,17 @@ class Connections:
 
     def locate(self, peers: Peers) -> None:
         """Tell the host which ranks share a machine. Requires the lock."""
-        known = {rank: end.machine for rank, (_, end) in peers.items()}
+        machines = {rank: endpoint.machine for rank, (_, endpoint) in peers.items()}
         ranks = range(self._channel.size)
-        self._host.locate(numbered({rank: known.get(rank, "") for rank in ranks}))
+        self._host.locate(numbered({rank: machines.get(rank, "") for rank in ranks}))
 
     def restrict_to(self, incarnations: Mapping[int, int]) -> None:
-        """Limit the channel's collectives to these processes. Requires the lock."""
+        """Limit the channel's collectives to these incarnations, by rank. Requires the lock."""
         connected = enumerate(self._elastic.incarnations)
         self._channel.absent = {rank for rank, n in connected if incarnations.get(rank) != n}
 
     def _on_hello(self, rank: int, _: Hello) -> None:
-        """Forget a rank's previous process. The new one takes part in collectives only later."""
+        """Forget a rank's previous process, and mark the new one absent until `restrict_to`."""
         self._has_connected.add(rank)
         self._channel.unread.pop(rank, None)
         self._channel.absent.add(rank)

@@ -1,8 +1,8 @@
 """The state of a training loop that a joining rank needs in addition to its worker's.
 
 The peer sends its worker's state from inside step k, and the joining rank starts at the top of
-iteration k + 1. Data loaders are in that state already. Schedulers and other objects, which the
-loop updates after `step()`, are not, so they follow when the peer begins step k + 1.
+iteration k + 1. Data loaders are already positioned for that iteration, so they are sent at once.
+The loop updates schedulers and other objects only after `step()`, so they follow in step k + 1.
 
 The sender calls `admit`, `export`, `publish_objects` and `publish_settings`, in that order. The
 receiver calls `accept`, `receive`, `register` or `load_objects`, and `mismatch`. A *verdict* is the
@@ -54,6 +54,7 @@ class LoopState:
     """Buffers and untrained parameters."""
     loaders: dict[str, Any]
     objects_follow: bool
+    """Whether the sender will also send registered objects, in its next step."""
 
 
 @message
@@ -87,6 +88,7 @@ class Handover:
         """The hyperparameters that arrived with `_received`."""
         self._awaiting_settings: list[int] = []
         self._awaiting_objects: list[int] = []
+        """The ranks to which `publish_settings` and `publish_objects` have yet to send."""
         self._epoch = self._steps = 0
         self._channel.subscribe(Hello, self._forget_restarted)
 
@@ -114,7 +116,7 @@ class Handover:
                 )
             self._load(name, stateful, self._received.pop(name))
         elif not is_loader(stateful):  # A loader's `state_dict` may start its workers.
-            _require_sendable(name, _state_of(stateful))
+            _require_sendable(name, _sendable_state(stateful))
         (self._loaders if is_loader(stateful) else self._objects)[name] = stateful
         return self._received is not None
 
@@ -127,13 +129,14 @@ class Handover:
         self._awaiting_objects = list(verdict.joiners) if self._objects else []
 
     def export(self, inline: float) -> tuple[bytes, list[Tensor]]:
+        """Encode the `LoopState`. See `encode_apart` for `inline` and the result."""
         state = LoopState(
             source=self._channel.rank,
             epoch=self._epoch,
             steps=self._steps,
             settings=self._settings.encoded(),
-            tensors={name: tensor.detach() for name, tensor in self._untrained().items()},
-            loaders={name: _state_of(loader) for name, loader in self._loaders.items()},
+            tensors={name: tensor.detach() for name, tensor in self._untrained_tensors().items()},
+            loaders={name: _sendable_state(loader) for name, loader in self._loaders.items()},
             objects_follow=bool(self._objects),
         )
         return encode_apart(state, inline, encodable)
@@ -142,7 +145,7 @@ class Handover:
         """Send the registered objects, except loaders, to the ranks that have just joined."""
         if not self._awaiting_objects:
             return
-        states = {name: _state_of(stateful) for name, stateful in self._objects.items()}
+        states = {name: _sendable_state(stateful) for name, stateful in self._objects.items()}
         send_values(
             self._channel,
             [states, settings_of(self._optimizer)],
@@ -155,7 +158,7 @@ class Handover:
             self._awaiting_objects.clear()
 
     def publish_settings(self, *, is_done: bool = False) -> None:
-        """Send the hyperparameters that `mismatch` checks to the ranks that copied this rank."""
+        """Send the hyperparameters that `mismatch` checks, or none if training `is_done`."""
         with self._host.lock:
             while self._awaiting_settings:
                 settings = as_tensor(encode([] if is_done else self._settings.current))
@@ -166,6 +169,7 @@ class Handover:
     # Receiving
 
     def accept(self, state: LoopState) -> None:
+        """Keep a state that has arrived with the worker's, for the training loop to `receive`."""
         self.arrived = state
 
     def receive(self, *, is_new: bool) -> int:
@@ -179,10 +183,11 @@ class Handover:
         assert state is not None
         self.source = state.source
         self._channel.absent.discard(self.source)
-        load_matching(self._untrained(), state.tensors.items())
+        load_matching(self._untrained_tensors(), state.tensors.items())
         state.tensors.clear()
         self._settings.adopt(state.settings)
-        self._received, self._groups = state.loaders if is_new else {}, []
+        self._received = state.loaders if is_new else {}
+        self._groups = []
         try:
             if state.objects_follow:
                 self._received |= self._receive_objects(state.source, state.epoch)
@@ -194,7 +199,7 @@ class Handover:
     def _receive_objects(self, source: int, epoch: int) -> dict[str, Any]:
         what = f"rank {source}'s registered objects"
         states, self._groups = receive_values(self._channel, source, what, tag=epoch)
-        # An earlier admission may have been abandoned before its objects were read.
+        # Drop unread objects from earlier admissions that were abandoned. The tag is the epoch.
         self._channel.discard(Part, source, lambda part: 0 <= part.tag < epoch)
         return states
 
@@ -214,8 +219,7 @@ class Handover:
         self._received = {
             name: state
             for name, state in (self._received or {}).items()
-            if name in self._objects
-            and not all_finite(encode_apart(_state_of(self._objects[name]), 0, encodable)[1])
+            if name in self._objects and not _has_finite_state(self._objects[name])
         }
         self.load_objects()
 
@@ -226,7 +230,7 @@ class Handover:
             for key, value in values.items():
                 if isinstance(group.get(key), Tensor):
                     group[key].fill_(value)
-                elif type(value) is not bool:
+                elif type(value) is not bool:  # Keep flags such as this rank's train or eval mode.
                     group[key] = value
 
     def mismatch(self) -> str | None:
@@ -248,7 +252,7 @@ class Handover:
                     )
         return None
 
-    def _untrained(self) -> dict[str, Tensor]:
+    def _untrained_tensors(self) -> dict[str, Tensor]:
         trained = set(self._trained.layout.names)
         return {
             name: local(t) if is_dtensor(t) else t
@@ -257,13 +261,19 @@ class Handover:
         }
 
 
-def _state_of(stateful: Stateful) -> Any:
+def _sendable_state(stateful: Stateful) -> Any:
+    """Return the object's state dict, or `Unsendable` if that cannot be encoded."""
     state = stateful.state_dict()
     try:
         encode_apart(state, 0, encodable)
     except EncodingError as error:
         return Unsendable(reason=str(error))
     return state
+
+
+def _has_finite_state(stateful: Stateful) -> bool:
+    _, tensors = encode_apart(_sendable_state(stateful), 0, encodable)
+    return all_finite(tensors)
 
 
 def _require_sendable(name: str, state: Any) -> Any:

@@ -63,20 +63,23 @@ class JobLog:
         self._connect, self._rank, self._lock, self._heartbeat = connect, rank, lock, heartbeat
         self._on_effects, self._on_error = on_effects, on_error
         self._events = queue.SimpleQueue[list[Any]]()
-        self._missed: dict[tuple[str, int], int] = {}
-        self._beat_at = time.monotonic()
+        self._missed_heartbeats: dict[tuple[str, int], int] = {}
+        """The heartbeat intervals since each process's last entry, by (token, shard)."""
+        self._checked_at = time.monotonic()
         self._snapshot: tuple[int, bytes] | None = None
+        """The latest snapshot's entry index and encoded state. `_compact` publishes it later."""
         self._threads: list[threading.Thread] = []
 
     def register(self, machine: str, addresses: str) -> None:
         """Read the log to its end, add this process to the job, and start following the log."""
         store, rank = self._connect(), self._rank
-        store.compare_set("floor", "", "0")
+        store.compare_set("floor", "", "0")  # Create the key if it does not exist.
         while True:
             start = self.state.length
             registration = Entry(
                 rank, self.token, start, [["register", machine, addresses]], self._shard
             )
+            # This returns the entries from `start` on. The last one is the registration.
             entries = claim(store, "entry", start, json.dumps(registration).encode())
             # If older entries were deleted, skip ahead to the snapshot that replaces them.
             while (floor := int(store.get("floor"))) > self.state.length:
@@ -85,7 +88,7 @@ class JobLog:
                     self.state = decode(snapshot)
             if (index := start + len(entries) - 1) >= floor:
                 break
-            store.delete_key(_key(index))  # The claim reused the key of a deleted entry.
+            store.delete_key(_entry_key(index))  # No process reads below the floor, so try again.
         effects: list[Effect] = []
         for data in entries[self.state.length - start :]:
             effects = self.state.apply(Entry(*json.loads(data)))
@@ -132,7 +135,7 @@ class JobLog:
             if not self._is_registered:
                 return
             data = json.dumps(Entry(self._rank, self.token, self.state.length, events, self._shard))
-            # Start after this process's last entry, which may have the same content.
+            # Start after this process's last entry, or `claim` could mistake it for this one.
             index = max(index + 1, self.state.length)
             index += len(claim(store, "entry", index, data.encode())) - 1
             if ["exit"] in events:
@@ -144,7 +147,7 @@ class JobLog:
             index = self.state.length
             *entries, floor = follow(store, "entry", index, "floor")
             if int(floor) > index:
-                # The original entry is gone. This one was written by a removed process.
+                # Entries that this process has not read were deleted, so it must have been removed.
                 raise RunError(
                     f"rank {self._rank} was removed from the job while it was unresponsive; "
                     "restart it to rejoin"
@@ -158,20 +161,24 @@ class JobLog:
             self._on_effects(self.state.apply(entry))
         self._detect_failures(entry)
         if self.state.length % SNAPSHOT_INTERVAL == 0:
-            if self._is_own(entry):
+            if self._is_own(entry):  # Exactly one process compacts.
                 self._compact(store, floor)
             self._snapshot = self.state.length, encode(self.state)
 
     def _detect_failures(self, entry: Entry) -> None:
-        """Remove silent processes. Our own heartbeats measure the time, to ignore local pauses."""
-        self._missed[entry.token, entry.shard] = 0
-        if not self._is_own(entry) or time.monotonic() - self._beat_at < 0.9 * self._heartbeat:
+        """Remove the processes that have been silent for too many heartbeat intervals.
+
+        An interval counts only when an entry of this process arrives, so a local pause is harmless.
+        """
+        self._missed_heartbeats[entry.token, entry.shard] = 0
+        if not self._is_own(entry) or time.monotonic() - self._checked_at < 0.9 * self._heartbeat:
             return
-        self._beat_at, before, self._missed = time.monotonic(), self._missed, {}
+        self._checked_at = time.monotonic()
+        before, self._missed_heartbeats = self._missed_heartbeats, {}
         for rank, process in self.state.processes.items():
             keys = [(process.token, shard) for shard in range(self.state.shards)]
-            self._missed |= {key: before.get(key, 0) + 1 for key in keys}
-            if any(self._missed[key] > MISSED_HEARTBEATS for key in keys):
+            self._missed_heartbeats |= {key: before.get(key, 0) + 1 for key in keys}
+            if any(self._missed_heartbeats[key] > MISSED_HEARTBEATS for key in keys):
                 reason = f"it sent no heartbeat for {MISSED_HEARTBEATS * self._heartbeat:g} s"
                 self.append("remove", rank, process.incarnation, reason)
 
@@ -183,8 +190,8 @@ class JobLog:
             return
         store.set(f"snapshot/{index}", snapshot)  # pyright: ignore[reportArgumentType]
         if int(store.compare_set("floor", str(floor), str(index))) == index:
-            discard(store, [f"snapshot/{floor}", *map(_key, range(floor, index))])
+            discard(store, [f"snapshot/{floor}", *map(_entry_key, range(floor, index))])
 
 
-def _key(index: int) -> str:
+def _entry_key(index: int) -> str:
     return f"entry/{index}"

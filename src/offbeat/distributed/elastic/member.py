@@ -130,7 +130,8 @@ class Member:
             is_overdue = time.monotonic() - began >= self._heartbeat_timeout
             needed = state.min_workers if is_overdue else state.size
             is_ready = process.role == "connected" and len(state.with_role("connected")) >= needed
-            return (is_ready and self.rank == 0) or process.role in ("founder", "joiner") or None
+            has_started = process.role in ("founder", "joiner")
+            return (is_ready and self.rank == 0) or has_started or None  # None means keep waiting.
 
         what = f"at least {state.min_workers} ranks (min_workers), including rank 0, to start"
         try:
@@ -184,8 +185,8 @@ class Member:
     def _on_effects(self, effects: list[Effect]) -> None:
         """Carry out the effects of one entry. The log calls this under the lock."""
         state = self.log.state
-        if self._process is None and (own := state.find(self.rank, self.log.token)) is not None:
-            self._on_registered(own)
+        if self._process is None and (process := state.find(self.rank, self.log.token)) is not None:
+            self._on_registered(process)
         if state.quorum is not None and state.quorum.loading:
             # A state transfer suspends the timeouts. Heartbeats detect one that is stuck.
             self._channel.last_transfer_at = time.monotonic()
@@ -195,11 +196,11 @@ class Member:
             elif effect.process is self._process and effect.shard in (None, self._shard):
                 self._on_delivery(effect.content)
 
-    def _on_registered(self, own: Process) -> None:
+    def _on_registered(self, process: Process) -> None:
         peers = self.log.state.endpoints(self._shard)
         del peers[self.rank]
-        self._process, self._earlier_peers = own, peers
-        self.elastic.identify(own.incarnation)
+        self._process, self._earlier_peers = process, peers
+        self.elastic.identify(process.incarnation)
 
     def _on_delivery(self, content: Barrier | Verdict) -> None:
         """Wake the thread that waits in a barrier, or pass a verdict on to the worker."""
@@ -252,11 +253,11 @@ def _open_host(
     access, machines = options.access, [0] * job.size
     interface = access.listen(address_towards(os.environ["MASTER_ADDR"]))
     listen = [f"{socket_names()}/{job.rank}", interface]
-    secret = access.job_secret(_nonce(job, settings))
+    secret = access.job_secret(_job_nonce(job, settings))
     return RankHost(job, options, listen, machines, secret, record, device, settings.all_reduce)
 
 
-def _nonce(job: Rendezvous, settings: JobSettings) -> bytes:
+def _job_nonce(job: Rendezvous, settings: JobSettings) -> bytes:
     """Return the random bytes from which the job's secret is derived. Rank 0 stores them once.
 
     Raises:
@@ -265,11 +266,11 @@ def _nonce(job: Rendezvous, settings: JobSettings) -> bytes:
     with awaited(job.rank, "rank 0 to start the job"):
         if job.rank == 0:
             set_once(job.store, "terms", encode((secrets.token_bytes(32), job.size, settings)))
-        nonce, size, first = decode(job.store.get("terms"), types=(JobSettings, Layout))
+        nonce, size, first_settings = decode(job.store.get("terms"), types=(JobSettings, Layout))
     try:
         if size != job.size:
             raise RunError(f"the world size is {size} on rank 0 and {job.size} on rank {job.rank}")
-        settings.require_equal(first, job.rank)
+        settings.require_equal(first_settings, job.rank)
     except RunError as error:
         raise RunError(
             f"this process does not match the job in the store: {error}; for a new job, start a "

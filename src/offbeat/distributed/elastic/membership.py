@@ -51,7 +51,10 @@ class ElasticMembership(Membership):
 
     is_elastic, averager_type = True, ElasticAverager
     _finished_blocks: ClassVar[dict[str, int]] = {}
-    """The number of finished blocks by store address. A retry of a failed block thus rejoins it."""
+    """The number of finished blocks by store address, which prefixes the next block's keys.
+
+    A failed block does not count, so a script that retries it rejoins the same job.
+    """
     _block_lock: ClassVar[threading.Lock] = threading.Lock()
     """Held while a block is open, to detect nested blocks."""
 
@@ -67,17 +70,17 @@ class ElasticMembership(Membership):
             unsupported("nested blocks", "pass all optimizers to one distribute() as a list")
         if not torchrun.present():
             unsupported("ranks from a process group", f"set {', '.join(torchrun.VARIABLES)}")
-        ranks = (options.ranks_per_worker or 1) if mesh is None else consecutive_ranks(mesh)
-        rank, size = (n // ranks for n in torchrun.rank_and_size())
+        worker_size = (options.ranks_per_worker or 1) if mesh is None else consecutive_ranks(mesh)
+        rank, size = (n // worker_size for n in torchrun.rank_and_size())  # These count workers.
         connect = find_store(options.timeout, options.access)
         self._address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
         self._block_number = self._finished_blocks.get(self._address, 0)
-        prefix, self._shards = f"offbeat/elastic/{self._block_number}", None
+        prefix, self._shard_ranks = f"offbeat/elastic/{self._block_number}", None
         self._connect_store = functools.partial(connect, prefix)
-        if mesh is not None and ranks > 1:
-            _, self._shards = worker_rendezvous(connect, ranks, options.timeout)
-            self.trainer.trained.shard = self._shards.rank
-            prefix += f"/shard-{self._shards.rank}"  # Only the log is common to all shards.
+        if mesh is not None and worker_size > 1:
+            _, self._shard_ranks = worker_rendezvous(connect, worker_size, options.timeout)
+            self.trainer.trained.shard = self._shard_ranks.rank
+            prefix += f"/shard-{self._shard_ranks.rank}"  # Only the log is common to all shards.
         with torchrun.awaited(rank, "the store"):
             return Rendezvous(rank=rank, size=size, store=connect(prefix))
 
@@ -85,8 +88,10 @@ class ElasticMembership(Membership):
         trainer = self.trainer
         method, record = trainer.options.method, trainer.record
         require_cancellable(method, trainer.job_settings.all_reduce)
-        self._has_stepped = self._can_save = False
-        self._is_copy = False
+        self._has_stepped = False
+        self._can_save = False
+        """Whether the loop has begun a step, so that an error can advise saving a checkpoint."""
+        self._is_fresh_copy = False
         """Whether this rank has taken no step since it received a peer's state."""
         self._steps_to_skip = 0
         """The number of steps by which the peer's state is ahead of the training loop."""
@@ -94,8 +99,10 @@ class ElasticMembership(Membership):
         """A joiner's parameters as it received them, until its first step."""
         with contextlib.ExitStack() as cleanup:
             self._siblings, timeout = None, trainer.options.timeout
-            if self._shards is not None:
-                self._siblings = Siblings(self._shards, trainer.rank, torch.device("cpu"), timeout)
+            if self._shard_ranks is not None:
+                self._siblings = Siblings(
+                    self._shard_ranks, trainer.rank, torch.device("cpu"), timeout
+                )
                 cleanup.callback(self._siblings.close, succeeded=False)
             self._member = member = Member(
                 trainer.job,
@@ -164,7 +171,7 @@ class ElasticMembership(Membership):
 
     def _receive_handover(self, *, is_new: bool) -> int:
         steps = self._handover.receive(is_new=is_new)
-        self.trainer.consensus_ranks, self._is_copy = [self._handover.source or 0], True
+        self.trainer.consensus_ranks, self._is_fresh_copy = [self._handover.source or 0], True
         return steps
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
@@ -177,11 +184,12 @@ class ElasticMembership(Membership):
         # If loading a state dict replaces the node, connect the new one to the job.
         if (previous := scheduler.nodes.get(node.rank)) is not None:
             send = self._member.elastic.send_request
-            size = cast(ElasticWorker, previous.elastic).slice_bytes
-            node.elastic = ElasticWorker(scheduler, node, send, slice_bytes=size)
+            slice_bytes = cast(ElasticWorker, previous.elastic).slice_bytes
+            node.elastic = ElasticWorker(scheduler, node, send, slice_bytes=slice_bytes)
             self._attach(node)
 
     def _attach(self, node: Node) -> None:
+        """Make the worker transfer the loop's state with its own, and consult its other shards."""
         worker = cast(ElasticWorker, node.elastic)
         worker.companion = self._handover
         if self._siblings is not None:
@@ -201,7 +209,7 @@ class ElasticMembership(Membership):
         if self._steps_to_skip:
             self._steps_to_skip -= 1
             return
-        self._has_stepped, self._is_copy = True, False
+        self._has_stepped, self._is_fresh_copy = True, False
         if self._peer_parameters is not None and trainer.stepper.was_overwritten():
             # Undo the restarted script's load of its checkpoint, since the peer's state is newer.
             views = trainer.trained.layout.views(self._peer_parameters)
@@ -214,26 +222,27 @@ class ElasticMembership(Membership):
                 raise RunError(f"the optimizers differ: {mismatch}")
             say(mismatch)
         super().step(loss, is_averaged=is_averaged, has_data=has_data)
-        if self._handover.arrived is not None:
-            self._continue_restored()
+        if self._handover.arrived is not None:  # This rank had non-finite values in the step.
+            self._continue_after_repair()
 
-    def _continue_restored(self) -> None:
+    def _continue_after_repair(self) -> None:
         """Align the loop with the peer's state, which has replaced non-finite values."""
         trainer = self.trainer
-        own_steps, handover = trainer.completed_steps, self._handover
+        local_steps, handover = trainer.completed_steps, self._handover
         if trainer.stepper.own is not None:
             trainer.stepper.own.commit()
         peer_steps = self._receive_handover(is_new=False)
         self.restorations += 1
         say(
-            f"rank {trainer.rank} had non-finite values in step {own_steps + 1}; its "
+            f"rank {trainer.rank} had non-finite values in step {local_steps + 1}; its "
             f"contribution was dropped, and it continues from the state of rank {handover.source} "
             f"after step {peer_steps}"
         )
         # If the peer is ahead, ignore the loop's next steps. If it is behind, catch up with steps
-        # without data; the `for` statement assigns the trainer's step count.
-        self._steps_to_skip = max(0, peer_steps - own_steps - 1)
-        for trainer.completed_steps in range(peer_steps, own_steps + 1):
+        # without data.
+        self._steps_to_skip = max(0, peer_steps - local_steps - 1)
+        for step in range(peer_steps, local_steps + 1):
+            trainer.completed_steps = step
             handover.repair_objects()
             handover.publish_objects()
             trainer.settings.update()
@@ -288,7 +297,7 @@ class ElasticMembership(Membership):
 
     def enter_consensus(self) -> None:
         # A rank that has just joined keeps its copy of a peer's model; the others do not expect it.
-        if not self._is_copy:
+        if not self._is_fresh_copy:
             self._load_consensus(
                 "consensus()", self._member.barrier("consensus()", is_finite=self._is_finite)
             )

@@ -96,6 +96,7 @@ class MembershipState:
     quorum: Quorum | None = None
     """None until training starts, and again after all state was lost."""
     starts: int = 0
+    """The number of times that training has started."""
     on_one_machine: bool = False
     is_finished: bool = False
     arrived: dict[int, int] = field(default_factory=dict[int, int])
@@ -145,6 +146,9 @@ class MembershipState:
         if self.is_finished:
             self._remove(process, FINISHED, can_rejoin=False)
 
+    # Event handlers, which `apply` finds by name. `shard` is the shard that logged the event.
+    # `Shards.gather` returns an empty list until all shards of the worker have logged it.
+
     def _on_connected(self, author: Process, shard: int) -> None:
         if author.shards.gather("connected", shard):
             author.role = "connected" if self.quorum is None else "joiner"
@@ -156,7 +160,7 @@ class MembershipState:
         for process in founders:
             process.role = "founder"
         self.quorum = Quorum(self.size, self.min_workers, tuple(p.rank for p in founders))
-        machines = {end.machine for p in founders for end in p.shards.endpoints.values()}
+        machines = {endpoint.machine for p in founders for endpoint in p.shards.endpoints.values()}
         self.on_one_machine = len(machines) == 1
         self.starts += 1
         self._release_barrier(founders)
@@ -168,13 +172,13 @@ class MembershipState:
         request = author.shards.merge(shard, Request(kind, tuple(tag), epoch, peer, tuple(unheard)))
         if request is None or author.role == "done":
             return
-        if kind == "drop":
+        if kind == "drop":  # It has non-finite values, and needs a peer's state.
             author.role = "joiner"
         replies = self.quorum.handle(author.rank, request)
         for _, verdict in replies:
             for rank in verdict.joiners if verdict.tag == ADMIT else ():
                 self.processes[rank].first_step = steps
-        self._send(replies)
+        self._deliver_verdicts(replies)
 
     def _on_lost(self, author: Process, shard: int, rank: int, incarnation: int) -> None:
         """Handle a broken connection. Only the quorum may remove a rank that has trained."""
@@ -184,7 +188,7 @@ class MembershipState:
         if quorum is None or rank not in quorum.ranks:
             self._remove(peer, f"rank {author.rank} lost its connection to it")
         else:
-            self._send(
+            self._deliver_verdicts(
                 quorum.handle(author.rank, Request("suspect", epoch=quorum.epoch, peer=rank))
             )
 
@@ -195,16 +199,16 @@ class MembershipState:
             self._remove(self.processes[rank], reason)
 
     def _on_arrive(self, author: Process, shard: int, steps: int, is_finite: bool) -> None:
-        if are_finite := author.shards.gather("arrive", shard, is_finite):
-            self.arrived[author.rank], author.is_finite = steps, all(are_finite)
+        if finite_by_shard := author.shards.gather("arrive", shard, is_finite):
+            self.arrived[author.rank], author.is_finite = steps, all(finite_by_shard)
 
     def _on_done(self, author: Process, shard: int, is_finite: bool) -> None:
         assert self.quorum is not None
-        if not (are_finite := author.shards.gather("done", shard, is_finite)):
+        if not (finite_by_shard := author.shards.gather("done", shard, is_finite)):
             return
-        author.role, author.is_finite = "done", all(are_finite)
+        author.role, author.is_finite = "done", all(finite_by_shard)
         self.quorum.min_workers -= 1  # A rank that has run out of data is not a failure.
-        self._send(self.quorum.remove(author.rank))
+        self._deliver_verdicts(self.quorum.remove(author.rank))
 
     def _on_exit(self, author: Process, shard: int) -> None:
         if self.is_finished:
@@ -217,9 +221,9 @@ class MembershipState:
         self.arrived.pop(process.rank, None)
         self.effects.append(Removal(process, reason, can_rejoin))
         if self.quorum is not None:
-            self._send(self.quorum.remove(process.rank))
+            self._deliver_verdicts(self.quorum.remove(process.rank))
 
-    def _send(self, replies: list[tuple[int, Verdict]]) -> None:
+    def _deliver_verdicts(self, replies: list[tuple[int, Verdict]]) -> None:
         """Remove the workers that the quorum has expelled, and deliver verdicts to the others."""
         while self.quorum is not None and self.quorum.expelled:
             self._remove(self.processes[self.quorum.expelled.pop()], DISCONNECTED)
@@ -237,7 +241,7 @@ class MembershipState:
             if all(r in self.arrived or self.processes[r].first_step >= steps for r in members):
                 self._release_barrier([self.processes[rank] for rank in self.arrived])
                 self.arrived = {}
-        elif self.quorum.lost and (done := self.with_role("done")):
+        elif self.quorum.lost and (done := self.with_role("done")):  # No member is still training.
             self.is_finished = True
             self._release_barrier(done)
             for process in self.with_role("connecting", "joiner"):

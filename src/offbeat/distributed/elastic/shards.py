@@ -18,6 +18,7 @@ from ...collectives.elastic import Request, Verdict
 class Endpoint(NamedTuple):
     machine: str
     addresses: str
+    """The addresses at which a process listens, separated by spaces."""
 
 
 @dataclass
@@ -27,7 +28,9 @@ class Shards:
     count: int
     endpoints: dict[int, Endpoint] = field(default_factory=dict[int, Endpoint])
     cursors: dict[int, int] = field(default_factory=dict[int, int])
+    """The number of log entries that each shard has read."""
     _pending: dict[Any, dict[int, Any]] = field(default_factory=dict[Any, dict[int, Any]])
+    """For each key of `gather`, the (epoch, value) of the shards that have logged it."""
     _entered: dict[Tag, list[int]] = field(default_factory=dict[Tag, list[int]])
     """For each reduction, the shards that have entered it and have no verdict yet."""
 
@@ -43,14 +46,14 @@ class Shards:
         """Record a shard's request, and return the worker's request once it is complete."""
         if request.kind == "enter":
             self._entered.setdefault(request.tag, []).append(shard)
-        if request.kind in ("enter", "suspect"):
+        if request.kind in ("enter", "suspect"):  # These take effect without the other shards.
             return request
         by_shard = self.gather((request.kind, request.tag), shard, request.unheard, request.epoch)
         unheard = tuple(sorted({rank for ranks in by_shard for rank in ranks}))
         return request._replace(unheard=unheard) if by_shard else None
 
     def recipient(self, verdict: Verdict) -> int | None:
-        """Return the process that a verdict is for, or None if it is for all.
+        """Return the shard that a verdict is for, or None if it is for all.
 
         Processes can enter a reduction in different epochs, so each "enter" has its own rejection.
         """
