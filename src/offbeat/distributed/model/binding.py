@@ -40,14 +40,15 @@ class Binding:
         self._parameters, self._layout, self._dtype = parameters, layout, dtype
         self._fsdp, self._mesh = fsdp_modules(module), worker_mesh(parameters)
         self._kinds = [(p.dtype, p.device, p.shape) for p in parameters]
-        # For each parameter that could alias the vector, find the padding that would align it.
+        # Whether a parameter is aligned depends on the number of unused elements, or padding,
+        # before the vector. Find the padding for each parameter that could alias the vector.
         period = 1 if parameters[0].is_cpu else max(1, DEVICE_ALIGNMENT // dtype.itemsize)
         paddings = {
             index: -span.start % period
             for index, (p, span) in enumerate(zip(parameters, layout.spans, strict=True))
             if not is_dtensor(p) and p.dtype == dtype and p.is_contiguous() and p.numel()
         }
-        aligned_elements = Counter({0: 0})
+        aligned_elements = Counter({0: 0})  # By padding. The default is no padding.
         for index, padding in paddings.items():
             aligned_elements[padding] += parameters[index].numel()
         self._padding = aligned_elements.most_common(1)[0][0]
@@ -64,6 +65,7 @@ class Binding:
         self._strides = [p.stride() for p in self._aliased_parameters]
         self._aliases: _Aliases | None = None
         self._previous_aliases: _Aliases | None = None
+        """Cached, since the module may alternate between `_scratch` and the worker's vector."""
         self._scratch: Tensor | None = None
         """The copy of the loaded vector that the module aliases, unless that is held in place."""
         self._loaded: Tensor | None = None
@@ -78,7 +80,7 @@ class Binding:
     @property
     def is_direct(self) -> bool:
         """Whether all writes to the module are in the loaded vector already."""
-        return self._in_place and not self.copied and not self._is_rebound()
+        return self._in_place and not self.copied and not self._has_replaced_data()
 
     def flatten(self) -> Tensor:
         """Return a copy of the module's current parameters, of shape (d,)."""
@@ -102,7 +104,7 @@ class Binding:
                 self._scratch = self._new_vector()
             self.alias(self._scratch.copy_(vector))
         if self.copied:
-            self._copy(self._layout.views(vector))
+            self._copy_to_unaliased(self._layout.views(vector))
         self._loaded = vector
 
     def absorb(self, x: Tensor) -> None:
@@ -122,7 +124,7 @@ class Binding:
         self._loaded = None
 
     def reclaim(self) -> None:
-        """Like `absorb`, but discard the writes."""
+        """End the loop's use of the module as `absorb` does, but discard its writes."""
         self._loaded = None
 
     def add_writes(self, x: Tensor) -> None:
@@ -142,15 +144,16 @@ class Binding:
         self.alias(x)
         groups = [(group, self._views(x, group)) for group in self._copied_by_dtype]
         for indices, views in groups:
-            _copy_all(values := self._values(indices), views)
+            _copy_all(values := self._local_data(indices), views)
             if values[0].dtype != x.dtype:
                 _sub_all(views, values)  # Leave only the rounding residual in `x`.
         try:
             yield
         finally:
             for indices, views in groups:
-                values = self._values(indices)
-                (_copy_all if values[0].dtype == x.dtype else _add_all)(views, values)
+                values = self._local_data(indices)
+                write_back = _copy_all if values[0].dtype == x.dtype else _add_all
+                write_back(views, values)
         self.collect()
 
     def collect(self) -> None:
@@ -161,7 +164,7 @@ class Binding:
         """
         for index in self.copied:
             self._require_same_kind(index)
-        if self._aliases is not None and self._is_rebound():
+        if self._aliases is not None and self._has_replaced_data():
             for index, alias in zip(self._aliased, self._aliases.tensors, strict=True):
                 if (parameter := self._parameters[index]).data_ptr() != alias.data_ptr():
                     self._require_same_kind(index)
@@ -170,9 +173,10 @@ class Binding:
     def assign(self, tensors: Sequence[Tensor]) -> None:
         """Load one contiguous tensor per parameter. The module takes ownership of their memory."""
         for index, stride in zip(self._aliased, self._strides, strict=True):
-            self._parameters[index].data = tensors[index].as_strided(self._kinds[index][2], stride)
+            _, _, shape = self._kinds[index]
+            self._parameters[index].data = tensors[index].as_strided(shape, stride)
         self._aliases = self._loaded = None
-        self._copy(tensors)
+        self._copy_to_unaliased(tensors)
         self.align_replicas()
 
     def release(self) -> None:
@@ -191,7 +195,7 @@ class Binding:
     def _add_writes(self, x: Tensor, indices: Sequence[int]) -> None:
         """Add the writes to the parameters at `indices`, which must share a dtype, to `x`."""
         assert self._loaded is not None
-        values, views = self._values(indices), self._views(x, indices)
+        values, views = self._local_data(indices), self._views(x, indices)
         if self._in_place and values[0].dtype == x.dtype:
             _copy_all(views, values)
             return
@@ -207,13 +211,13 @@ class Binding:
         memory = local(self._parameters[0]).new_empty(size, dtype=self._dtype)
         return memory[self._padding :] if self._padding else memory
 
-    def _values(self, indices: Iterable[int]) -> list[Tensor]:
+    def _local_data(self, indices: Iterable[int]) -> list[Tensor]:
         return [local(self._parameters[index]) for index in indices]
 
     def _views(self, vector: Tensor, indices: Iterable[int]) -> list[Tensor]:
         return [vector[self._layout.spans[i]].view(self._layout.shapes[i]) for i in indices]
 
-    def _is_rebound(self) -> bool:
+    def _has_replaced_data(self) -> bool:
         """Return whether the script has replaced the `.data` of an aliased parameter."""
         pointers = [*map(Tensor.data_ptr, self._aliased_parameters)]
         return self._aliases is not None and pointers != self._aliases.pointers
@@ -229,24 +233,23 @@ class Binding:
     def alias(self, vector: Tensor) -> None:
         """Point all parameters that are not in `copied` at the memory of a vector (d,)."""
         current, aliases = self._aliases, self._previous_aliases
-        if current is not None and current.vector is vector and not self._is_rebound():
+        if current is not None and current.vector is vector and not self._has_replaced_data():
             return
         if aliases is None or aliases.vector is not vector:
             aliases = _Aliases(vector, self._layout, self._aliased, self._strides)
         for parameter, alias in zip(self._aliased_parameters, aliases.tensors, strict=True):
             parameter.data = alias
-        # Keep the old aliases only when alternating between the scratch and the worker's vector.
         alternates = current is not None and any(
             v is self._scratch for v in (vector, current.vector)
         )
         self._aliases, self._previous_aliases = aliases, current if alternates else None
 
-    def _copy(self, tensors: Sequence[Tensor]) -> None:
+    def _copy_to_unaliased(self, tensors: Sequence[Tensor]) -> None:
         """Copy one tensor per parameter into the parameters that keep their own memory."""
         for module in self._fsdp:
             module.reshard()  # A forward pass without backward leaves stale gathered parameters.
         for indices in self._copied_by_dtype:
-            _copy_all(self._values(indices), [tensors[index] for index in indices])
+            _copy_all(self._local_data(indices), [tensors[index] for index in indices])
 
 
 class _Aliases:
@@ -267,6 +270,6 @@ class _Aliases:
         storage, first, size = vector.untyped_storage(), vector.storage_offset(), vector.itemsize
         for index, stride in zip(indices, strides, strict=True):
             span = layout.spans[index]
-            own = storage[(first + span.start) * size : (first + span.stop) * size]
-            self.tensors.append(vector.new_empty(0).set_(own, 0, layout.shapes[index], stride))
+            piece = storage[(first + span.start) * size : (first + span.stop) * size]
+            self.tensors.append(vector.new_empty(0).set_(piece, 0, layout.shapes[index], stride))
         self.pointers = [*map(Tensor.data_ptr, self.tensors)]

@@ -1,8 +1,8 @@
 """Keep the module's buffers equal on all ranks.
 
-There are three occasions: `BufferBroadcast` replaces DDP's broadcast in each step,
-`broadcast_buffers` completes a consensus model, and `SharedStatistics` follows
-`reestimate_statistics`.
+`BufferBroadcast` replaces DDP's broadcast in each step. `broadcast_buffers` gives the consensus
+model one rank's buffers, and `restoring_buffers` undoes that afterwards. `SharedStatistics` shares
+the result of `reestimate_statistics`.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ def _hash(shape: torch.Size, dtype: torch.dtype) -> int:
     return zlib.crc32(f"{shape} {dtype}".encode())
 
 
-def load_matching(own: Mapping[str, Tensor], values: Iterable[tuple[str, Tensor]]) -> None:
-    """Overwrite each tensor with another rank's value of the same name and `signature`."""
+def load_matching(targets: Mapping[str, Tensor], values: Iterable[tuple[str, Tensor]]) -> None:
+    """Overwrite each target with another rank's value of the same name and `signature`."""
     for name, value in values:
-        if name in own and signature(own[name]) == signature(value):
-            overwrite(own[name].detach(), value)
+        if name in targets and signature(targets[name]) == signature(value):
+            overwrite(targets[name].detach(), value)
 
 
 class SharedBuffers:
@@ -70,28 +70,29 @@ class SharedBuffers:
         return self._find()
 
     def defer(self, buffers: Sequence[Tensor], values: list[tuple[Tensor, Tensor]]) -> None:
-        self.pending = buffers, _packed(buffers), values
+        self.pending = buffers, _concatenate_bytes(buffers), values
 
     @disable_dynamo
     def adopt(self) -> None:
         """Take rank 0's values, unless the script has since changed the buffers itself."""
         assert self.pending is not None
         buffers, bytes_when_deferred, values = self.pending
-        if _packed(buffers).equal(bytes_when_deferred):
+        if _concatenate_bytes(buffers).equal(bytes_when_deferred):
             self.pending = None
             for buffer, value in values:
                 overwrite(buffer, value)
 
 
-def _packed(buffers: Sequence[Tensor]) -> Tensor:
+def _concatenate_bytes(buffers: Sequence[Tensor]) -> Tensor:
     return torch.cat([byte_view(buffer) for buffer in buffers])
 
 
 class BufferBroadcast:
     """Sends rank 0's buffers to all ranks while they average gradients, in place of a DDP wrapper.
 
-    DDP broadcasts at the start of the next forward pass, which ranks that evaluate or have run out
-    of data would not take part in. The values take effect there, as under DDP.
+    The constructor sends, and `finish` receives. DDP instead broadcasts at the start of the next
+    forward pass, but ranks that evaluate or have run out of data would miss that. The values still
+    take effect only in that pass, as under DDP.
     """
 
     def __init__(
@@ -111,7 +112,7 @@ class BufferBroadcast:
             rows = [(signature(b), b.nbytes) for b in self._buffers if has_data]
             layout = torch.tensor(rows, dtype=torch.int64).view(-1, 2)
             nothing = torch.empty(0, dtype=torch.uint8)
-            self._sent = Buffers(layout, _packed(self._buffers) if has_data else nothing)
+            self._sent = Buffers(layout, _concatenate_bytes(self._buffers) if has_data else nothing)
             channel.send_to_others(self._sent if backends is None else Buffers(layout, nothing))
 
     def finish(self) -> None:
@@ -125,6 +126,7 @@ class BufferBroadcast:
             if self._sent is None:
                 data = torch.empty(sum(sizes), dtype=torch.uint8, device=device)
             self._backends.broadcast(data)
+        # Only rank 0 has `_sent`. The counts differ if it had no data, or has other buffers.
         if self._sent is None and len(sizes) == len(self._buffers):
             parts = zip(self._buffers, signatures, data.to(device).split(sizes), strict=True)
             values = [

@@ -24,7 +24,7 @@ from ...util.patches import replace, wrap
 from ...util.private_names import require
 from .buffers import SharedBuffers
 
-_BLOCKS = weakref.WeakKeyDictionary[DistributedDataParallel, list["DisabledWrappers"]]()
+_DISABLED_BY = weakref.WeakKeyDictionary[DistributedDataParallel, list["DisabledWrappers"]]()
 """The `DisabledWrappers` that have disabled each wrapper, one for each open block."""
 
 
@@ -52,14 +52,15 @@ class DisabledWrappers:
         self._patches = contextlib.ExitStack()
         for wrapper in _existing_wrappers():
             self._disable(wrapper, "module", getattr(wrapper, "module", None), is_new=False)
+        # This hook sees a future wrapper when its constructor assigns `self.module`.
         self._hook = register_module_module_registration_hook(self._disable)
 
     def _find_buffers(self) -> list[Tensor]:
         """Return the buffers that the wrappers would broadcast before each forward pass."""
         return [
             buffer
-            for wrapper, blocks in list(_BLOCKS.items())
-            if self in blocks and _broadcasts_buffers(wrapper)
+            for wrapper, disablers in list(_DISABLED_BY.items())
+            if self in disablers and _broadcasts_buffers(wrapper)
             for name, buffer in wrapper.module.named_buffers()
             if name not in wrapper.parameters_to_ignore
             and buffer.layout == torch.strided
@@ -70,24 +71,24 @@ class DisabledWrappers:
         self._hook.remove()
         self._patches.close()
         self.broadcast_buffers = SharedBuffers()  # Breaks a reference cycle.
-        for wrapper, blocks in list(_BLOCKS.items()):
-            blocks[:] = [block for block in blocks if block is not self]
-            if not blocks:
-                del _BLOCKS[wrapper]
+        for wrapper, disablers in list(_DISABLED_BY.items()):
+            disablers[:] = [disabler for disabler in disablers if disabler is not self]
+            if not disablers:
+                del _DISABLED_BY[wrapper]
                 if getattr(wrapper, private.PYTHON_REDUCER.name, False):
                     private.REGISTER_REDUCER_HOOKS.of(wrapper)()
 
     def _disable(
         self, wrapper: nn.Module, name: str, module: nn.Module | None, *, is_new: bool = True
     ) -> None:
-        """Disable `wrapper` if it is DDP around our parameters. Also a submodule hook."""
+        """Disable `wrapper` if it is DDP and its submodule `name` has some of the parameters."""
         if not isinstance(wrapper, DistributedDataParallel) or name != "module" or module is None:
             return
         if not self._parameters.isdisjoint(module.parameters()):
             require(*private.DDP_INTERNALS)
-            _BLOCKS.setdefault(wrapper, []).append(self)
+            _DISABLED_BY.setdefault(wrapper, []).append(self)
             self._patch(wrapper)
-            _disarm(wrapper)
+            _deactivate_reducers(wrapper)
             assert wrapper.process_group is not None
             self._on_found(wrapper.process_group.size(), is_new)
 
@@ -99,10 +100,10 @@ class DisabledWrappers:
             enter(replace(wrapper, function.__name__, function.__get__(wrapper), reason))
         reason = "Lightning and Accelerate call DDP's reducer outside the wrapper's forward pass"
         for entry in private.REDUCER_ENTRIES:
-            enter(wrap(dist.Reducer, entry.name, _arm_reducer, reason, private.disable_dynamo))
+            enter(wrap(dist.Reducer, entry.name, _on_activation, reason, private.disable_dynamo))
 
 
-def _disarm(wrapper: Any) -> None:
+def _deactivate_reducers(wrapper: Any) -> None:
     """Keep the wrapper's reducers from averaging in later backward passes."""
     if hasattr(wrapper, "reducer"):  # It stays active after a forward pass without backward.
         private.RESET_STATE.of(wrapper.reducer)()
@@ -110,13 +111,13 @@ def _disarm(wrapper: Any) -> None:
         hooks.pop().remove()
 
 
-def _arm_reducer(original: Any, reducer: Any, /, *args: Any) -> None:
-    """Stand in for a call that activates a reducer. For a disabled wrapper, tell its blocks."""
-    owners = (each for each in _BLOCKS if vars(each).get("reducer") is reducer)
-    blocks = [block for wrapper in owners for block in _BLOCKS[wrapper]]
-    for block in blocks:
-        block.on_forward(True)
-    if not blocks:
+def _on_activation(original: Any, reducer: Any, /, *args: Any) -> None:
+    """Stand in for a call that activates a reducer. If it is disabled, only report the call."""
+    owners = (each for each in _DISABLED_BY if vars(each).get("reducer") is reducer)
+    disablers = [disabler for wrapper in owners for disabler in _DISABLED_BY[wrapper]]
+    for disabler in disablers:
+        disabler.on_forward(True)
+    if not disablers:
         original(reducer, *args)
 
 
@@ -132,23 +133,23 @@ def _existing_wrappers() -> list[DistributedDataParallel]:
     if not (dist.is_available() and dist.is_initialized()):
         return []
     was_frozen = gc.get_freeze_count() > 0
-    gc.unfreeze()
+    gc.unfreeze()  # `get_referrers` does not search frozen objects.
     kinds = [DistributedDataParallel]
     for kind in kinds:  # The list grows to include all subclasses.
         kinds += kind.__subclasses__()
-    found = [item for item in gc.get_referrers(*kinds) if type(item) in kinds]
+    wrappers = [item for item in gc.get_referrers(*kinds) if type(item) in kinds]
     if was_frozen:
         gc.freeze()
-    return found
+    return wrappers
 
 
 def _pre_forward(self: Any, *inputs: Any, **kwargs: Any) -> tuple[Any, Any]:
     """Adopt rank 0's buffers, report the state of `no_sync`, and move the inputs as DDP does."""
-    for block in _BLOCKS.get(self, ()):
-        if block.broadcast_buffers.pending is not None:
-            block.broadcast_buffers.adopt()
+    for disabler in _DISABLED_BY.get(self, ()):
+        if disabler.broadcast_buffers.pending is not None:
+            disabler.broadcast_buffers.adopt()
         if torch.is_grad_enabled():
-            block.on_forward(self.require_backward_grad_sync)
+            disabler.on_forward(self.require_backward_grad_sync)
     if not self.device_ids:
         return inputs, kwargs
     device = torch.device(self.device_type, self.device_ids[0])
@@ -171,7 +172,7 @@ def join(
             "join() inside distribute() supports only divide_by_initial_world_size=True and "
             "throw_on_early_termination=False; use these defaults"
         )
-    return _BLOCKS[self][-1].join() if enable else contextlib.nullcontext()
+    return _DISABLED_BY[self][-1].join() if enable else contextlib.nullcontext()
 
 
 def _register_accum_grad_hook(self: Any) -> None:

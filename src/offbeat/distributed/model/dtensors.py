@@ -39,10 +39,10 @@ def local_gradient(gradient: Tensor, parameter: Tensor) -> Tensor:
 
 def like(parameter: Tensor, shard: Tensor) -> Tensor:
     """Give a local tensor the device, memory format and sharding of a parameter."""
-    own = local(parameter)
-    shard = shard.to(own.device)
-    if not own.is_contiguous() and not shard.is_sparse:
-        shard = own.to(shard.dtype, copy=True).copy_(shard)
+    template = local(parameter)
+    shard = shard.to(template.device)
+    if not template.is_contiguous() and not shard.is_sparse:
+        shard = template.to(shard.dtype, copy=True).copy_(shard)
     if not is_dtensor(parameter):
         return shard
     from torch.distributed.tensor import DTensor
@@ -55,21 +55,21 @@ def like(parameter: Tensor, shard: Tensor) -> Tensor:
 
 def state_like(optimizer: Optimizer, parameter: Tensor, state: Mapping[str, Any]) -> dict[str, Any]:
     """Place a parameter's local optimizer state where the optimizer expects it."""
-    # Step counters stay on the CPU, except in these implementations.
+    # Step counters stay on the CPU, except in fused and capturable optimizers.
     moves_counters = any(
         (group.get("fused") or group.get("capturable"))
         and any(p is parameter for p in group["params"])
         for group in optimizer.param_groups
     )
 
-    def placed(value: Any) -> Any:
+    def place(value: Any) -> Any:
         if not isinstance(value, Tensor) or (value.dim() == 0 and not moves_counters):
             return value
         if value.dim() and value.shape == local(parameter).shape:
             return like(parameter, value)
         return value.to(parameter.device)
 
-    return {key: placed(value) for key, value in state.items()}
+    return {key: place(value) for key, value in state.items()}
 
 
 def worker_mesh(parameters: Iterable[Tensor]) -> DeviceMesh | None:

@@ -34,13 +34,13 @@ def members(optimizer: Optimizer) -> list[Optimizer]:
 
 def nested(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer and all optimizers that it wraps, directly or indirectly."""
-    found = [optimizer]
-    for outer in found:
+    optimizers = [optimizer]
+    for outer in optimizers:  # The list grows during the loop.
         for value in vars(outer).values():
             for item in _items(value):
-                if isinstance(item, Optimizer) and all(item is not known for known in found):
-                    found.append(item)
-    return found
+                if isinstance(item, Optimizer) and all(item is not seen for seen in optimizers):
+                    optimizers.append(item)
+    return optimizers
 
 
 def _items(value: Any) -> Iterable[Any]:
@@ -58,19 +58,19 @@ def has_replaced_step(optimizer: Optimizer) -> bool:
     )
 
 
-def require_copyable(optimizer: Optimizer, user: str) -> None:
-    """Raise ValueError if `rebind` cannot copy the optimizer. `user` names what needs the copy."""
+def require_copyable(optimizer: Optimizer, needed_by: str) -> None:
+    """Raise ValueError if `rebind` cannot copy the optimizer for the feature `needed_by`."""
     for member in members(optimizer):
         name = type(member).__name__
         if wrapped := nested(member)[1:]:
             raise ValueError(
                 f"optimizer {name} wraps another optimizer ({type(wrapped[0]).__name__}), but "
-                f"{user} needs to copy it; pass a list of optimizers, or one that stores its "
+                f"{needed_by} needs to copy it; pass a list of optimizers, or one that stores its "
                 "state in self.state"
             )
         if has_replaced_step(member):
             raise ValueError(
-                f"step() was replaced on this {name} instance, but {user} needs to copy it; "
+                f"step() was replaced on this {name} instance, but {needed_by} needs to copy it; "
                 "override step() in a subclass"
             )
 
@@ -91,10 +91,11 @@ def rebind(
     """Return a copy of an optimizer that updates the counterparts of its parameters.
 
     Args:
+        counterparts: The tensor that replaces each parameter. Other parameters are left out.
         settings: Values to override in each parameter group.
     """
     copies: list[Optimizer] = []
-    position = 0
+    position = 0  # The index of the user's group, which its copy stores as "original".
     for member in members(optimizer):
         # Bypass the constructor, whose arguments cannot be recovered.
         clone = object.__new__(type(member))
@@ -120,7 +121,8 @@ def rebind(
 class InnerOptimizer(MixedPrecisionOptimizer):
     """Gives the optimizer the gradients that it would get from the module.
 
-    Missing gradients are None, and SparseAdam's are sparse.
+    Missing gradients are None, and those for SparseAdam are sparse. Both need one tensor per
+    parameter, so they make it call `separate`, which stops fusing tensors.
     """
 
     unusable: ClassVar[Mapping[str, str]] = {"LBFGS": UNUSABLE["LBFGS"]}

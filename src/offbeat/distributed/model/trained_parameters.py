@@ -45,8 +45,9 @@ class TrainedParameters:
         dtype: The dtype of the flat vector, which can represent every parameter.
         mesh: The mesh over which the worker's model is distributed, if it is.
         shard: The index of this rank within its worker.
-        marks_missing: Whether missing gradients are recognized by their values, which takes reads
-            from the device. If not, the ranks exchange `missing()`.
+        named: The (name, parameter) pairs, in the module's order.
+        marks_missing: Whether missing gradients are recognized by their values (see `gradients`),
+            which takes reads from the device. If not, the ranks exchange `missing()`.
 
     Raises:
         ValueError: If the module or the optimizer is not supported.
@@ -107,13 +108,13 @@ class TrainedParameters:
     def gradients(self) -> list[Tensor]:
         """Return `.grad` as dense, contiguous, local tensors of `dtype`, copying only if needed.
 
-        A missing gradient is filled with -0.0 (`MISSING`), which a sum keeps only if all terms have
-        it.
+        A missing gradient is filled with -0.0 (`MISSING`). A sum is -0.0 only if all its terms are,
+        so the mark survives an all-reduce exactly if no rank has that gradient.
         """
         tensors: list[Tensor] = []
         for parameter in self.parameters:
             if (gradient := parameter.grad) is None:
-                tensors.append(self._missing(local(parameter).shape))
+                tensors.append(self._missing_gradient(local(parameter).shape))
                 continue
             if gradient.requires_grad:  # After `backward(create_graph=True)`.
                 gradient = gradient.detach()
@@ -125,7 +126,7 @@ class TrainedParameters:
                 gradient = gradient.to(self.dtype)
             tensors.append(gradient.contiguous())
         for index in missing_tensors(tensors) if self.marks_missing else ():
-            if self.parameters[index].grad is not None and not self._is_sparse(index):
+            if self.parameters[index].grad is not None and not self._has_sparse_gradient(index):
                 # This real gradient happens to be all -0.0, so keep it from counting as missing.
                 tensors[index] = torch.zeros_like(tensors[index])
         return tensors
@@ -136,7 +137,7 @@ class TrainedParameters:
 
     def no_gradients(self) -> list[Tensor]:
         """Return a tensor for each parameter that marks its gradient as missing."""
-        return [self._missing(shape) for shape in self.layout.shapes]
+        return [self._missing_gradient(shape) for shape in self.layout.shapes]
 
     def set_gradients(self, tensors: Sequence[Tensor], missing: Collection[int]) -> None:
         """Store tensors in `.grad`, and None at the indices `missing`. Inverts `gradients`."""
@@ -150,11 +151,11 @@ class TrainedParameters:
                 is_sparse = index in self._sparse or (current is not None and current.is_sparse)
                 parameter.grad = to_sparse(tensor) if is_sparse else tensor
 
-    def _is_sparse(self, index: int) -> bool:
+    def _has_sparse_gradient(self, index: int) -> bool:
         gradient = self.parameters[index].grad
         return gradient is not None and gradient.is_sparse
 
-    def _missing(self, shape: Sequence[int]) -> Tensor:
+    def _missing_gradient(self, shape: Sequence[int]) -> Tensor:
         return torch.full(shape, MISSING, dtype=self.dtype, device=self.device)
 
     def _require_all_in_model(self, optimizer: Optimizer) -> None:
@@ -213,8 +214,8 @@ def require_usable(optimizer: Optimizer) -> None:
 
 _NOTHING = object()
 """A sentinel that matches no value in a parameter group."""
-_SETTINGS = (int, float, str, tuple, type(None))  # `isinstance` is 10x slower with a union.
-_EXACT_TYPES = frozenset({bool, *_SETTINGS})
+_SETTING_TYPES = (int, float, str, tuple, type(None))  # `isinstance` is 10x slower on a union.
+_EXACT_TYPES = frozenset({bool, *_SETTING_TYPES})  # A faster test for the usual values.
 
 
 def settings_of(optimizer: Optimizer) -> list[dict[str, Any]]:
@@ -247,7 +248,7 @@ class ChangeDetector:
 def changed_settings(
     before: Sequence[Mapping[str, Any]], after: Sequence[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return only each group's changed values. An optimizer may keep counters in the others."""
+    """Return only each group's changed values, so applying them resets no optimizer's counters."""
     return [
         {key: value for key, value in new.items() if key not in old or old[key] != value}
         for old, new in zip(before, after, strict=True)
@@ -256,13 +257,13 @@ def changed_settings(
 
 def plain(group: Mapping[str, Any]) -> dict[str, Any]:
     """Return a group's hyperparameters, with one-element tensors converted to numbers."""
-    found: dict[str, Any] = {}
+    settings: dict[str, Any] = {}
     for key, value in group.items():
-        if type(value) in _EXACT_TYPES or isinstance(value, _SETTINGS):
-            found[key] = value
+        if type(value) in _EXACT_TYPES or isinstance(value, _SETTING_TYPES):
+            settings[key] = value
         elif isinstance(value, Tensor) and value.numel() == 1:
-            found[key] = value.item()
-    return found
+            settings[key] = value.item()
+    return settings
 
 
 def to_json(settings: Sequence[Mapping[str, Any]], keys: Collection[str] = SCHEDULED) -> str:

@@ -48,9 +48,9 @@ class WriteGuard:
         self, trained: TrainedParameters, optimizer: Optimizer, copy_reason: str | None
     ) -> None:
         self._trained, self._optimizer, self._copy_reason = trained, optimizer, copy_reason
-        self._outside = {name: (p, p._version) for name, p in trained.foreign}
-        """The parameters outside the optimizer, and their initial versions."""
-        self._names_to_check = itertools.cycle(self._outside)
+        self._foreign = {name: (p, p._version) for name, p in trained.foreign}
+        """Each parameter that is not in the optimizer and its last accepted version, by name."""
+        self._names_to_check = itertools.cycle(self._foreign)
         self.expects_write = False
         """Whether to accept in-place changes made before the next step."""
         self._checksums: Tensor | None = None
@@ -107,10 +107,10 @@ class WriteGuard:
         To keep steps cheap, each call checks the version counter of only one parameter, in turn.
         """
         if self.expects_write:
-            self._outside = {key: (p, p._version) for key, (p, _) in self._outside.items()}
+            self._foreign = {key: (p, p._version) for key, (p, _) in self._foreign.items()}
         if (name := next(self._names_to_check, None)) is None:
             return
-        parameter, version = self._outside[name]
+        parameter, version = self._foreign[name]
         if parameter._version == version:
             return
         if parameter.requires_grad and not is_distributed(parameter):
@@ -119,7 +119,7 @@ class WriteGuard:
                 "pass all optimizers to distribute(), as a list or in nested blocks"
             )
         # The parameter is frozen or another block trains it, so accept the change.
-        self._outside[name] = parameter, parameter._version
+        self._foreign[name] = parameter, parameter._version
 
     def _current_checksums(self) -> Tensor:
         """Sum each parameter's bits as integers, since version counters miss writes to `.data`."""

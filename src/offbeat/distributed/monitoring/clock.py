@@ -27,18 +27,20 @@ class BusyClock(Generic[T]):
 
     def __init__(self, device: torch.device) -> None:
         self._device = None if device.type == "cpu" else device
-        self._start = time.monotonic() - WAITING.seconds
+        self._lap_start = time.monotonic() - WAITING.seconds
+        """The start of the current lap, on a clock that stands still during waits."""
         self._events: list[Any] = []
         """The beginning and the end of each period of work in the current lap."""
         self._laps = deque[tuple[T, float, list[Any]]]()
+        """The label, the seconds measured on the CPU and the device events of each unread lap."""
         self._cleanup = contextlib.ExitStack()
         self._cleanup.enter_context(counting_waits(on_device=self._device is not None))
         if self._device is not None:
-            self._record()
-            WAITING.listeners.append(self._record)
-            self._cleanup.callback(WAITING.listeners.remove, self._record)
+            self._record_event()
+            WAITING.listeners.append(self._record_event)
+            self._cleanup.callback(WAITING.listeners.remove, self._record_event)
 
-    def _record(self) -> None:
+    def _record_event(self) -> None:
         assert self._device is not None
         if not self._is_capturing():
             self._events.append(event := torch.Event(self._device, enable_timing=True))
@@ -50,11 +52,11 @@ class BusyClock(Generic[T]):
 
     def lap(self, label: T) -> None:
         """End the current lap and begin the next. `finished` later yields it with this label."""
-        start, self._start = self._start, time.monotonic() - WAITING.seconds
+        start, self._lap_start = self._lap_start, time.monotonic() - WAITING.seconds
         if self._device is not None:
-            self._record()
-        self._laps.append((label, self._start - start, self._events))
-        self._events = self._events[-1:]
+            self._record_event()
+        self._laps.append((label, self._lap_start - start, self._events))
+        self._events = self._events[-1:]  # The event that ends one lap begins the next.
 
     def finished(self, *, wait: bool = False) -> Iterator[tuple[T, float]]:
         """Yield the label and the busy seconds of each lap that the device has completed."""

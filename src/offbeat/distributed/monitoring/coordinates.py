@@ -29,12 +29,12 @@ _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
 
 
 def is_sampled(step: int) -> bool:
-    """Select a decreasing fraction of the steps, in a pattern that no method's period matches."""
+    """Select a decreasing fraction of the steps, aperiodically, to avoid a method's own period."""
     return step * _GOLDEN_RATIO % 1 < min(0.25, 5 / math.sqrt(step + 1))
 
 
 def tick(seconds: float) -> int:
-    """Return the index of a time interval. Asynchronous workers take one sample per interval."""
+    """Return the index of a growing time interval, in which an asynchronous worker samples once."""
     return int(8 * math.sqrt(seconds))
 
 
@@ -51,6 +51,7 @@ class Coordinates:
         total, ends = sum(sizes), np.cumsum(sizes)
         drawn = np.random.default_rng(0).choice(total, min(total, COORDINATES), replace=False)
         drawn.sort()
+        # Split the indices by parameter, and make each relative to the start of its parameter.
         parts = np.split(drawn, drawn.searchsorted(ends[:-1]))
         self._indices = [
             (parameter, torch.tensor(part - end + size, device=local(parameter).device))
@@ -62,7 +63,7 @@ class Coordinates:
 
     @torch.no_grad()
     def sample(self, scale: Scalar) -> Tensor:
-        """Return the parameters and the unscaled gradients at the coordinates, as (2, k)."""
+        """Return the sampled parameters and gradients as (2, k), undoing the loss's `scale`."""
         x, gradients = list[Tensor](), list[Tensor]()
         for parameter, indices in self._indices:
             x.append(_take(parameter, indices))
@@ -86,9 +87,10 @@ class Alignment:
         self.pending = [deque[Sample](maxlen=MAX_PENDING) for _ in range(workers)]
 
     def estimates(self, absent: Collection[int]) -> Iterator[tuple[Sample, float, float]]:
-        """Yield a sample of each complete group, with the consensus distance and the excess loss.
+        """Yield the earliest sample, consensus distance and excess loss of each complete group.
 
-        A worker whose step spans several ticks had the same parameters at all of them.
+        A group consists of each worker's oldest sample. Only those with the lowest key are used up,
+        because a worker whose step spans several ticks had the same parameters at all of them.
         """
         # Wait for a sample from every worker, except from absent ones that have none queued.
         while queues := [q for worker, q in enumerate(self.pending) if q or worker not in absent]:

@@ -60,7 +60,7 @@ class BALANCED:
 
 
 def waiting() -> AbstractContextManager[None]:
-    """Return `WAITING` in the training thread, and in the threads that run its backward passes."""
+    """Return `WAITING` in the main thread or a backward pass, and a no-op context elsewhere."""
     is_main = threading.current_thread() is threading.main_thread()
     return WAITING if is_main or current_autograd_node() is not None else nullcontext()
 
@@ -70,18 +70,19 @@ def counting_waits(*, on_device: bool) -> Generator[None]:
     """Also count the script's waits for `torch.distributed` operations."""
     reason = "Measure how long the script waits for other ranks"
     with ExitStack() as stack:
-        stack.enter_context(wrap(dist.Work, "wait", _wait, reason))
+        stack.enter_context(wrap(dist.Work, "wait", _as_wait, reason))
         for name in communicating_methods() if on_device else ():  # NCCL may return no `Work`.
-            stack.enter_context(wrap(dist.ProcessGroup, name, _wait, reason, disable_dynamo))
+            stack.enter_context(wrap(dist.ProcessGroup, name, _as_wait, reason, disable_dynamo))
         yield
 
 
-def _wait(original: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _as_wait(original: Any, /, *args: Any, **kwargs: Any) -> Any:
     with waiting():
         return original(*args, **kwargs)
 
 
-def _recorded(host: Host) -> dict[str, float]:
+def _recorded_values(host: Host) -> dict[str, float]:
+    """Return the values that the method has reported with `node.record`."""
     if not any(Recorded in node.states for node in host.scheduler.nodes.values()):
         return {}
     with host.lock:
@@ -93,12 +94,13 @@ class Counters:
 
     def __init__(self) -> None:
         self._start, self._waited = time.monotonic(), WAITING.seconds
-        self._sent = self._version = self._sent_earlier = 0
+        self._sent_at_last_step = self._version = self._sent_earlier = 0
 
     def carry_over(self, ended: Host) -> None:
         """Keep the bytes of a host in the totals after a restart has replaced it."""
         self._sent_earlier += ended.records.bytes_sent
-        self._sent, self._version = self._sent - ended.records.bytes_sent, 0
+        self._sent_at_last_step -= ended.records.bytes_sent  # The new host counts from zero.
+        self._version = 0
 
     def before_step(self, host: Host) -> None:
         """Read the parameters' version before the first step. `after_step` tracks it from there."""
@@ -110,13 +112,14 @@ class Counters:
         # Without a recorded staleness, count the server's steps since the last reply, except the
         # one that applied this worker's gradient.
         behind = max(0, version - self._version - 1)
-        sent = max(0, records.bytes_sent - self._sent)
-        self._sent, self._version = records.bytes_sent, version
-        return sent, records.staleness.get(host.index, behind), _recorded(host)
+        sent = max(0, records.bytes_sent - self._sent_at_last_step)
+        self._sent_at_last_step, self._version = records.bytes_sent, version
+        return sent, records.staleness.get(host.index, behind), _recorded_values(host)
 
     def totals(self, host: Host | None) -> dict[str, float]:
+        """Return the entries of `stats()`, with NaN for those that this class does not measure."""
         return (
-            ({} if host is None else _recorded(host))
+            ({} if host is None else _recorded_values(host))
             | {
                 "seconds": time.monotonic() - self._start,
                 "wait_seconds": WAITING.seconds - self._waited,
