@@ -29,7 +29,7 @@ from ..util.patches import wrap
 from ..util.private_names import require
 from ..util.torch_private import ALL_REDUCE, BARRIER, SEQUENCE_NUMBER, disable_dynamo, tree_leaves
 
-_OPERATIONS = (
+_METHOD_PREFIXES = (
     *("allreduce", "allgather", "_allgather_base", "all_gather", "alltoall", "all_to_all"),
     *("reduce", "_reduce_scatter_base", "broadcast", "gather", "scatter"),
     *("send", "recv", "barrier", "monitored_barrier"),
@@ -63,7 +63,7 @@ class CollectiveCall:
 
 Observer = Callable[[CollectiveCall], None]
 _observers: dict[object, tuple[int | None, Observer]] = {}
-"""The thread and the callback of each active `observe_collectives` context."""
+"""The thread (None for any) and the callback of each active `observe_collectives` context."""
 
 
 @contextmanager
@@ -84,7 +84,7 @@ def observe_collectives(observer: Observer, *, any_thread: bool = False) -> Gene
 
 
 def communicating_methods() -> list[str]:
-    return [name for name in vars(dist.ProcessGroup) if name.startswith(_OPERATIONS)]
+    return [name for name in vars(dist.ProcessGroup) if name.startswith(_METHOD_PREFIXES)]
 
 
 def world_collectives() -> int:
@@ -100,29 +100,30 @@ def _hooks() -> dict[str, Callable[..., Any]]:
 
 
 def _observe(name: str, original: Any, group: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Stand in for the method `name` of `ProcessGroup`: tell the observers, then call it."""
     thread = threading.get_ident()
-    observers = [each for owner, each in list(_observers.values()) if owner in (thread, None)]
+    observers = [each for watched, each in list(_observers.values()) if watched in (thread, None)]
     if observers and not OWN_COLLECTIVES.get():
         tensors = [each for each in tree_leaves(args) if isinstance(each, Tensor)]
-        call = replace(_describe(name, group), method=name, tensors=tensors)
+        call = replace(_describe_call(name, group), method=name, tensors=tensors)
         for observer in reversed(observers):
             observer(call)
     return original(group, *args, **kwargs)
 
 
-def _describe(operation: str, group: dist.ProcessGroup) -> CollectiveCall:
+def _describe_call(operation: str, group: dist.ProcessGroup) -> CollectiveCall:
     """Walk the stack outwards to find the call's public name and the user's line that led to it."""
     location, library, entry = "an unknown line", None, ""
     for frame, line in traceback.walk_stack(inspect.currentframe()):
         file, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__"))
         if module == "torch.distributed.distributed_c10d" and library is None:
-            operation = frame.f_code.co_name
+            operation = frame.f_code.co_name  # The outermost such function is the public one.
         elif module.startswith(("torch.", "offbeat.")):
             continue
-        elif {"site-packages", "dist-packages"} & {*file.split(os.sep)}:
+        elif {"site-packages", "dist-packages"} & {*file.split(os.sep)}:  # An installed library.
             entry = module
             if library is None:
                 location, library = f"{file}:{line}", module.partition(".")[0]
-        elif not file.startswith(_STANDARD_LIBRARY):
+        elif not file.startswith(_STANDARD_LIBRARY):  # The user's code.
             return CollectiveCall(operation, group, f"{file}:{line}", library, entry)
     return CollectiveCall(operation, group, location, library, entry)

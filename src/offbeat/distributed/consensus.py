@@ -34,7 +34,8 @@ def consensus_model(
 ) -> tuple[Sequence[Tensor], set[int]]:
     """Return a new tensor for each consensus parameter, and the contributing nodes.
 
-    This is a collective. The nodes in `without` receive the model but do not contribute.
+    This is a collective. The nodes in `without` receive the model but do not contribute. `what`
+    names the call in error messages.
 
     Raises:
         RunError: If a rank that the model needs has failed or timed out.
@@ -42,21 +43,23 @@ def consensus_model(
     host, method = channel.host, channel.host.scheduler.method
     worker = host.scheduler.nodes[channel.rank]
     layout, template = worker.layout, worker.parameters
-    width = max(1, GATHERED // (worker.size * template.itemsize * ALIGNED)) * ALIGNED
-    if layout.size <= width or not _is_elementwise(method):
-        model, ranks = _gathered_model(channel, host.final_snapshots(), what, without)
+    # The number of elements per node, rounded down to a multiple of `ALIGNED`.
+    slice_size = max(1, GATHERED // (worker.size * template.itemsize * ALIGNED)) * ALIGNED
+    if layout.size <= slice_size or not _is_elementwise(method):
+        model, ranks = _gather_model(channel, host.final_snapshots(), what, without)
         return [view.to(template, copy=True) for view in layout.views(model)], ranks
     release_freed_memory()
     tensors = [template.new_empty(shape) for shape in layout.shapes]
     result = PiecewiseVector(layout=layout, tensors=tensors, new=lambda: torch.empty_like(template))
-    contributions, ranks = _contributions(channel), set[int]()
-    for start in range(0, layout.size, width):
+    contributions, ranks = _local_contributions(channel), set[int]()
+    for start in range(0, layout.size, slice_size):
         slices: list[Snapshot] = []
         for offset, whole in contributions:
-            values = whole.parameters[max(0, start - offset) : max(0, start + width - offset)]
+            # A server holds only the elements from `offset` on, so its slice may be empty.
+            values = whole.parameters[max(0, start - offset) : max(0, start + slice_size - offset)]
             slices.append(dataclasses.replace(whole, parameters=shareable(channel, values)))
-        model, ranks = _gathered_model(channel, slices, what, without)
-        parts = result.parts(start, start + width)
+        model, ranks = _gather_model(channel, slices, what, without)
+        parts = result.parts(start, start + slice_size)
         for part, values in zip(parts, model.split([len(part) for part in parts]), strict=True):
             part.copy_(values)
     return tensors, ranks
@@ -71,13 +74,14 @@ def _is_elementwise(method: Method) -> bool:
     )
 
 
-def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
+def _local_contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
     """Return the offset and the values of each local node's part of the model, avoiding copies."""
     host, scheduler = channel.host, channel.host.scheduler
     method, shards = scheduler.method, scheduler.nodes[channel.rank].shards
     contributions: list[tuple[int, Snapshot]] = []
     with host.lock:
         has_unread = any(unread_model_messages(scheduler, rank) for rank in scheduler.nodes)
+        # `final_snapshots` copies the nodes, to add the unread messages that carry parameters.
         for node in host.final_snapshots() if has_unread else scheduler.nodes.values():
             offset, values, states = 0, node.parameters, {}
             if not isinstance(method, ServerMethod):
@@ -92,7 +96,7 @@ def _contributions(channel: Channel) -> list[tuple[int, Snapshot]]:
     return contributions
 
 
-def _gathered_model(
+def _gather_model(
     channel: Channel, local_snapshots: Sequence[Snapshot], what: str, without: Collection[int]
 ) -> tuple[Tensor, set[int]]:
     """Exchange the nodes' copies with all ranks. Return their model and the contributing nodes."""
@@ -116,7 +120,8 @@ def _gathered_model(
     try:
         model = channel.host.scheduler.method.model([copies[rank] for rank in sorted(contributors)])
     except ModelLost:
-        raise channel.loss_of(max(set(range(len(channel.host.placement))) - contributors)) from None
+        missing_nodes = set(range(len(channel.host.placement))) - contributors
+        raise channel.loss_of(max(missing_nodes)) from None
     return model, contributors
 
 

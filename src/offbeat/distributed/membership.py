@@ -27,7 +27,7 @@ class FixedMembership(Membership):
     """Starts and finishes a block with collectives of all ranks.
 
     Args:
-        leaders: The first rank of each worker, if workers have several replicas.
+        leaders: The rendezvous of the workers' first ranks, if each worker is a DDP group.
     """
 
     def __init__(self, leaders: Rendezvous | None = None) -> None:
@@ -46,7 +46,7 @@ class FixedMembership(Membership):
         trainer, options = self.trainer, self.trainer.options
         algorithm = trainer.job_settings.all_reduce
         if algorithm in BACKENDS and options.allows_backend:
-            algorithm = "ring"  # The backend computes all means, not the transport.
+            algorithm = "ring"  # A placeholder, since the backend will compute all means.
         settings, device = trainer.job_settings, trainer.trained.device
         rank_host = connected(trainer.job, options, settings, trainer.record, algorithm, device)
         try:
@@ -62,7 +62,7 @@ class FixedMembership(Membership):
         """Use torch.distributed if the user asks for it or every rank has an accelerator."""
         job, options, trained = self.trainer.job, self.trainer.options, self.trainer.trained
         name = default_backend(job, trained.device, allowed=not options.access.needs_transport)
-        if options.all_reduce is not None:
+        if options.all_reduce is not None:  # The user's choice overrides the default.
             name = options.all_reduce if options.all_reduce in BACKENDS else None
         if name is not None:
             rank_host.use(TorchCollectives(rank_host.channel, job, name, trained.device))
@@ -86,7 +86,7 @@ class FixedMembership(Membership):
         if trainer.options.copy_reason is None:
             trainer.stepper.use_this_thread()
         # Compute gradients at a copy of the parameters if a background task may change them
-        # meanwhile. Those of built-in synchronous methods only communicate.
+        # meanwhile. The tasks of built-in synchronous methods never do.
         trainer.host.executor.copies_snapshots = not (method.synchronous and is_built_in(method))
         for node in trainer.new_nodes():
             trainer.host.add(node)
@@ -118,7 +118,7 @@ class FixedMembership(Membership):
                 # Finish all transfers first, so that peers get this rank's tensors before its exit.
                 with trainer.collective():
                     rank_host.backends.advance()
-                    rank_host.backends.total([0])
+                    rank_host.backends.total([0])  # This sum serves as a barrier.
             trainer.stepper.take_writes()
         trainer.phase = Phase.STOPPED
         with trainer.checkpoints.collective():

@@ -122,6 +122,7 @@ class Membership(ABC):
         self.trainer.stepper.step(loss, is_averaged=is_averaged, has_data=has_data)
 
     def register_state(self, name: str, stateful: Stateful) -> bool:
+        """Return whether a peer's state was loaded into the object, which needs `min_workers`."""
         return False
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
@@ -152,14 +153,15 @@ class MethodTrainer(RankTrainer):
         membership: Membership,
         previous: MethodTrainer | None = None,
     ) -> None:
-        method, kept = options.method, () if previous is None else previous.trained.parameters
+        method = options.method
+        kept = () if previous is None else previous.trained.parameters
         trained = TrainedParameters(module, optimizer, method, kept)
         super().__init__(trained, optimizer, proxy, options)
         if options.copy_reason is not None:
             require_copyable(optimizer, options.copy_reason)
         self.membership, membership.trainer = membership, self
         self.job = job = (
-            membership.rendezvous() if previous is None else previous._next_job(trained)
+            membership.rendezvous() if previous is None else previous._next_rendezvous(trained)
         )
         self.rank, self.size, self.local_rank = job.rank, job.size, trained.shard
         self.record = options.record
@@ -174,10 +176,12 @@ class MethodTrainer(RankTrainer):
         self.completed_steps = 0 if previous is None else previous.completed_steps
         self.consensus_ranks = list(range(self.size))
         self._has_restored_optimizer = self._is_released = self._has_started = False
-        self._remains: StoppedState | None = None
+        self._stopped_state: StoppedState | None = None
         """The source of `state_dict()` once an error has stopped training."""
         self.log: GradientLog | None = None
         self.job_settings = JobSettings.of(trained, optimizer, method, options.seed, all_reduce)
+
+        # Connect and start. From here on, an error must also disconnect.
         self.rank_host = membership.connect()
         self.host, self.channel = self.rank_host.host, self.rank_host.channel
         self.guard = WriteGuard(trained, optimizer, options.copy_reason)
@@ -192,7 +196,7 @@ class MethodTrainer(RankTrainer):
             membership.start()
             self.checkpoints.start()
             if not membership.is_joiner:
-                self._resume(loaded)
+                self._resume_loaded_state(loaded)
             if (options.ranks_per_worker or 1) == 1:
                 self._replace_ddp()
             self._has_started = True
@@ -202,7 +206,7 @@ class MethodTrainer(RankTrainer):
 
     # Starting
 
-    def _next_job(self, trained: TrainedParameters) -> Rendezvous:
+    def _next_rendezvous(self, trained: TrainedParameters) -> Rendezvous:
         """Return the same ranks under fresh store keys, for the trainer that replaces this one."""
         trained.shard = self.trained.shard
         store = PrefixStore("restart", self.job.store)
@@ -241,6 +245,7 @@ class MethodTrainer(RankTrainer):
         with self.host.lock:
             counts = OperationCounts(channel, self.settings.encoded)
             self._speeds = Speeds(channel)
+        # Only a worker's first shard prints notices. An elastic job has its own for failed ranks.
         omits_absences = self.membership.is_elastic or trained.shard or not method.survives_loss
         self.absences = None if omits_absences else AbsenceReporter(channel)
         self._may_advise_sharing = method.can_share_batches and self.size > 1 and not trained.shard
@@ -269,7 +274,7 @@ class MethodTrainer(RankTrainer):
         self._began_finite = all_finite(trained.parameters)
         """If False, the model began with non-finite values, so they do not show divergence."""
 
-    def _resume(self, loaded: dict[str, Any] | None) -> None:
+    def _resume_loaded_state(self, loaded: dict[str, Any] | None) -> None:
         """Restore the method state of a state dict that was loaded before this block."""
         if (saved := self.checkpoints.agree_on_loaded(loaded)) is None:
             return
@@ -288,18 +293,19 @@ class MethodTrainer(RankTrainer):
         elif options.sync_gradients is None:
             averager.advise(may_overlap=options.follows_wrapper)
 
-        def on_found(ranks: int, is_new: bool) -> None:
+        def on_wrapper(wrapper_size: int, is_new: bool) -> None:
             self.guard.expects_write |= is_new  # DDP's constructor broadcasts the parameters.
             is_intended = options.mesh is not None or options.ranks_per_worker is not None
-            if 1 < ranks < self.size and self.rank == 0 and not is_intended:
+            if 1 < wrapper_size < self.size and self.rank == 0 and not is_intended:
                 say(
-                    f"DDP over {ranks} ranks is disabled, and each of the {self.size} ranks is a "
-                    f"worker; pass ranks_per_worker={ranks} to average gradients within each group"
+                    f"DDP over {wrapper_size} ranks is disabled, and each of the {self.size} ranks "
+                    f"is a worker; pass ranks_per_worker={wrapper_size} to average gradients "
+                    "within each group"
                 )
             if options.follows_wrapper:
                 averager.average_after_backward()
 
-        self._disable_ddp(on_found)
+        self._disable_ddp(on_wrapper)
 
     def new_nodes(self) -> list[Node]:
         """Create this rank's worker and servers from the module's current parameters."""
@@ -338,6 +344,7 @@ class MethodTrainer(RankTrainer):
                 self.settings.update()
                 self.membership.step(loss, is_averaged=is_averaged, has_data=True)
         self.completed_steps += 1
+        # `LOOPS` is non-empty while the ranks share their batches.
         if self.host.router.departed and self.absences is not None:
             self.absences.report(TAKEN_OVER if LOOPS else UNUSED)
         if self._may_advise_sharing and not LOOPS:
@@ -347,7 +354,9 @@ class MethodTrainer(RankTrainer):
     def discard_gradients(self, *, may_step: bool = True) -> None:
         if not self._in_lockstep or self.phase is not Phase.TRAINING or not self.stepper.pending:
             return
-        if self.averager.discard() and self._discarded.is_due() and may_step:
+        only_step_communicates = self.averager.discard()
+        if only_step_communicates and self._discarded.is_due() and may_step:
+            # The loop skips a step for which the other ranks wait, so take it without data.
             with self._stepping():
                 self.settings.update()
                 self.membership.step(None, is_averaged=False, has_data=False)
@@ -375,13 +384,13 @@ class MethodTrainer(RankTrainer):
             )
 
     def restarted(self) -> MethodTrainer:
-        module, user, options = self.trained.module, self.optimizer, self.options
+        module, optimizer, options = self.trained.module, self.optimizer, self.options
         self.require_restartable(self.trained.addition() or "")
-        TrainedParameters(module, user, options.method)  # Validate before this trainer is closed.
+        TrainedParameters(module, optimizer, options.method)  # Validate before closing anything.
         try:
             self.membership.finish()
             self._abort()
-            return MethodTrainer(module, user, self._proxy, options, self.membership, self)
+            return MethodTrainer(module, optimizer, self._proxy, options, self.membership, self)
         finally:
             self.end(succeeded=False)
 
@@ -397,10 +406,10 @@ class MethodTrainer(RankTrainer):
             exact = False
         if self.phase is not Phase.CONSENSUS and (exact or dcp.is_calling()):
             self.require_training("state_dict()")
-        if self._remains is not None:
-            return self._remains.state_dict()
+        if self._stopped_state is not None:
+            return self._stopped_state.state_dict()
         self.rank_host.wait_for_device(True)
-        self._gradient_check.read()
+        self._gradient_check.read()  # Raises if a recent gradient was non-finite.
         if self._began_finite:
             require_finite(self.trained.parameters, self.rank, self.completed_steps)
         return self.checkpoints.save(
@@ -441,7 +450,7 @@ class MethodTrainer(RankTrainer):
 
     def load_consensus(self, what: str, number: int, without: Collection[int] = ()) -> None:
         """Load the consensus model into the module. `number` identifies it on all ranks."""
-        module, last = self.trained.module, self.uneven.last
+        module, last_rank = self.trained.module, self.uneven.last
         with torch.inference_mode(False):
             tensors, ranks = consensus_model(self.channel, what, without)
             if self._began_finite and not all_finite(tensors):
@@ -454,7 +463,7 @@ class MethodTrainer(RankTrainer):
             self.trained.binding.assign(tensors)
         self.consensus_ranks = sorted(rank for rank in ranks if rank < self.size)
         # Take the buffers of the rank that trained longest, or else of the lowest rank.
-        source = last if last is not None and last in ranks else min(ranks)
+        source = last_rank if last_rank is not None and last_rank in ranks else min(ranks)
         broadcast_buffers(self.channel, module, source)
         if self.size > 1:
             self.statistics = SharedStatistics(self.job, str(number))
@@ -475,10 +484,10 @@ class MethodTrainer(RankTrainer):
             finally:
                 self._release()
 
-    def restore_optimizer(self, found: OptimizerStates) -> None:
+    def restore_optimizer(self, states: OptimizerStates) -> None:
         """Leave the trained state in the user's optimizer."""
         self._has_restored_optimizer = True
-        load_states(self.optimizer, self.trained.named, found)
+        load_states(self.optimizer, self.trained.named, states)
 
     @contextlib.contextmanager
     def _stepping(self) -> Generator[None]:
@@ -528,7 +537,7 @@ class MethodTrainer(RankTrainer):
                     self.restore_optimizer(
                         OptimizerStates.of_copies(self.host.scheduler.nodes.values())
                     )
-        finally:  # Even after a second Ctrl-C.
+        finally:  # Clean up even after a second Ctrl-C, and hold back further signals.
             with DeferredSignals(lambda: None):
                 if self.phase is not Phase.FINISHED:
                     self.phase = Phase.STOPPED
@@ -539,8 +548,9 @@ class MethodTrainer(RankTrainer):
                     self.trained.binding.release()
                 self.host.finish()
                 self.host.abort()
-                if self._has_started and self.phase is Phase.STOPPED and self._remains is None:
-                    self._remains = self.checkpoints.remains(self.completed_steps)
+                has_failed = self._has_started and self.phase is Phase.STOPPED
+                if has_failed and self._stopped_state is None:
+                    self._stopped_state = self.checkpoints.remains(self.completed_steps)
                 if self.rank_host.backends is not None:
                     self.rank_host.backends.close(succeeded=self.phase is Phase.FINISHED)
                 if self.log is not None:

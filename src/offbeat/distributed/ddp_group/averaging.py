@@ -36,24 +36,26 @@ class WorkerAverager(BackwardAverager):
         self._buckets = Reducer(trained, None, siblings)
         super().__init__(trained, self._buckets, applies=True, communicating=communicating)
         self._siblings, self._on_averaged = siblings, after_backward
-        # The longest message has two checksums, two numbers per bucket and one per parameter.
+        # Reserve room for the longest sum in `reduce`: two checksums, two numbers per bucket and
+        # one per parameter. There are at most as many buckets as parameters.
         siblings.width = 2 + 3 * len(trained.parameters)
         self.average_after_backward()
 
     def reduce(self, tensors: Sequence[Tensor], *, has_data: bool = False) -> list[int]:
         self._has_begun, self._deferred = False, None
         buffers, siblings = self.shared_buffers(), self._siblings
-        # The ranks check that their buffers match, as part of a collective that they need anyway.
-        totals = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
+        # To learn whether their buffers match, the ranks add two checksums to the reducer's sum.
+        buffer_checksums = checksums(str([(b.shape, b.dtype, b.is_cpu) for b in buffers]))
 
         def total(numbers: list[int]) -> list[int]:
-            """Sum the reducer's numbers, leaving the summed checksums in `totals[:2]`."""
-            totals[:] = siblings.sum_in_call("backward()", totals + numbers)
-            return totals[2:]
+            """Sum the reducer's numbers over the ranks, and `buffer_checksums` in place."""
+            sums = siblings.sum_in_call("backward()", buffer_checksums + numbers)
+            buffer_checksums[:] = sums[:2]
+            return sums[2:]
 
         with without_autocast(self._trained.device):
             unused = self._buckets.finish(tensors, has_data=has_data, total=total)
-            if siblings.are_equal(*totals[:2]):
+            if siblings.are_equal(*buffer_checksums):
                 siblings.share_tensors([b for b in buffers if b.device == self._trained.device])
             else:
                 siblings.share_buffers(buffers)

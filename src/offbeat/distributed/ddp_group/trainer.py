@@ -40,7 +40,7 @@ from ..step.nodes import applies_mean_gradient
 from ..worker.siblings import Siblings
 from .averaging import WorkerAverager
 
-_ERRORS = (TrainingFinished, Diverged, RunError, ValueError)
+_FORWARDED_ERRORS = (TrainingFinished, Diverged, RunError, ValueError)
 """Leader exceptions that followers also raise. Followers see any other one as a disconnect."""
 _OPEN_TRAINERS: list[DDPGroupTrainer] = []
 
@@ -49,7 +49,7 @@ class DDPGroupTrainer(RankTrainer):
     """The trainer on each rank of such a worker. It forwards calls to the leader's `MethodTrainer`.
 
     Args:
-        job: The ranks of this worker.
+        job: The rendezvous of this worker's ranks.
         worker: The index of this worker.
         open_trainer: Creates the leader's `MethodTrainer`.
     """
@@ -67,11 +67,12 @@ class DDPGroupTrainer(RankTrainer):
     ) -> None:
         super().__init__(TrainedParameters(module, optimizer), optimizer, proxy, options)
         self.rank, self.local_rank, self.size = worker, job.rank, 0
-        self._job, self._steps, self._has_wrapper = job, 0, False
+        self._job, self._steps, self._has_ddp_wrapper = job, 0, False
         self._require_same_settings()
         self._trainer: MethodTrainer | None = None
         """The method's trainer on the leader, and None on the followers."""
         self._objects: list[Stateful] = []
+        """The objects passed to `register_state`, except data loaders."""
         self._restorations = 0
         """The leader's `Membership.restorations` when the followers last copied its state."""
         self._shared_steps = 0
@@ -106,7 +107,7 @@ class DDPGroupTrainer(RankTrainer):
     def _begin(self) -> None:
         """Copy the leader's model and hyperparameters to the followers, and start averaging."""
         trained = self.trained
-        if self._trainer is None:
+        if self._trainer is None:  # Only the leader keeps optimizer and method state.
             self.optimizer.param_groups[0].pop(EMBEDDED, None)
             for parameter in trained.parameters:
                 self.optimizer.state.pop(parameter, None)
@@ -122,12 +123,12 @@ class DDPGroupTrainer(RankTrainer):
             after_backward=self._on_backward,
         )
         self._install_hooks(averager, has_peers=True)
-        self._disable_ddp(self._on_wrapper)
+        self._disable_ddp(self._on_ddp_wrapper)
         if self._steps:
             self.mark_stepped()
 
-    def _on_wrapper(self, ranks: int, is_new: bool) -> None:
-        self._has_wrapper = True
+    def _on_ddp_wrapper(self, ranks: int, is_new: bool) -> None:
+        self._has_ddp_wrapper = True
         if is_new and self._trainer is not None:
             self._trainer.guard.expects_write = True  # DDP's constructor broadcasts the parameters.
 
@@ -144,15 +145,18 @@ class DDPGroupTrainer(RankTrainer):
     ) -> Any:
         """Run `action` on the leader. All ranks return its result or raise its error.
 
+        The followers also copy the leader's world size, step count, consensus ranks and phase.
+
         Args:
             call: The name of a call that is made in every step. Such a call needs only one
-                collective if the result is `expected`, which must be the same on all ranks.
+                collective if it has its usual outcome.
+            expected: The usual result of that call, which must be the same on all ranks.
         """
         result = failure = status = None
         try:
             if self.local_rank == 0:
                 result = action()
-        except _ERRORS as error:
+        except _FORWARDED_ERRORS as error:
             failure = error
         except BaseException:
             self._abort()
@@ -164,22 +168,25 @@ class DDPGroupTrainer(RankTrainer):
                 trainer.consensus_ranks,
                 trainer.phase.name,
             )
-        kind = next((i for i, kind in enumerate(_ERRORS) if isinstance(failure, kind)), None)
-        outcome: Any = result, status, kind, str(failure)
+        matches = (i for i, kind in enumerate(_FORWARDED_ERRORS) if isinstance(failure, kind))
+        outcome: Any = result, status, next(matches, None), str(failure)
         # All ranks can predict the usual outcome. The barrier tells them whether the leader's
         # differs, and only then is it broadcast.
-        steps, is_leader = self._shared_steps + (call == "step()"), self.local_rank == 0
-        usual = expected, (self.size, steps, self.consensus_ranks, self.phase.name), None, "None"
+        usual_steps = self._shared_steps + 1 if call == "step()" else self._shared_steps
+        usual_status = self.size, usual_steps, self.consensus_ranks, self.phase.name
+        usual = expected, usual_status, None, "None"  # The last two stand for no failure.
+        is_leader = self.local_rank == 0
+        timeout = None if is_leader else math.inf  # Followers wait however long `action` takes.
         with self._aborting_on_error():
             is_usual = call is not None and not self._siblings.barrier(
-                call, is_leader and outcome != usual, None if is_leader else math.inf
+                call, is_leader and outcome != usual, timeout
             )
-            result, status, kind, text = usual if is_usual else self._siblings.share(outcome)
+            result, status, error_index, text = usual if is_usual else self._siblings.share(outcome)
         if status is not None:
             self.size, self._steps, self.consensus_ranks, phase = status
             self.phase, self._shared_steps = Phase[phase], self._steps
-        if kind is not None:
-            raise failure or _ERRORS[kind](text)
+        if error_index is not None:
+            raise failure or _FORWARDED_ERRORS[error_index](text)
         return result
 
     def _call(
@@ -205,6 +212,7 @@ class DDPGroupTrainer(RankTrainer):
             self._siblings.share_tensors([p.data for p in parameters or self.trained.parameters])
 
     def _share_model(self, parameters: Sequence[Tensor] | None = None) -> None:
+        """Broadcast the leader's buffers and these parameters, by default the trained ones."""
         module = self.trained.module
         self._share_parameters(parameters)
         with self._aborting_on_error():
@@ -215,7 +223,7 @@ class DDPGroupTrainer(RankTrainer):
         for group, values in zip(self.optimizer.param_groups, settings, strict=True):
             group.update({k: v for k, v in values.items() if not isinstance(group.get(k), Tensor)})
 
-    def _share_nested(self) -> None:
+    def _share_open_trainers(self) -> None:
         """Broadcast the parameters of all open trainers, since `join` may have stepped them all."""
         for other in _OPEN_TRAINERS:
             if other.phase is Phase.TRAINING:
@@ -241,25 +249,25 @@ class DDPGroupTrainer(RankTrainer):
 
     def _on_backward(self) -> None:
         self._has_global_mean, options = False, self.options
-        if options.sync_gradients or (options.follows_wrapper and self._has_wrapper):
+        if options.sync_gradients or (options.follows_wrapper and self._has_ddp_wrapper):
             self.average_gradients()
 
-    def _average_within(self) -> None:
+    def _average_within_worker(self) -> None:
         if not self.averager.is_averaged:
             self._has_global_mean = False
             self.averager.average()
 
     def average_gradients(self) -> None:
-        self._average_within()
+        self._average_within_worker()
         if self._has_global_mean or not applies_mean_gradient(self.options.method):
             return
         trained = self.trained
 
-        def average() -> list[int]:
+        def average_across_workers() -> list[int]:
             self._leader.average_gradients()
             return trained.missing(has_data=True)
 
-        missing = self._run_on_leader(average, "average_gradients()", [])
+        missing = self._run_on_leader(average_across_workers, "average_gradients()", expected=[])
         with self._aborting_on_error():
             self._siblings.share_tensors(tensors := trained.gradients())
         trained.set_gradients(tensors, missing)
@@ -267,7 +275,7 @@ class DDPGroupTrainer(RankTrainer):
 
     def step(self, loss: Any) -> bool:
         self.mark_stepped()
-        self._average_within()
+        self._average_within_worker()
         found_inf: Tensor | None = getattr(self._proxy, "found_inf", None)
         # If the gradients of any rank have overflowed, the whole worker counts as overflowed.
         if found_inf is not None:
@@ -277,7 +285,7 @@ class DDPGroupTrainer(RankTrainer):
         is_taken, restorations = self._run_on_leader(
             lambda: (self._leader.step(loss), self._leader.membership.restorations),
             "step()",
-            (True, self._restorations),
+            expected=(True, self._restorations),
         )
         # Count the step only now, because the loop may discard a step that raised an error.
         self._discarded.begin_step()
@@ -311,7 +319,7 @@ class DDPGroupTrainer(RankTrainer):
 
     def join(self) -> None:
         self._call("join()", lambda trainer: trainer.join())
-        self._share_nested()
+        self._share_open_trainers()
 
     # Changing the set of trained parameters
 
@@ -370,9 +378,10 @@ class DDPGroupTrainer(RankTrainer):
     def consensus(self) -> Generator[nn.Module]:
         module, parameters = self.trained.module, self.trained.parameters
         self._call("consensus()", lambda trainer: trainer.join())
-        self._share_nested()
+        self._share_open_trainers()
         with contextlib.ExitStack() as stack:
-            if self._trainer is None:  # Ranks exit at different times, so each keeps a copy.
+            # Ranks leave this context at different times, so a follower restores its own model.
+            if self._trainer is None:
                 stack.enter_context(restoring_buffers(module))
                 for parameter in parameters:
                     stack.callback(parameter.data.copy_, parameter.data.clone())
@@ -393,12 +402,12 @@ class DDPGroupTrainer(RankTrainer):
     def _share_consensus(self) -> None:
         """Broadcast the consensus model, and route re-estimated statistics through the leader."""
         self._share_model()
-        within = SharedStatistics(self._job, str(next(self._consensus_numbers)))
-        across = None if self._trainer is None else self._trainer.statistics
+        within_worker = SharedStatistics(self._job, str(next(self._consensus_numbers)))
+        across_workers = None if self._trainer is None else self._trainer.statistics
 
         @contextlib.contextmanager
         def synchronize(statistics: Sequence[Tensor]) -> Generator[None]:
-            with within(statistics), (across or contextlib.nullcontext)(statistics):
+            with within_worker(statistics), (across_workers or contextlib.nullcontext)(statistics):
                 yield
 
         set_synchronizer(self.trained.module, synchronize)
@@ -414,6 +423,7 @@ class DDPGroupTrainer(RankTrainer):
                 self._siblings.close(succeeded=True)
         finally:
             self._abort()
+            # Drop the references to the user's objects, so that they are freed promptly.
             for name in ("trained", "averager", "_discarded", "_proxy", "_unstepped", "_objects"):
                 vars(self).pop(name, None)
 
@@ -421,7 +431,8 @@ class DDPGroupTrainer(RankTrainer):
         """Give the followers the trained optimizer state, one parameter at a time."""
         self._share_settings()
         named, state = self.trained.named, self.optimizer.state
-        parts = OptimizerStates({name: state[p] for name, p in named if p in state}).split([])
+        states = OptimizerStates({name: state[p] for name, p in named if p in state})
+        parts = states.split(omitted=[])
         while (part := self._run_on_leader(lambda: next(parts, None))) is not None:
             if self._trainer is None:
                 load_states(self.optimizer, named, part)
