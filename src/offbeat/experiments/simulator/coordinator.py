@@ -41,6 +41,7 @@ class Coordinator:
         self.quorum = Quorum(cluster.workers, min_workers, tuple(present))
         self._clock, self._scheduler = clock, scheduler
         self._latency = [network.latency(rank, 0) for rank in ranks]
+        # Worker 0 has no latency to itself, so give it that of its nearest peer.
         self._latency[0] = min(self._latency[1:], default=0)
         self._connected: dict[int, Node] = {}
         """The node that last sent a request as each rank. A worker that rejoins is a new node."""
@@ -116,6 +117,7 @@ class Coordinator:
         del self._due[arrival]
 
     def _reachable_at(self, rank: int) -> int:
+        """Return the earliest time from now at which no partition cuts a worker off."""
         when = self._clock.now
         for start, end, minority in self._partitions:
             if start <= when < end and rank in minority:
@@ -128,12 +130,12 @@ class Coordinator:
         cut_off = {r for start, end, side in self._partitions if start <= now < end for r in side}
         if not cut_off:
             return
-        # Always evict those waiting to join. Evict the others only if enough workers would remain,
-        # and one of them holds the training state.
+        # Always evict cut-off workers that are waiting to join. Evict cut-off members only if
+        # enough workers would remain, and one of those holds the training state.
         evicted = cut_off & quorum.waiting
         remaining = {*quorum.members, *quorum.waiting} - cut_off
-        has_state = remaining - quorum.waiting - quorum.loading.keys()
-        if quorum.reducing and has_state and len(remaining) >= quorum.min_workers:
+        state_holders = remaining - quorum.waiting - quorum.loading.keys()
+        if quorum.reducing and state_holders and len(remaining) >= quorum.min_workers:
             evicted = cut_off
         for rank in sorted(evicted):
             self._remove(rank)

@@ -20,8 +20,8 @@ _FAILED_RATIO = 2.0
 def with_stable_learning_rate(experiment: Experiment) -> Experiment:
     """Return the experiment, with a lower learning rate if training fails with the default one.
 
-    Call this only if the user did not set a learning rate. Short trial runs select the new one,
-    which is used only if a simulation of the experiment itself fails too.
+    Call this only if the user did not set a learning rate. The default is kept unless both a short
+    trial and the whole experiment fail with it. More short trials then select the new rate.
     """
     if not isinstance(experiment.problem, CSV):
         return experiment

@@ -71,11 +71,12 @@ class Post:
         self._links: dict[tuple[int, int], Link] = {}
         self._former: list[Link] = []
         """The broken links to and from earlier incarnations of nodes that rejoined."""
-        self._ns_per_byte = cluster.server_work * SECOND
+        self._ns_per_byte = cluster.server_work * SECOND  # A server's processing time.
         self._servers = servers if cluster.server_work > 0 else range(0)
         self._worked_on: dict[int, deque[tuple[int, Any]]] = {rank: deque() for rank in servers}
         """For each server, the (source, message) pairs that have arrived and await processing."""
         self._processor_free = dict.fromkeys(servers, 0)
+        """The time at which each server will have processed those messages."""
 
     @property
     def under_way(self) -> list[tuple[int, int, Any]]:
@@ -170,7 +171,7 @@ class Post:
 
     # Departures and rejoins
 
-    def cut(self, rank: int, *, crashed: bool) -> None:
+    def disconnect(self, rank: int, *, crashed: bool) -> None:
         """Handle a node's departure. If it crashed, its messages in flight are lost."""
         if crashed:
             for (source, _), link in self._links.items():
@@ -188,25 +189,25 @@ class Post:
 
     def _drop_work(self, server: int | None = None, source: int | None = None) -> None:
         """Discard the messages awaiting processing that are at `server` or from `source`."""
-        for at, queue in self._worked_on.items():
-            for place, (sender, message) in enumerate(queue):
-                if message is not None and (at == server or sender == source):
-                    queue[place] = (sender, None)
-                    self.lost.append((sender, at, message))
+        for receiver, queue in self._worked_on.items():
+            for index, (sender, message) in enumerate(queue):
+                if message is not None and (receiver == server or sender == source):
+                    queue[index] = (sender, None)  # Keep the entry for its `_worked` event.
+                    self.lost.append((sender, receiver, message))
 
-    def noticed_at(self, rank: int, other: int, *, crashed: bool) -> int:
+    def departure_notice_time(self, rank: int, other: int, *, crashed: bool) -> int:
         """Return when `other` detects that `rank` has just departed.
 
         If `rank` left without crashing, this is after its last message arrives.
         """
         here, there, now = self.hosts[rank], self.hosts[other], self.clock.now
         link = self._links.get((rank, other))
-        last = now if link is None or crashed else link.last
-        reached = self._outages.end(here, there, now) + self.network.latency(here, there)
+        last_arrival = now if link is None or crashed else link.last
+        notice_arrival = self._outages.end(here, there, now) + self.network.latency(here, there)
         # Add a nanosecond, so that the notice never overtakes the last message.
-        return max(reached, last + 1)
+        return max(notice_arrival, last_arrival + 1)
 
-    def owed(self, rank: int, other: int) -> int | None:
+    def pending_until(self, rank: int, other: int) -> int | None:
         """Return when to check again if a message from `rank` to `other` is pending, or None."""
         link = self._links.get((rank, other))
         if link is not None and not link.broken and (link.waiting or link.queue):
@@ -216,7 +217,7 @@ class Post:
             return self._processor_free[other] + 1
         return None
 
-    def renew(self, rank: int) -> None:
+    def reset_links(self, rank: int) -> None:
         """Discard all messages to and from the previous incarnation of a node that rejoins."""
         for pair in [pair for pair in self._links if rank in pair]:
             link = self._links.pop(pair)

@@ -59,6 +59,7 @@ class FaultSchedule:
         self.quota = dict.fromkeys(range(cluster.workers), NEVER if quota is None else quota)
         """The number of gradients that each worker may request in total."""
         self._whole_quota = quota
+        """The quota of a worker that is present throughout, or None if there is no such limit."""
         self._simulation = simulation
         self._cluster = cluster
         self._lives: dict[int, int] = {}
@@ -143,11 +144,11 @@ class FaultSchedule:
             if isinstance(task.waiting, GradientRequest):
                 simulation.cancelled(task, task.waiting)
         post.lost += [(source, rank, message) for source, message in scheduler.remove(rank)]
-        post.cut(rank, crashed=crashed)
+        post.disconnect(rank, crashed=crashed)
         life = self._lives.get(rank, 0)
         for other in list(scheduler.nodes):
-            noticed = post.noticed_at(rank, other, crashed=crashed)
-            simulation.clock.at(noticed, self._notice, (other, rank, life))
+            notice_time = post.departure_notice_time(rank, other, crashed=crashed)
+            simulation.clock.at(notice_time, self._notice, (other, rank, life))
         simulation.meetings.lose(rank)
         if self.coordinator is not None:
             self.coordinator.detach(rank)
@@ -157,8 +158,8 @@ class FaultSchedule:
         other, rank, life = notice
         simulation = self._simulation
         if self._lives.get(rank, 0) != life:
-            return  # It has rejoined, and its peers were told of the departure then.
-        retry_at = simulation.post.owed(rank, other)
+            return  # `rank` has rejoined, and `_reconnect` has already told its peers.
+        retry_at = simulation.post.pending_until(rank, other)
         if retry_at is not None:
             simulation.clock.at(retry_at, self._notice, notice)
             return
@@ -172,7 +173,7 @@ class FaultSchedule:
             self._lives[rank] = self._lives.get(rank, 0) + 1
             for other in simulation.scheduler.nodes:
                 simulation.scheduler.lose(other, rank)
-            simulation.post.renew(rank)
+            simulation.post.reset_links(rank)
 
     def _join_elastic(self, rank: int, coordinator: Coordinator) -> None:
         """Start a worker that gets its state from a peer, over the network."""
@@ -211,7 +212,7 @@ class FaultSchedule:
         node.first_round.update(nodes[0].first_round)
         if servers:
             node.versions = [server.version for server in servers]
-        elif workers:
+        elif workers:  # Copy the versions of the worker that is furthest ahead.
             node.versions = list(max((other.versions for other in workers), key=min))
         # With a synchronous method, allow one gradient for each round that remains.
         if self._whole_quota is not None:

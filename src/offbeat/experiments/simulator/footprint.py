@@ -16,26 +16,28 @@ from ...util.notices import say
 from ..training.experiment_setup import ExperimentSetup
 
 NODE_BYTES = 6000
-"""A low estimate of a node's Python objects (measured: 7.6 kB).
-
-A node that trains adds `TRAINING_BYTES` (measured: 8.7 kB).
-"""
+"""A low estimate of a node's Python objects (measured: 7.6 kB)."""
 TRAINING_BYTES = 6000
-_SHARED_COPIES = 3
-"""Model copies outside the nodes: in evaluation, in the gradient backend and in their results."""
-_MOST_STATES = 8
+"""A low estimate of the objects that a node adds when it trains (measured: 8.7 kB)."""
+_COPIES_OUTSIDE_NODES = 3
+"""The model copies that evaluation and the gradient backend hold, including their results."""
+_MAX_STATES_PER_PARAMETER = 8
 """An assumed upper bound on the optimizer's state, in values per parameter."""
 _NOTICE_FROM = 100_000
+"""The number of workers from which the user is told that building them is slow."""
 _ADVICE = "reduce cluster.workers or the model's size"
 
 
 def require_memory(setup: ExperimentSetup, replicas: int, *, on_demand: bool) -> None:
-    """Raise ValueError if even a low estimate of the nodes' memory exceeds what is available."""
+    """Raise ValueError if even a low estimate of the nodes' memory exceeds what is available.
+
+    With `on_demand`, the simulation builds a worker only when its first message arrives.
+    """
     available = memory_available()
     needed = needed_bytes(setup, replicas, on_demand, 0)
-    # Take a trial step only if the size of the optimizer state could change the outcome.
-    if needed <= available < needed_bytes(setup, replicas, on_demand, _MOST_STATES):
-        needed = needed_bytes(setup, replicas, on_demand, _optimizer_states(setup))
+    # Measuring the optimizer's state takes a step, so do it only if it could change the outcome.
+    if needed <= available < needed_bytes(setup, replicas, on_demand, _MAX_STATES_PER_PARAMETER):
+        needed = needed_bytes(setup, replicas, on_demand, _measure_states_per_parameter(setup))
     if needed > available:
         raise ValueError(
             f"simulating {len(setup.workers):,} workers with {setup.layout.size:,} parameters each "
@@ -52,23 +54,24 @@ def needed_bytes(setup: ExperimentSetup, replicas: int, on_demand: bool, states:
     built = len(setup.workers)
     active = min(method.active_workers(built), gradients)
     if on_demand:
-        # A worker is built when it is first sampled, and then stays in memory. After k samples
+        # A worker is built when it is first sampled, and then stays in memory. After k draws
         # from n workers, about n * (1 - exp(-k / n)) distinct ones have been built.
         is_known = gradients < math.inf and not getattr(method, "local_epochs", None)
-        rounds = gradients / getattr(method, "local_steps", 1) if is_known else 0
-        built = max(active, built * -math.expm1(-rounds / built))
+        draws = gradients / getattr(method, "local_steps", 1) if is_known else 0
+        built = max(active, built * -math.expm1(-draws / built))
     is_large = setup.initial.nbytes >= LARGE
     # Count copies of the model. A small one counts twice, because evaluation stacks all workers.
     copies = 1 if method.shares_parameters else built * (1 if is_large else 2)
     if not (is_large and method.family == "local updates"):
         copies += active  # Pending gradients
-    copies += 2 * active * method.outer_steps + _SHARED_COPIES
+    outer_step_copies = 2 * active if method.outer_steps else 0
+    copies += outer_step_copies + _COPIES_OUTSIDE_NODES
     copies += states * (1 if method.family == "parameter server" else active)
     vector_bytes = setup.initial.nbytes * replicas if setup.initial.is_cpu else 0
     return copies * vector_bytes + built * NODE_BYTES + active * TRAINING_BYTES
 
 
-def _optimizer_states(setup: ExperimentSetup) -> float:
+def _measure_states_per_parameter(setup: ExperimentSetup) -> float:
     optimizer = ParameterOptimizer(setup.initial.clone(), setup.layout, setup.make_optimizer)
     with torch.random.fork_rng(devices=[]):
         optimizer.step(torch.ones_like(setup.initial))
@@ -82,8 +85,8 @@ def explaining_exhaustion() -> Generator[None]:
     try:
         yield
     except (MemoryError, RuntimeError, RunError) as error:
-        kinds = MemoryError | torch.OutOfMemoryError
-        is_memory = isinstance(error, kinds) or isinstance(error.__cause__, kinds)
+        memory_errors = MemoryError | torch.OutOfMemoryError
+        is_memory = isinstance(error, memory_errors) or isinstance(error.__cause__, memory_errors)
         if not (is_memory or "can't allocate memory" in str(error)):
             raise
         raise RunError(f"the simulation ran out of memory; {_ADVICE}") from error

@@ -38,10 +38,12 @@ class Gradients:
         experiment = setup.experiment
         cluster = experiment.cluster
         self.evaluator: EvaluatorName = setup.evaluator_name()
+        """The name of the backend in use. `_evaluator` is the backend itself."""
         self._setup = setup
         self._fell_back = False
+        """Whether the serial backend has replaced one that failed on this model."""
         self._is_large = setup.initial.nbytes >= LARGE
-        self._computer = self._make_evaluator()
+        self._evaluator = self._make_evaluator()
         self._jobs: dict[GradientRequest, PendingGradient] = {}
         self._draws = [0] * cluster.workers
         """The number of compute times drawn for each worker."""
@@ -68,7 +70,7 @@ class Gradients:
             is_stable: whether the snapshot stays unchanged until the gradient is taken or dropped.
         """
         # Copy the snapshot: the backend may compute the gradient now, in a batch, or when due.
-        if not (self._computer.copies_snapshots or (is_stable and self.evaluator == "serial")):
+        if not (self._evaluator.copies_snapshots or (is_stable and self.evaluator == "serial")):
             request.snapshot = request.snapshot.clone()
         self._submit(rank, request)
         self._draws[rank] += 1
@@ -76,25 +78,25 @@ class Gradients:
 
     def _submit(self, rank: int, request: GradientRequest) -> None:
         job = self._jobs[request] = self._setup.job(rank, request)
-        self._computer.ask(job)
+        self._evaluator.ask(job)
 
     def take(self, request: GradientRequest) -> PendingGradient:
         """Remove and return a gradient that is due, computing it if necessary."""
         job = self._jobs.pop(request)
         if self._fell_back and job.vector is not None:
-            return job  # Batched before the fallback below; its snapshot is gone.
+            return job  # `vmap` computed it before the fallback below, and kept no snapshot.
         try:
-            self._computer.answer(job)
+            self._evaluator.answer(job)
         except EvaluatorError:
             if self._setup.experiment.evaluator != "auto":
                 raise
             # The automatically selected backend does not support this model.
             self.evaluator, self._fell_back = "serial", True
-            self._computer = self._make_evaluator()
-            self._computer.answer(job)
-        if self._is_large and isinstance(self._computer, SerialEvaluator):
-            # Free the parameters before the pieces of the gradient are joined.
-            self._computer.buffer.release()
+            self._evaluator = self._make_evaluator()
+            self._evaluator.answer(job)
+        if self._is_large and isinstance(self._evaluator, SerialEvaluator):
+            # To lower peak memory, free the parameters before flattening the gradient.
+            self._evaluator.buffer.release()
             job.snapshot = request.snapshot = job.snapshot.new_empty(0)
             if isinstance(job.vector, PiecewiseVector):
                 job.vector = job.vector.dense()
@@ -104,11 +106,12 @@ class Gradients:
         """Cancel a pending gradient."""
         job = self._jobs.pop(request, None)
         if job is not None:
-            self._computer.drop(job)
+            self._evaluator.drop(job)
 
     def save(self) -> dict[str, Any]:
         """Return the pending gradients, so that `load` can reproduce how they are batched."""
-        queued, requests = self._queued(), {job: request for request, job in self._jobs.items()}
+        queued = self._jobs_to_recompute()
+        requests = {job: request for request, job in self._jobs.items()}
         return {
             "backend": (self.evaluator, self._fell_back),
             "draws": self._draws,
@@ -124,8 +127,8 @@ class Gradients:
         """Continue from the result of `save`, whose requests must belong to this simulation."""
         if saved["backend"] != (self.evaluator, self._fell_back):
             self.evaluator, self._fell_back = saved["backend"]
-            self._computer.close()
-            self._computer = self._make_evaluator()
+            self._evaluator.close()
+            self._evaluator = self._make_evaluator()
         self._draws = saved["draws"]
         # Advance each worker's sequence of compute times past those that were already drawn.
         for rank, count in enumerate(self._draws):
@@ -137,24 +140,24 @@ class Gradients:
             job.vector, job.loss, job.known_finite = result
         for request, snapshot in saved["queued"]:
             if request is None:  # Cancelled, but it still occupies a row of the batch.
-                self._computer.ask(job := PendingGradient(snapshot, no_samples, 0))
-                self._computer.drop(job)
+                self._evaluator.ask(job := PendingGradient(snapshot, no_samples, 0))
+                self._evaluator.drop(job)
             else:
                 request.snapshot = snapshot
                 self._submit(request.node.rank, request)
 
-    def _queued(self) -> dict[PendingGradient, Tensor]:
+    def _jobs_to_recompute(self) -> dict[PendingGradient, Tensor]:
         """Return the jobs that a resumed run must compute, in order, with their parameters."""
-        computer = self._computer
+        backend = self._evaluator
         batched: dict[PendingGradient, Tensor] = {}
-        if isinstance(computer, VmapEvaluator):
-            batched = dict(zip(computer._asked, computer._rows, strict=False))
+        if isinstance(backend, VmapEvaluator):
+            batched = dict(zip(backend._asked, backend._rows, strict=False))
         # The pool's threads may be working on any job, and recomputing one gives the same result.
-        is_pool = isinstance(computer, PoolEvaluator)
+        is_pool = isinstance(backend, PoolEvaluator)
         others = (job for job in self._jobs.values() if is_pool or job.vector is None)
         return batched | {job: job.snapshot for job in others if job not in batched}
 
     def close(self) -> None:
         """Stop the gradient backend and the processes that prefetch batches."""
-        self._computer.close()
+        self._evaluator.close()
         self._setup.close()

@@ -50,14 +50,15 @@ class ModelledCollectives:
         self.trace = trace
         self.post = post
         self._open: dict[Key, Members] = {}
+        """The collectives that are waiting for more members."""
         self._passing: dict[Key, int] = {}
         """The collectives that fell back to messages, and how many members have yet to enter."""
 
     def reduce(self, node: Node, meet: Meet) -> Awaitable[Tensor]:
         """Enter a collective as `node`, and return an awaitable of the mean."""
-        return self._in_step(node, meet) if self.algorithm.in_step else meet
+        return self._meet_or_send_messages(node, meet) if self.algorithm.in_step else meet
 
-    async def _in_step(self, node: Node, meet: Meet) -> Tensor:
+    async def _meet_or_send_messages(self, node: Node, meet: Meet) -> Tensor:
         mean: Any = await meet
         # None means that the collective fell back to messages.
         if mean is None:
@@ -82,11 +83,13 @@ class ModelledCollectives:
         """Fall back to messages if a collective is still incomplete at the end of its instant."""
         members = self._open.pop(key, None)
         if members is not None:
-            self._passing[key] = len(key[0])
+            group, _ = key
+            self._passing[key] = len(group)
             self._fall_back_to_messages(key, [task for task, _, _ in members.values()])
             self.scheduler.drain()
 
     def _fall_back_to_messages(self, key: Key, tasks: list[Task]) -> None:
+        """Resume members with None, which makes them run the algorithm with real messages."""
         self._passing[key] -= len(tasks)
         if self._passing[key] == 0:
             del self._passing[key]
@@ -95,7 +98,7 @@ class ModelledCollectives:
 
     def lose(self, rank: int) -> None:
         """Raise `PeerLost` in every task that waits in a collective with a departed node."""
-        for key in [key for key in self._open if rank in key[0]]:
+        for key in [(group, tag) for group, tag in self._open if rank in group]:
             for task, _, _ in self._open.pop(key).values():
                 self.scheduler.resume(task, error=PeerLost(rank))
 

@@ -1,7 +1,8 @@
 """The network model: each host's egress and ingress carry one transfer at a time.
 
 A *side* is a resource that a transfer occupies: a host's egress or ingress, or one direction of a
-backbone. Messages between nodes of one host arrive at once. Times are integer nanoseconds.
+backbone. Sides are numbered with all egresses first, then the ingresses, and then the backbones.
+Messages between nodes of one host arrive at once. Times are integer nanoseconds.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class UniformNetwork:
         return 0 if source == to else self._latency
 
     def sides(self, source: int, to: int) -> tuple[int, ...]:
-        return source, self._hosts + to  # Egresses are numbered first, and then ingresses.
+        return source, self._hosts + to
 
     def free_at(self, side: int) -> int:
         n = self._hosts
@@ -104,7 +105,7 @@ class UniformNetwork:
         # At step s, member c + s forwards chunk c, which it received from member c + s - 1. It sent
         # chunk c + 1 just before. `sent[c]` is the time at which chunk c was last sent.
         sent = np.maximum(np.maximum(entry, outgoing), np.roll(incoming, -1)) + durations
-        sent = _after_ring_steps(sent, durations, self._latency, rounds - 1)
+        sent = _advance_ring(sent, durations, self._latency, rounds - 1)
         outgoing = np.roll(sent, rounds - 1)
         incoming = np.roll(outgoing, 1)
         for index, host in enumerate(hosts):
@@ -114,7 +115,7 @@ class UniformNetwork:
         return np.maximum(incoming + self._latency, entry)
 
 
-def _after_ring_steps(
+def _advance_ring(
     sent: NDArray[np.int64], durations: NDArray[np.int64], latency: int, steps: int
 ) -> NDArray[np.int64]:
     """Advance each chunk's send time, skipping to the end once all advance at constant rates."""
@@ -124,7 +125,7 @@ def _after_ring_steps(
 
     for steps_left in range(steps, 0, -1):
         following = step(sent)
-        if steps_left % 32 == 0:
+        if steps_left % 32 == 0:  # The test below costs two steps, so run it only occasionally.
             rate = following - sent
             # Skip ahead if the rate is the same now, at the next step and at the last step. `step`
             # is convex, so the rate is then the same at every step in between.
@@ -157,7 +158,7 @@ class UnequalNetwork:
         self._incoming_free = [0] * hosts
         self._site = [cluster.site_of(host) for host in range(hosts)]
         backbone = cluster.backbone
-        self._backbone = 0.0 if backbone is None else SECOND / backbone.bandwidth
+        self._backbone = 0.0 if backbone is None else SECOND / backbone.bandwidth  # ns per byte
         self._backbone_latency = 0.0 if backbone is None else backbone.latency
         self._backbone_free: dict[tuple[int, int], int] = {}
         self._sites = max(self._site) + 1
@@ -165,11 +166,11 @@ class UnequalNetwork:
 
     def sides(self, source: int, to: int) -> tuple[int, ...]:
         hosts = len(self._up)
-        between = self._site[source], self._site[to]
-        if between[0] == between[1]:
+        source_site, to_site = self._site[source], self._site[to]
+        if source_site == to_site:
             return source, hosts + to
-        number = between[0] * self._sites + between[1]
-        return source, hosts + to, 2 * hosts + number
+        backbone = source_site * self._sites + to_site
+        return source, hosts + to, 2 * hosts + backbone
 
     def free_at(self, side: int) -> int:
         hosts = len(self._up)
@@ -182,7 +183,8 @@ class UnequalNetwork:
     def occupy(self, side: int, until: int) -> None:
         hosts, until = len(self._up), max(until, self.free_at(side))
         if side < 2 * hosts:
-            (self._outgoing_free if side < hosts else self._incoming_free)[side % hosts] = until
+            free = self._outgoing_free if side < hosts else self._incoming_free
+            free[side % hosts] = until
         else:
             self._backbone_free[divmod(side - 2 * hosts, self._sites)] = until
 
@@ -195,12 +197,12 @@ class UnequalNetwork:
         return nanoseconds(seconds)
 
     def begin(self, source: int, to: int, now: int) -> int:
-        between = self._site[source], self._site[to]
+        site_pair = self._site[source], self._site[to]
         return max(
             now,
             self._outgoing_free[source],
             self._incoming_free[to],
-            self._backbone_free.get(between, 0),
+            self._backbone_free.get(site_pair, 0),
         )
 
     def transfer(self, source: int, to: int, size: int, now: int) -> tuple[int, int]:
@@ -210,10 +212,10 @@ class UnequalNetwork:
         slowest = max(self._up[source], self._down[to])
         self._outgoing_free[source] = begin + round(size * self._up[source])
         self._incoming_free[to] = begin + round(size * self._down[to])
-        between = self._site[source], self._site[to]
-        if between[0] != between[1]:
+        site_pair = self._site[source], self._site[to]
+        if site_pair[0] != site_pair[1]:
             slowest = max(slowest, self._backbone)
-            self._backbone_free[between] = begin + round(size * self._backbone)
+            self._backbone_free[site_pair] = begin + round(size * self._backbone)
         return begin, begin + round(size * slowest) + self.latency(source, to)
 
     def ring(
@@ -236,7 +238,7 @@ class UnequalNetwork:
                 _, arrival[i] = self.transfer(*hops[i], chunks.item(i), ready.item(i))
             ready, chunks = np.maximum(ready, arrival[previous]), chunks[previous]
         for hop, until in zip(hops, free.tolist(), strict=True):
-            for side in self.sides(*hop)[:2]:
+            for side in self.sides(*hop)[:2]:  # `transfer` has already occupied any backbone.
                 self.occupy(side, until)
         return ready
 
@@ -271,7 +273,7 @@ class Outages:
         for at, until, isolated in self._outages:
             overlaps = start < until and at < start + max(duration, 1)
             if overlaps and 0 < len(isolated.intersection(hosts)) < len(hosts):
-                duration -= max(0, at - start)
+                duration -= max(0, at - start)  # Subtract what was done before the outage.
                 start = until
         return start + duration
 

@@ -21,7 +21,7 @@ from ..training.experiment_setup import Progress
 from .checkpoints import Checkpointing
 from .simulation import Simulation
 
-INPUTS = "inputs.json"
+INPUTS_FILE = "inputs.json"
 """The checksums of a checkpointed run's inputs, which outlast its checkpoints."""
 
 
@@ -29,7 +29,10 @@ INPUTS = "inputs.json"
 def checkpointed(
     directory: Path | None, every: float | None, *, resume: object
 ) -> Generator[Checkpointing | None]:
-    """Apply the `checkpoint` and `resume` arguments of `simulate`, and lock the directory."""
+    """Lock the directory, and yield the `Checkpointing` that `simulate`'s arguments ask for.
+
+    `every` is the interval in seconds. Yields None if there is nothing to save or to resume.
+    """
     if not isinstance(resume, bool):
         raise ValueError(f"resume is {resume!r}; pass resume=True and directory={resume!r}")
     if every is None and not resume:
@@ -102,7 +105,7 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
     if experiment is not None:
         saved = read_settings(directory / "experiment.yaml")
         if experiment.evaluator == "auto":
-            saved["evaluator"] = "auto"
+            saved["evaluator"] = "auto"  # The run saved the backend that "auto" selected.
         experiment = experiment.with_data_version(saved.get("data_version"))
         require_same(saved, experiment, "saved run", directory)
         _require_same_inputs(directory, inputs_of([experiment]))
@@ -112,14 +115,14 @@ def finished_run(directory: Path, experiment: Experiment | None = None) -> Run |
 
 def _record_inputs(directory: Path, inputs: Inputs) -> None:
     with suppress(OSError):  # `Run.save` reports a directory that cannot be written.
-        (directory / INPUTS).unlink(missing_ok=True)
+        (directory / INPUTS_FILE).unlink(missing_ok=True)
         if inputs:
-            (directory / INPUTS).write_text(json.dumps(inputs), encoding="utf-8")
+            (directory / INPUTS_FILE).write_text(json.dumps(inputs), encoding="utf-8")
 
 
 def _require_same_inputs(directory: Path, inputs: Inputs) -> None:
     try:
-        saved = dict(json.loads((directory / INPUTS).read_bytes()))
+        saved = dict(json.loads((directory / INPUTS_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         say_unverified(directory, inputs)
         return

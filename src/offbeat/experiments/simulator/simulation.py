@@ -48,7 +48,7 @@ from .timing.costs import Costs
 from .timing.messages import TimedPost
 from .timing.sizes import ModelSizes
 
-MOST_WAKES = 100_000
+MAX_WAKES = 100_000
 """The number of sleeps without a gradient request after which a run counts as endless."""
 OBJECTS_PER_WORKER = 100
 """The allocations per worker between two garbage collections."""
@@ -57,6 +57,7 @@ MOST_PREBUILT = 1024
 LARGE_BYTES = 64 << 20
 """The total size of all workers' parameters from which a garbage collection pays off."""
 _LARGE_SETUPS = WeakSet[ExperimentSetup]()
+"""The setups of simulations of at least `LARGE_BYTES` that have not been freed yet."""
 
 T = TypeVar("T")
 Series: TypeAlias = "Rows | list[Metrics] | array[float]"
@@ -78,7 +79,8 @@ class Deadlock(RunError):
 class Simulation(Executor):
     """The simulation of one experiment in virtual time. Call `run()` to execute it.
 
-    `progress` is called at each evaluation.
+    `progress` is called at each evaluation. `initial` returns the starting parameters of a rank,
+    if the nodes should not all start from the problem's model.
     """
 
     needs_causes = False
@@ -110,8 +112,11 @@ class Simulation(Executor):
         """The model (d,) that was evaluated last, unless it was dropped to save memory."""
         self.steps = 0
         self.computed = 0
+        """The number of gradients completed."""
         self.last_gradient = 0
+        """The time at which the latest gradient was completed."""
         self.stop: str | None = None
+        """Why the run is ending, such as "samples" or "error", or None while it continues."""
         self.on_departure: Callable[[Node], None] = _ignore
         self.inputs: Inputs | None = None
         self._progress = progress
@@ -121,6 +126,7 @@ class Simulation(Executor):
         self._refused: set[int] = set()
         """The workers that were refused a gradient because of the budget or a stop."""
         self._wakes = 0
+        """The number of sleeps that have ended since a gradient was last begun."""
         self._allowed = experiment.gradients
         """The number of gradients that the budget allows."""
         self._waiting_since: dict[int, int] = {}
@@ -128,7 +134,7 @@ class Simulation(Executor):
         # The analytical cost of a collective is exact only if all links are the same.
         self._priced = cluster.collectives == "priced" and cluster.uniform
         self.costs = self._make_costs() if cluster.timed else None
-        self.post, self.meetings = self._connect()
+        self.post, self.meetings = self._make_post_and_collectives()
         self.post.build = self._build if self._on_demand else None
         self.fault_schedule = FaultSchedule(self, cluster, experiment.quota)
         if self.fault_schedule.coordinator is not None:
@@ -137,10 +143,10 @@ class Simulation(Executor):
         self._next_evaluation = self._interval
         self.gradients = Gradients(self.setup)
         if self._is_large:
-            del self.setup.module
-        nodes = 0 if self._on_demand else cluster.workers + len(self.setup.servers)
+            del self.setup.module  # Free this cached copy of the model.
+        prebuilt_nodes = 0 if self._on_demand else cluster.workers + len(self.setup.servers)
         # The parameters of all nodes live in one matrix, of one row if all share them.
-        rows = 1 if self.method.shares_parameters else nodes
+        rows = 1 if self.method.shares_parameters else prebuilt_nodes
         self.matrix = self.setup.initial.new_empty(rows, self.setup.layout.size)
         self._shared = CommonParameters(self.matrix[0]) if self.method.shares_parameters else None
 
@@ -160,7 +166,7 @@ class Simulation(Executor):
         model.partition([layout.size * self.replicas for layout in setup.server_layouts])
         return Costs(cluster, model, self.clock, self.trace)
 
-    def _connect(self) -> tuple[Post, ModelledCollectives]:
+    def _make_post_and_collectives(self) -> tuple[Post, ModelledCollectives]:
         cluster, setup = self.experiment.cluster, self.setup
         engine = self.clock, self.scheduler, self.trace
         if self.costs is None:
@@ -218,7 +224,7 @@ class Simulation(Executor):
         return self.setup._evaluation
 
     def shared_state(self) -> Any:
-        """Return a copy of the state that all nodes access directly."""
+        """Return a copy of the shared parameters (Hogwild!) and their version, or None."""
         return self._shared and (self._shared.vector.clone(), self._shared.version)
 
     def load_shared_state(self, state: Any) -> None:
@@ -227,7 +233,7 @@ class Simulation(Executor):
             self._shared.version = state[1]
 
     def optimizer_state(self, node: Node) -> bytes | None:
-        """Serialize a node's optimizer if it is of a kind that node states cannot hold."""
+        """Return None. `ReplicaSimulation` overrides this to serialize its special optimizers."""
         return None
 
     def load_optimizer_state(self, node: Node, state: bytes) -> None:
@@ -246,6 +252,7 @@ class Simulation(Executor):
 
     @contextmanager
     def _configured(self) -> Generator[None]:
+        """Set the thread count, determinism and garbage collection interval for the run."""
         threads, generator = torch.get_num_threads(), torch.get_rng_state()
         torch.set_num_threads(self.experiment.threads)
         try:
@@ -286,7 +293,8 @@ class Simulation(Executor):
     def begin(self) -> None:
         """Create the nodes and start their roles."""
         cluster = self.experiment.cluster
-        for rank in [*(() if self._on_demand else self.setup.workers), *self.setup.servers]:
+        prebuilt_workers = () if self._on_demand else self.setup.workers
+        for rank in [*prebuilt_workers, *self.setup.servers]:
             if not cluster.begins_absent(rank):
                 self._place(rank, self._start_of(rank))
         self.fault_schedule.begin()
@@ -324,7 +332,7 @@ class Simulation(Executor):
     def _build(self, rank: int) -> None:
         """Start a worker as if it had been waiting since the run began."""
         self.scheduler.begin(self._place(rank, self.setup.initial))
-        # Let it run to its first wait even if the run is stopping, as it would have done then.
+        # Run it to its first wait even if the run is stopping, as it would have run at time 0.
         stop, self.stop = self.stop, None
         self.scheduler.drain()
         self.stop, self._waiting_since[rank] = stop, 0
@@ -443,7 +451,7 @@ class Simulation(Executor):
             return
         cluster = self.experiment.cluster
         if self._is_large and not (final or cluster.faults or cluster.outages):
-            self._last_model = None  # No node can be lost, so there will be a newer one.
+            self._last_model = None  # Free it: without faults, the final evaluation replaces it.
         if self.metrics and _judged(self.metrics[-1]) == _judged(row):
             return
         self.metrics.append(row)
@@ -559,7 +567,7 @@ class Simulation(Executor):
         self._waiting_since[task.node.rank] = self.clock.now
 
     def resumed(self, task: Task, cause: Cause | None) -> None:
-        if task.id == 0:
+        if task.id == 0:  # Only the waits of a node's main role go into the trace.
             rank = task.node.rank
             since = self._waiting_since.pop(rank, None)
             if since is not None and since < self.clock.now:
@@ -572,9 +580,9 @@ class Simulation(Executor):
         if self.stop is not None or all_refused:
             return  # No worker can compute another gradient, so let the run end.
         self._wakes += 1
-        if self._wakes > MOST_WAKES:
+        if self._wakes > MAX_WAKES:
             raise RunError(
-                f"{type(self.method).__name__} has slept {MOST_WAKES:,} times without requesting "
+                f"{type(self.method).__name__} has slept {MAX_WAKES:,} times without requesting "
                 "a gradient, so the sample budget will never be reached; set budget.seconds"
             )
         self.scheduler.resume(task)
@@ -582,7 +590,7 @@ class Simulation(Executor):
 
     def _computed(self, asked: tuple[Task, GradientRequest, int, int]) -> None:
         """Pass a worker the gradient whose compute time has elapsed."""
-        task, request, number, began = asked
+        task, request, number, began = asked  # `number` counts the gradients begun before it.
         if task.waiting is not request or self.stop == "seconds":
             return
         if self.computed * self._batch >= self._next_evaluation:
@@ -591,7 +599,7 @@ class Simulation(Executor):
             self._evaluate(self._last_change)
         now, rank = self.clock.now, task.node.rank
         job = self.gradients.take(request)
-        if task.node.elastic is None:  # Otherwise the worker checks its contributions.
+        if task.node.elastic is None:  # With `min_workers`, the worker does this check itself.
             require_finite(job, rank, request.step, now / SECOND)
         self.computed += 1
         self.last_gradient = now

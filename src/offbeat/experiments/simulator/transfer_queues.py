@@ -27,6 +27,7 @@ class Transfer:
     there: int
     """The receiver's host."""
     link: Any
+    """The `delivery.Link` from `source` to `to`."""
     begun: int = 0
     sides: tuple[int, ...] = ()
     """The sides of the network that it will occupy. Set when it is queued."""
@@ -146,4 +147,5 @@ class Queues:
 
     def _wake(self, check: tuple[int, int]) -> None:
         self._wakes.discard(check)
-        self._start(check[0])
+        side, _ = check
+        self._start(side)

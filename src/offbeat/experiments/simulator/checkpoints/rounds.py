@@ -26,11 +26,11 @@ from ....runtime.engine.tasks import Finished, Task
 from ....util.files import Content
 from ..simulation import Simulation
 from .schema import declare, fields_of, set_fields
-from .values import copied
+from .values import copy_input
 
-MOST_ROUNDS = 32
+MAX_LOGGED_ROUNDS = 32
 """The longest log, in rounds, of a node whose background tasks prevent a newer capture."""
-_LOOPS = ("_work", "_repeat", "_serve")
+_ROLE_LOOP_NAMES = ("_work", "_repeat", "_serve")
 """The coroutines of `Method` that call a role once per round."""
 
 
@@ -47,8 +47,8 @@ class Surroundings:
 
     @classmethod
     def of(cls, simulation: Simulation, node: Node) -> Surroundings:
-        known = set(node.departed), dict(node.first_round), list(node.versions)
-        return cls(simulation.clock.now, *known, node.samples, simulation.shared_state())
+        copies = set(node.departed), dict(node.first_round), list(node.versions)
+        return cls(simulation.clock.now, *copies, node.samples, simulation.shared_state())
 
     def restore(self, simulation: Simulation, node: Node) -> None:
         simulation.clock.now = self.now
@@ -67,13 +67,14 @@ class Step:
     lost: int | None
     """The lost peer, if the task received `PeerLost` instead of a value."""
     reads: list[Any] = field(default_factory=list[Any])
+    """The values that the task got from `Simulation.read` before it suspended again."""
     generator: Tensor | None = None
     """The state of PyTorch's global generator beforehand, if the step drew from it."""
 
 
 @dataclass(slots=True, eq=False)
 class Effects:
-    """The state that an earlier round's task may change, as it was after one of its steps."""
+    """A node's generator state and collective counts after a step of an earlier round's task."""
 
     random: Any
     collectives: dict[Any, int]
@@ -89,8 +90,9 @@ class Log:
     changes: int
     next_task: int
     idle: list[int]
-    """The roles that had already begun to wait for their round's first input."""
+    """The ids of the roles that had already begun to wait for their round's first input."""
     membership: dict[str, Any]
+    """The fields of `node.elastic`, for a method with `min_workers`."""
     optimizer: bytes | None
     """The optimizer state of a simulation with replicas, which `state` cannot hold."""
     steps: list[Step | Effects] = field(default_factory=list[Step | Effects])
@@ -107,7 +109,7 @@ declare(
 def foreign_loop(simulation: Simulation) -> str | None:
     """Return an error message if a role runs its own loop, whose locals cannot be saved."""
     for task in simulation.scheduler.waiting():
-        if task.is_role and getattr(task.coroutine, "__name__", None) not in _LOOPS:
+        if task.is_role and getattr(task.coroutine, "__name__", None) not in _ROLE_LOOP_NAMES:
             return (
                 f"its role {task.name!r} runs its own loop; implement `step`, `serve` or "
                 "`background` methods, which handle one round per call"
@@ -118,11 +120,11 @@ def foreign_loop(simulation: Simulation) -> str | None:
 class Recorder:
     """Observes a simulation until every node has a complete log. Create it between two events.
 
-    Fast nodes are captured again at each round. While slower nodes still have no log, fast ones
-    drop theirs after a few rounds instead, so that waiting does not slow the simulation down.
+    A node is captured again at each round, which keeps its log short. Captures are slow, so a fast
+    node drops its log after `_max_captures` of them, and is left alone until the rest catch up.
 
     A task from an earlier round cannot be replayed. A log that begins while one is running
-    records its effects instead, and is complete once the task has been awaited.
+    records its `Effects` instead, and is complete once the task has been awaited.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -135,9 +137,9 @@ class Recorder:
         """The nodes that the recorder is still waiting for."""
         self._earlier_tasks: dict[int, set[int]] = {}
         """For each incomplete log, the tasks from earlier rounds that have not been awaited."""
-        self._captures = Counter[int]()
+        self._capture_counts = Counter[int]()
         # With random compute times, the slowest of n workers takes about log n rounds.
-        self._most_captures = 2 * len(scheduler.nodes).bit_length()
+        self._max_captures = 2 * len(scheduler.nodes).bit_length()
         self._reads: list[Any] | None = None
         """The list in which `read` logs the values of the current step, if it is being logged."""
         workers = len(simulation.setup.workers)
@@ -145,7 +147,7 @@ class Recorder:
         """Whether a worker may wait indefinitely for its next round."""
         simulation.inputs = self
         for task in scheduler.waiting():
-            task.coroutine = cast(Any, _Observed(self, task.node, task.id, task.coroutine))
+            task.coroutine = cast(Any, _ObservedCoroutine(self, task.node, task.id, task.coroutine))
         for rank, tasks in scheduler.tasks.items():
             if (tasks[0].node.is_server or self._workers_idle) and all(map(_is_idle, tasks)):
                 self._capture(scheduler.nodes[rank], tasks)
@@ -162,18 +164,18 @@ class Recorder:
         """Stop observing. Call this between two events."""
         self._simulation.inputs = None
         for task in self._scheduler.waiting():
-            task.coroutine = cast(_Observed, task.coroutine).inner
+            task.coroutine = cast(_ObservedCoroutine, task.coroutine).inner
 
     def watched(self, node: Node, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        return _Observed(self, node, self._scheduler._next_id[node.rank], coroutine)
+        return _ObservedCoroutine(self, node, self._scheduler._next_id[node.rank], coroutine)
 
     def read(self, source: Callable[..., Any], *arguments: Any) -> Any:
         value = source(*arguments)
         if self._reads is not None:
-            self._reads.append(copied(value))
+            self._reads.append(copy_input(value))
         return value
 
-    def step(self, task: _Observed, value: Any, error: BaseException | None) -> Any:
+    def step(self, task: _ObservedCoroutine, value: Any, error: BaseException | None) -> Any:
         """Resume a task and return what it awaits next."""
         node, log = task.node, self.logs.get(task.node.rank)
         if log is None:
@@ -184,7 +186,7 @@ class Recorder:
         else:
             with self._logging_inputs(task, log, value, error):
                 task.advance(value, error)
-        if task.id == 0 and type(task.request) is NextRound:
+        if task.id == 0 and type(task.request) is NextRound:  # Task 0 is the node's main role.
             self._on_round_start(node)
         return task.request
 
@@ -194,21 +196,22 @@ class Recorder:
 
     @contextmanager
     def _logging_inputs(
-        self, task: _Observed, log: Log, value: Any, error: BaseException | None
+        self, task: _ObservedCoroutine, log: Log, value: Any, error: BaseException | None
     ) -> Generator[None]:
         """Log the value or error that resumes a task, and what the task reads until it suspends."""
         rank, awaited = task.node.rank, task.request
-        if type(awaited) is Task and awaited.id in (older := self._earlier_tasks.get(rank, set())):
-            older.remove(awaited.id)
+        earlier_tasks = self._earlier_tasks.get(rank, set())
+        if type(awaited) is Task and awaited.id in earlier_tasks:
+            earlier_tasks.remove(awaited.id)
             if error is not None and not isinstance(error, PeerLost):
-                self._drop_log(rank)
-            elif not older:
+                self._drop_log(rank)  # A `Step` cannot hold any other error.
+            elif not earlier_tasks:
                 del self._earlier_tasks[rank]
                 self._stop_waiting_for(rank)
         elif type(awaited) in (Task, Finished):
             value = None  # Replay recomputes the awaited task's result.
         lost = error.peer if isinstance(error, PeerLost) else None
-        step = Step(task.id, Surroundings.of(self._simulation, task.node), copied(value), lost)
+        step = Step(task.id, Surroundings.of(self._simulation, task.node), copy_input(value), lost)
         log.steps.append(step)
         self._reads, generator = step.reads, torch.get_rng_state()
         try:
@@ -239,28 +242,29 @@ class Recorder:
         rank, others = node.rank, self._scheduler.tasks[node.rank][1:]
         log = self.logs.get(rank)
         may_idle = self._workers_idle and not node.is_server
-        if self._captures[rank] >= self._most_captures and not may_idle:
+        if self._capture_counts[rank] >= self._max_captures and not may_idle:
             self._drop_log(rank)
         elif all(map(_is_idle, others)):
             self._capture(node, others)
-        elif log is None or node.round - log.round >= MOST_ROUNDS:
+        elif log is None or node.round - log.round >= MAX_LOGGED_ROUNDS:
             self._drop_log(rank)
             # An elastic worker lists and cancels its tasks, so they must exist in a replay.
             if node.elastic is None and all(_is_idle(t) for t in others if t.is_role):
                 self._capture(node, others)
 
     def _capture(self, node: Node, waiting: list[Task]) -> None:
+        """Replace a node's log with a new one. `waiting` are its suspended tasks."""
         rank = node.rank
         self._drop_log(rank)
         try:
-            self.logs[rank] = self._log(node, [task for task in waiting if task.is_role])
-        except Exception as error:  # It would otherwise count as a failure of the role.
+            self.logs[rank] = self._new_log(node, [task for task in waiting if task.is_role])
+        except Exception as error:  # If it propagated, it would count as a failure of the role.
             self.error = str(error) or type(error).__name__
             return
-        if older := {task.id for task in waiting if not task.is_role}:
-            self._earlier_tasks[rank] = older
+        if earlier_tasks := {task.id for task in waiting if not task.is_role}:
+            self._earlier_tasks[rank] = earlier_tasks
         else:
-            self._captures[rank] += 1
+            self._capture_counts[rank] += 1
             self._stop_waiting_for(rank)
 
     def _drop_log(self, rank: int) -> None:
@@ -274,10 +278,10 @@ class Recorder:
             self._pending_nodes = (
                 self._scheduler.nodes.keys() - self.logs.keys() | self._earlier_tasks.keys()
             )
-            self._captures.clear()  # Let fast nodes keep their logs twice as long this time.
-            self._most_captures *= 2
+            self._capture_counts.clear()  # Let fast nodes keep their logs twice as long this time.
+            self._max_captures *= 2
 
-    def _log(self, node: Node, idle: list[Task]) -> Log:
+    def _new_log(self, node: Node, idle: list[Task]) -> Log:
         simulation, elastic = self._simulation, node.elastic
         optimizer = simulation.optimizer_state(node)
         return Log(
@@ -297,7 +301,7 @@ def _is_idle(task: Task) -> bool:
     return task.is_role and task.fresh and isinstance(task.waiting, Receive | Sleep)
 
 
-class _Observed:
+class _ObservedCoroutine:
     """A wrapper of a task's coroutine that passes each resumption through the recorder."""
 
     __slots__ = ("id", "inner", "node", "recorder", "request")
@@ -326,7 +330,7 @@ class _Observed:
 class Replay:
     """Rebuilds nodes in a simulation that has not begun.
 
-    Their messages and other effects go to the simulator's state, which is overwritten afterwards.
+    Replayed tasks send messages and schedule events again. `state.load` overwrites all of those.
     """
 
     def __init__(self, simulation: Simulation) -> None:
@@ -357,28 +361,29 @@ class Replay:
         scheduler.begin(node)
         scheduler._next_id[rank] = log.next_task
         simulation.inputs = self
-        # Run each role to the start of its round, and an idle one on to its first wait.
+        # One `send` runs a role to the start of its round, and a second one to its first wait.
         for role in list(scheduler.tasks[rank]):
             for _ in range(2 if role.id in log.idle else 1):
                 role.waiting = role.coroutine.send(None)
         for step in log.steps:
             if isinstance(step, Step):
-                self._step(node, step)
+                self._replay_step(node, step)
             else:
                 node.rng.setstate(step.random)
                 node._collectives = step.collectives
         simulation.inputs = None
         return node
 
-    def _step(self, node: Node, step: Step) -> None:
+    def _replay_step(self, node: Node, step: Step) -> None:
         """Resume a task as the log recorded it."""
         tasks = self._simulation.scheduler.tasks[node.rank]
         (task,) = (task for task in tasks if task.id == step.task)
         step.surroundings.restore(self._simulation, node)
         if step.generator is not None:
             torch.set_rng_state(step.generator)
-        self._reads = step.reads[::-1]
-        value, error = step.value, None if step.lost is None else PeerLost(step.lost)
+        self._reads = step.reads[::-1]  # `read` pops from the end.
+        value = step.value
+        error = None if step.lost is None else PeerLost(step.lost)
         if type(task.waiting) is Task and task.waiting.outcome is not None:
             value, error = task.waiting.outcome
         elif type(task.waiting) is Finished and value is None:

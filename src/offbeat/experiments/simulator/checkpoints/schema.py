@@ -71,7 +71,7 @@ def declare(cls: type, fields: str, *, callbacks: str = "", name: str | None = N
 
 def declared(table: Mapping[type, dict[str, str]], cls: type) -> dict[str, str]:
     """Return the attribute for each stored name of a class, from `FIELDS` or `CALLBACKS`."""
-    return {name: own for base in cls.__mro__ for name, own in table.get(base, {}).items()}
+    return {name: attr for base in cls.__mro__ for name, attr in table.get(base, {}).items()}
 
 
 def stored_name(name: str, version: int) -> str:
@@ -96,7 +96,7 @@ def set_fields(instance: object, saved: Mapping[str, Any], version: int) -> None
     saved = {stored_name(name, version): value for name, value in saved.items()}
     for name, attribute in declared(FIELDS, type(instance)).items():
         current = getattr(instance, attribute, None)
-        if isinstance(current, WeakTensorKeyDictionary | defaultdict):
+        if isinstance(current, WeakTensorKeyDictionary | defaultdict):  # Refill it in place.
             cast(Any, current).clear()
             cast(Any, current).update(saved[name])
         elif isinstance(current, Random):

@@ -3,6 +3,9 @@
 The simulator's objects refer to nodes and tasks, whose coroutines cannot be saved. `save` therefore
 stores each as a reference, such as `("task", rank, id)`. `load` first rebuilds the nodes by
 replaying their logs (see `rounds`), and then resolves each reference to the rebuilt object.
+
+The *parts* are the objects in `Simulation.parts`, such as the clock, whose fields are saved here.
+The *series* are the trace and the metrics, which `history` saves.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from .rounds import Log, Replay, Surroundings
 from .schema import CALLBACKS, declare, declared, fields_of, set_fields, stored_name
 from .values import Reference, dumps, loads
 
-ROUNDS, SIMULATOR = "rounds.safetensors", "simulator.safetensors"
+ROUNDS_FILE, SIMULATOR_FILE = "rounds.safetensors", "simulator.safetensors"
 
 
 class _Ended:
@@ -43,13 +46,14 @@ declare(_Ended, "rank", name="Ended")
 
 
 def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
-    """Return files with everything except the logs' node states and the simulation's `series`."""
+    """Return the contents of both files, by name. The caller saves the node states and series."""
     scheduler, parts = simulation.scheduler, simulation.parts()
     part_names = {id(value): name for name, value in (parts | simulation.series()).items()}
     tasks_by_request = {id(task.waiting): task for task in scheduler.waiting()}
     ranks_by_vector = {id(node.parameters): rank for rank, node in scheduler.nodes.items()}
 
-    def refer(value: Any) -> Reference | None:
+    def reference_to(value: Any) -> Reference | None:
+        """Return a key of `resolvers` in `load` and its arguments, or None to store by value."""
         if id(value) in part_names:
             return "part", part_names[id(value)]
         if id(value) in ranks_by_vector:
@@ -80,18 +84,18 @@ def save(simulation: Simulation, logs: Mapping[int, Log]) -> dict[str, Content]:
         "evaluation": fields_of(simulation.evaluation),
     }
     logs_without_state = {rank: replace(logs[rank], state=b"") for rank in scheduler.nodes}
-    return {ROUNDS: dumps(logs_without_state), SIMULATOR: dumps(runtime, refer)}
+    return {ROUNDS_FILE: dumps(logs_without_state), SIMULATOR_FILE: dumps(runtime, reference_to)}
 
 
 def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
     """Restore a simulation that has not begun, except for its `series`.
 
     Returns:
-        The nodes whose replayed state differs from the state that they had when saved.
+        The ranks of the nodes whose replayed state differs from the state that they had when saved.
     """
     device, version = simulation.setup.initial.device, checkpoint.simulator_format
     scheduler, parts, replay = simulation.scheduler, simulation.parts(), Replay(simulation)
-    for rank, log in loads(checkpoint.file(ROUNDS), version, device).items():
+    for rank, log in loads(checkpoint.file(ROUNDS_FILE), version, device).items():
         replay.rebuild(rank, replace(log, state=checkpoint.node(rank)), version)
     scheduler._ready.clear()
     tasks = {(task.node.rank, task.id): task for task in scheduler.waiting()}
@@ -105,7 +109,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
         "request": lambda *key: tasks[key].waiting,
         "ended": cache(lambda _: _Ended()),
     }
-    runtime = loads(checkpoint.file(SIMULATOR), version, device, resolvers)
+    runtime = loads(checkpoint.file(SIMULATOR_FILE), version, device, resolvers)
     for name, part in parts.items():
         set_fields(part, runtime["parts"][name], version)
     for task, fresh, watchers in runtime["tasks"]:
@@ -123,6 +127,7 @@ def load(simulation: Simulation, checkpoint: Checkpoint) -> list[int]:
 
 
 def _callback(part: object, name: str, version: int) -> Any:
+    """Return the bound method of `part` that is stored as `name`."""
     if version == 1 and name in ("_begin_waiting", "read"):
         return None  # These belong to fields that are no longer stored.
     return getattr(part, declared(CALLBACKS, type(part))[stored_name(name, version)])

@@ -27,22 +27,22 @@ from ....util.files import Content
 from .schema import CLASSES, FIELDS, fields_of, set_fields, stored_name
 
 Reference = tuple[Any, ...]
-_ATOMS = frozenset({type(None), bool, int, float, str, tuple, dict, set})
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, str, tuple, dict, set})
 
 
-def copied(value: Any) -> Any:
+def copy_input(value: Any) -> Any:
     """Return a copy of a task's input that the task cannot change."""
     kind = type(value)
     if isinstance(value, Tensor):
         return _copy_with_placement(value, *_placement(value))
     if kind is tuple or kind is list:
-        return kind(map(copied, value))
+        return kind(map(copy_input, value))
     if kind is Gradient:
-        return Gradient(copied(value._values), value.versions, value.loss)
+        return Gradient(copy_input(value._values), value.versions, value.loss)
     if kind is SparseVector:
-        indices, values = copied(value.indices), copied(value.values)
+        indices, values = copy_input(value.indices), copy_input(value.values)
         return SparseVector(size=value.size, indices=indices, values=values)
-    return _BY_TYPE[kind].copy(value, copied) if kind in _BY_TYPE else value
+    return _BY_TYPE[kind].copy(value, copy_input) if kind in _BY_TYPE else value
 
 
 def _placement(x: Tensor) -> tuple[tuple[int, ...], int]:
@@ -60,16 +60,17 @@ def dumps(value: Any, refer: Callable[[Any], Reference | None] = lambda _: None)
     """Serialize `value`, which may contain messages, tensors and instances of `CLASSES`.
 
     Args:
-        refer: returns a reference for each object that exists independently of the data.
+        refer: returns a reference, such as `("node", 3)`, for an object that `loads` should look
+            up instead of creating, and None for any other.
 
     Raises:
         EncodingError: if it contains anything else.
     """
     names = {cls: name for name, cls in CLASSES.items()}
-    leaves: dict[int, tuple[int, Any]] = {}
+    leaves: dict[int, tuple[int, Any]] = {}  # id(leaf) -> (index, leaf)
 
     def identify(item: Any) -> Reference | None:
-        if type(item) in _ATOMS:
+        if type(item) in _PLAIN_TYPES:
             return None
         if (reference := refer(item)) is not None:
             return reference
@@ -111,12 +112,13 @@ def loads(
     """Invert `dumps`. `resolvers` are chosen by the first item of a reference, and get the rest."""
     stored = decode(data, device=device)
     leaves = [
-        x if place is None else _copy_with_placement(x, *place) for x, place in stored.pop("leaves")
+        x if placement is None else _copy_with_placement(x, *placement)
+        for x, placement in stored.pop("leaves")
     ]
     all_resolvers: dict[str, Callable[..., Any]] = {
         "leaf": leaves.__getitem__,
         "message": {codec.name: codec.cls for codec in _BY_KIND.values()}.__getitem__,
-        "class": lambda name: _loader(CLASSES[stored_name(name, version)], version),
+        "class": lambda name: _loading_subclass(CLASSES[stored_name(name, version)], version),
         **resolvers,
     }
 
@@ -131,7 +133,7 @@ def loads(
 
 
 @cache
-def _loader(cls: type, version: int) -> type:
+def _loading_subclass(cls: type, version: int) -> type:
     """Return a subclass whose instances become `cls` instances when `pickle` sets their state.
 
     This lets `set_fields` map stored names to attributes, without a `__setstate__` on `cls`.

@@ -8,14 +8,14 @@ from __future__ import annotations
 from ....cluster.description import BUCKET_SIZE
 from .sizes import ModelSizes
 
-FIRST_BUCKET = 1 << 20
+FIRST_BUCKET_BYTES = 1 << 20
 """DDP's limit for the first bucket, in bytes."""
 MAX_BUCKETS = 1_000_000
 
 
 def bucket_sizes(model: ModelSizes, limit: int) -> list[int]:
     """Return the bytes of each bucket, in the order in which the backward pass fills them."""
-    if not model.shapes_known:
+    if not model.shapes_known:  # Without tensor boundaries, cut at exactly `limit` bytes.
         full, rest = divmod(model.nbytes, limit)
         if full > MAX_BUCKETS:
             raise ValueError(
@@ -25,7 +25,7 @@ def bucket_sizes(model: ModelSizes, limit: int) -> list[int]:
         return [limit] * full + ([rest] if rest else [])
     buckets = [0]
     for size in reversed(model.layout.sizes):
-        capacity = limit if len(buckets) > 1 else min(limit, FIRST_BUCKET)
+        capacity = limit if len(buckets) > 1 else min(limit, FIRST_BUCKET_BYTES)
         if buckets[-1] >= capacity:
             buckets.append(0)
         buckets[-1] += size * model.itemsize

@@ -30,6 +30,8 @@ from .buckets import candidate_buckets
 from .costs import Costs
 
 Hosts = tuple[int, ...]
+_KEY_MASK = 0xFFFFFFFF
+"""Selects the hash of a collective's group and key from its tag, without the membership epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,7 @@ class Profile:
     price: CollectiveCost
     duration: int
     sent: NDArray[np.int64]
+    """The bytes that each member sends."""
     busy: dict[int, int]
     """When each egress, ingress or backbone that it uses becomes free."""
 
@@ -67,7 +70,7 @@ class TimedCollectives(ModelledCollectives):
         self.algorithm = replace(self.algorithm, in_step=False)
         self._cluster = cluster
         self._costs = costs
-        self._hosts = max(self.post.hosts) + 1
+        self._hosts = max(self.post.hosts) + 1  # The number of hosts.
         self._outages = Outages(cluster, self._hosts)
         self._operands = WeakTensorKeyDictionary()
         self._profiles: dict[tuple[Hosts, int], Profile] = {}
@@ -76,12 +79,13 @@ class TimedCollectives(ModelledCollectives):
         )
         self._buckets: dict[Hosts, list[int]] = {}
         self._traffic: dict[Task, tuple[int, int, int]] = {}
-        """For each waiting member: the result's bytes, background traffic and start time."""
+        """For each waiting member: the result's bytes, the transferred bytes whose processor time
+        is still to be charged, and the start time."""
 
     def operand(self, node: Node, values: Dense, copy: Tensor, tag: Tag) -> Operand:
         """Return the size and timing of the method's `values`, of which `copy` is reduced."""
         costs = self._costs
-        if tag[0] & 0xFFFFFFFF == hash_of((node.workers, -1)):  # A barrier.
+        if tag[0] & _KEY_MASK == hash_of((node.workers, -1)):  # `Node.barrier` uses the key -1.
             nbytes = copy.nbytes
         elif isinstance(values, Tensor):
             nbytes = costs.model.tensor_bytes(values)
@@ -105,7 +109,7 @@ class TimedCollectives(ModelledCollectives):
         nbytes = operands[0].nbytes
         buckets = self._best_buckets(hosts, ready, backward) if backward.any() else [nbytes]
         if len(buckets) == 1 and self._staggered:
-            example = self._example(nbytes)
+            example = self._dummy_vector(nbytes)
             price = self.algorithm.price(self.post.network, hosts, ready.tolist(), example)
             begun = int(ready.max())
         else:
@@ -113,6 +117,7 @@ class TimedCollectives(ModelledCollectives):
             price = self._reserve(hosts, buckets, end)
         if len(group) > 1:
             for (task, _, _), sent in zip(members, price.sent, strict=True):
+                # A member receives as much as it sends. With overlap, `_schedule` accounts for it.
                 self._traffic[task] = (nbytes, 0 if backward.any() else 2 * sent, begun)
         return price, np.minimum(ready, begun).tolist(), begun
 
@@ -121,15 +126,15 @@ class TimedCollectives(ModelledCollectives):
         task = ended[0]
         traffic = self._traffic.pop(task, None)
         if traffic is not None and task.outcome is None:
-            nbytes, moved, begun = traffic
-            self._costs.transferred(task.node.rank, moved, begun)
+            nbytes, transferred, begun = traffic
+            self._costs.transferred(task.node.rank, transferred, begun)
             self._costs.received(task.node.rank, nbytes)
         super()._ended(ended)
 
     def _best_buckets(
         self, hosts: Hosts, ready: NDArray[np.int64], backward: NDArray[np.int64]
     ) -> list[int]:
-        """Return the candidate that was fastest in the group's first all-reduce."""
+        """Return the bucket sizes that finished soonest in the group's first all-reduce."""
         if hosts not in self._buckets:
             self._buckets[hosts] = min(
                 self._candidates,
@@ -147,6 +152,7 @@ class TimedCollectives(ModelledCollectives):
         """Return when the first bucket starts and the last one ends.
 
         A bucket starts when every member has computed it and the previous bucket has finished.
+        `ready` and `backward` hold those fields of each member's `Operand`.
         """
         profiles = {size: self._profile(hosts, size) for size in set(buckets)}
         end = max(map(self.post.network.free_at, profiles[buckets[0]].busy), default=0)
@@ -182,14 +188,14 @@ class TimedCollectives(ModelledCollectives):
     def _profile(self, hosts: Hosts, nbytes: int) -> Profile:
         if (hosts, nbytes) not in self._profiles:
             idle = network_of(self._cluster, self._hosts)
-            price = self.algorithm.price(idle, hosts, [0] * len(hosts), self._example(nbytes))
+            price = self.algorithm.price(idle, hosts, [0] * len(hosts), self._dummy_vector(nbytes))
             free_times = enumerate(map(idle.free_at, range(idle.side_count)))
             busy = {side: until for side, until in free_times if until}
             sent = np.array(price.sent, np.int64)
             self._profiles[hosts, nbytes] = Profile(price, max(price.finished), sent, busy)
         return self._profiles[hosts, nbytes]
 
-    def _example(self, nbytes: int) -> Tensor:
+    def _dummy_vector(self, nbytes: int) -> Tensor:
         """Return a vector of `nbytes` bytes without allocating it."""
         model = self._costs.model
         return torch.empty(1, dtype=model.dtype).expand(-(-nbytes // model.itemsize))

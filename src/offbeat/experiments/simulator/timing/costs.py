@@ -1,4 +1,7 @@
-"""The time that nodes spend stepping, averaging and compressing. Times are in nanoseconds."""
+"""The simulated time that nodes spend stepping, averaging and compressing.
+
+To *charge* work is to keep a node's processor busy for its duration. Times are in nanoseconds.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +29,7 @@ class Processor:
     start: int = 0
     """The start of the current or latest gradient."""
     end: int = 0
+    """The end of the latest gradient."""
     deferred: int = 0
     """The duration of work that interrupted the current gradient, which is added after it."""
     gradient: Gradient | None = None
@@ -83,10 +87,11 @@ class Costs:
 
     def transfer_time(self, nbytes: float) -> int:
         """Return the processor time needed to send or receive `nbytes`."""
+        # `transfer_seconds` covers both directions: sending one model and receiving another.
         return nanoseconds(self._cluster.transfer_seconds / 2 * self._fraction_of_model(nbytes))
 
     def transferred(self, rank: int, nbytes: int, since: int) -> None:
-        """Charge for a transfer that ends now, to the extent that it competed with gradients."""
+        """Charge for a transfer from `since` until now, as far as it competed with a gradient."""
         processor, now = self.processors[rank], self._clock.now
         needed = min(self.transfer_time(nbytes), now - since)
         if not needed:
@@ -112,7 +117,7 @@ class Costs:
         if gradient is None:
             return
         if self._cluster.backward:
-            processor.gradient_version = _version(gradient.dense)
+            processor.gradient_version = _inplace_version(gradient.dense)
         if deferred:
             processor.ready = max(processor.ready, now + deferred)
             self._trace.rows["work"].append((rank, now, now + deferred))
@@ -123,7 +128,7 @@ class Costs:
         gradient = processor.gradient
         if not self._cluster.backward or gradient is None or processor.end != self._clock.now:
             return 0
-        if values is not gradient.dense or _version(values) > processor.gradient_version:
+        if values is not gradient.dense or _inplace_version(values) > processor.gradient_version:
             return 0
         processor.gradient = None
         return round((processor.end - processor.start) * self._cluster.backward)
@@ -143,6 +148,6 @@ class Costs:
             self._trace.rows["work"].append((rank, start, processor.ready))
 
 
-def _version(values: object) -> int:
+def _inplace_version(values: object) -> int:
     """Return how often a tensor has been modified in place."""
     return values._version if isinstance(values, Tensor) and not values.is_inference() else 0

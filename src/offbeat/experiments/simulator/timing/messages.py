@@ -59,6 +59,6 @@ class TimedPost(Post):
         held.clear()
         self._costs.processors.pop(source, None)
 
-    def owed(self, rank: int, other: int) -> int | None:
+    def pending_until(self, rank: int, other: int) -> int | None:
         due = [transfer.sent for transfer in self._held[rank] if transfer.to == other]
-        return due[-1] + 1 if due else super().owed(rank, other)
+        return due[-1] + 1 if due else super().pending_until(rank, other)

@@ -27,8 +27,8 @@ from ....tensors.parameters import Layout
 ASPECT_RATIO = 128
 """Width per layer of the assumed transformer: 4,096 for 32 layers."""
 
-_NESTED = (".coded", ".side")
-"""The tensors of a `Compressed` that is a field of another message."""
+_COMPRESSED_FIELD_SUFFIXES = (".coded", ".side")
+"""How the tensor names of a `Compressed` end if it is a field of another message."""
 
 
 def transformer_shapes(parameters: int) -> tuple[tuple[int, ...], ...]:
@@ -45,7 +45,7 @@ def transformer_shapes(parameters: int) -> tuple[tuple[int, ...], ...]:
 
 
 class ModelSizes:
-    """Implements `TimedModel` for a trained model with the given layout and dtype."""
+    """Converts sizes in the trained model to sizes in the timed one. Implements `TimedModel`."""
 
     def __init__(
         self, cluster: Cluster, trained: Layout, dtype: torch.dtype, replicas: int
@@ -53,6 +53,7 @@ class ModelSizes:
         shapes = cluster.shapes or trained.shapes
         size = sum(map(math.prod, shapes))
         self.shapes_known = cluster.parameters in (None, size)
+        """False if `cluster.parameters` asks for another size, so the shapes must be guessed."""
         if cluster.parameters is not None and not self.shapes_known:
             shapes = transformer_shapes(cluster.parameters)
         self.layout = Layout(tuple(map(str, range(len(shapes)))), shapes)
@@ -74,8 +75,9 @@ class ModelSizes:
 
     def elements(self, count: int) -> int:
         """Return the number of timed parameters that `count` trained ones stand for, rounded up."""
-        whole = self._trained_size * self.replicas
-        return self._parts.get(count // self.replicas) or -(-count * self.layout.size // whole)
+        if part_length := self._parts.get(count // self.replicas):
+            return part_length
+        return -(-count * self.layout.size // (self._trained_size * self.replicas))
 
     def declare(self, tensor: Tensor, nbytes: int) -> None:
         """Time `tensor` as `nbytes` bytes instead of scaling its size."""
@@ -108,7 +110,9 @@ class ModelSizes:
             return codec.header.size + self._state_bytes(message.data)
         encoded = isinstance(message, Compressed | CompressedVector)
         return codec.header.size + sum(
-            self.tensor_bytes(getattr(message, name), encoded=encoded or name.endswith(_NESTED))
+            self.tensor_bytes(
+                getattr(message, name), encoded=encoded or name.endswith(_COMPRESSED_FIELD_SUFFIXES)
+            )
             for name in codec.tensors
         )
 
@@ -117,13 +121,14 @@ class ModelSizes:
         # The data begins with the length of a JSON header, which lists each array.
         start = 8 + int.from_bytes(data[:8].numpy().tobytes(), "little")
         entries = json.loads(data[8:start].numpy().tobytes()).values()
-        arrays = sum(
+        float_bytes = sum(
             entry["data_offsets"][1] - entry["data_offsets"][0]
             for entry in entries
-            if "F" in entry.get("dtype", "") and entry["shape"]
+            if "F" in entry.get("dtype", "") and entry["shape"]  # F32, BF16 etc., but no scalars.
         )
-        trained = self._trained_size * self.replicas * self._trained_dtype.itemsize
-        return data.nbytes - arrays + arrays * self.nbytes // trained
+        trained_bytes = self._trained_size * self.replicas * self._trained_dtype.itemsize
+        return data.nbytes - float_bytes + float_bytes * self.nbytes // trained_bytes
 
     def _is_ring_chunk(self, values: Tensor) -> bool:
+        """Return whether `values` has the length of one worker's share of the trained model."""
         return abs(values.numel() / self.replicas - self._trained_size / self._workers) < 1
