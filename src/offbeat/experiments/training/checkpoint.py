@@ -44,9 +44,9 @@ FORMAT = 2
 SIMULATOR_FORMAT = 2
 """The version of the files that only simulations have. Earlier versions can be read."""
 HISTORY = "history"
-KEPT = 2
+KEPT_CHECKPOINTS = 2
 """The number of checkpoints kept, so that there is a fallback if the latest is corrupt."""
-_FIXED = (
+_FIXED_SETTINGS = (
     *("method", "problem", "optimizer", "partition", "seed", "device", "cluster.workers"),
     *("full_batch", "delay", "delay_std", "data_version", "clip_norm", "clip_mean"),
 )
@@ -141,7 +141,7 @@ class Checkpoint:
         Raises:
             CheckpointError: If a setting differs. The message names it and both values.
         """
-        fixed = _FIXED if self.history is None else None
+        fixed = _FIXED_SETTINGS if self.history is None else None
         require_same(self.experiment, experiment, "checkpoint", self.path, fixed)
 
 
@@ -152,18 +152,21 @@ def require_same(
     path: Path | None,
     fixed: Sequence[str] | None = None,
 ) -> None:
-    """Raise CheckpointError if the `fixed` settings, by default all, differ from those saved."""
+    """Raise CheckpointError if the `fixed` settings, by default all, differ from those saved.
+
+    The message names the source of `saved` by its `kind`, such as "checkpoint", and its `path`.
+    """
     # An omitted optimizer setting has its default value.
     parameters = inspect.signature(optimizer_class(experiment.optimizer)).parameters
     defaults = {f"optimizer.{name}": to_config(p.default) for name, p in parameters.items()}
-    theirs = defaults | settings(saved)
-    ours = defaults | settings(to_config(experiment))
+    previous = defaults | settings(saved)
+    current = defaults | settings(to_config(experiment))
     find_differences = differing if fixed else differing_beyond_addresses
-    for name in find_differences(theirs, ours):
+    for name in find_differences(previous, current):
         if fixed is None or any(within(name, field) for field in fixed):
             raise CheckpointError(
                 f"the {kind} {path} is from a different experiment: {name} is "
-                f"{shown(theirs, name)} in the {kind} and {shown(ours, name)} in this run"
+                f"{shown(previous, name)} in the {kind} and {shown(current, name)} in this run"
             )
 
 
@@ -176,19 +179,20 @@ def next_pause(statuses: Sequence[Status], method: Method) -> int | dict[int, in
         statuses: The status of every process, reported after the pause request (see `pausing`).
 
     Returns:
-        None if the nodes can be captured: each worker is paused or was refused a gradient by the
-        budget. Otherwise, some workers are waiting for peers that paused at an earlier round, and
-        the result is the round to pause at instead. If no single round works because workers depend
-        on peers that are ahead, it is a round per rank, so paused workers run one more round. If
-        the result equals the current pause point, some workers need a message that comes later or
-        never; resume the run and retry later.
+        - None if the nodes can be captured: each worker is paused or out of budget.
+        - The round to pause at instead, if workers are waiting for peers that paused earlier.
+        - A round per rank, one more than its current one, if no single round works because workers
+          depend on peers that are ahead.
+
+        If the result equals the current pause point, some workers need a message that comes later
+        or never; resume the run and retry later.
     """
     stuck = any(status.stuck for status in statuses)
     if stuck and method.unequal_rounds:
         return {rank: round + 1 for status in statuses for rank, round in status.rounds.items()}
     rounds = {
         # A worker that is blocked mid-round can pause before the next round at the earliest.
-        round + (stuck and rank not in status.paused)
+        round + 1 if stuck and rank not in status.paused else round
         for status in statuses
         for rank, round in status.rounds.items()
     }
@@ -213,13 +217,13 @@ def save_checkpoint(
     contents = {_node_file(rank): nodes[rank] for rank in checkpoint.nodes} | {**files}
     contents["experiment.yaml"] = yaml12.dump(checkpoint.experiment).encode()
     try:
-        write_directory(path, contents | {"checkpoint.json": _summary(checkpoint, contents)})
+        write_directory(path, contents | {"checkpoint.json": _encode_summary(checkpoint, contents)})
     except OSError as error:
         reason = error.strerror or str(error)
         raise CheckpointError(f"the checkpoint {path} cannot be written: {reason}") from error
-    earlier = [samples for samples in _committed(folder) if samples <= checkpoint.samples]
-    for samples in _committed(folder):
-        if samples not in earlier[-KEPT:]:
+    earlier = [samples for samples in _saved_sample_counts(folder) if samples <= checkpoint.samples]
+    for samples in _saved_sample_counts(folder):
+        if samples not in earlier[-KEPT_CHECKPOINTS:]:
             shutil.rmtree(folder / str(samples), ignore_errors=True)
     return path
 
@@ -263,7 +267,7 @@ def load_checkpoint(path: Path) -> Checkpoint:
 
 def checkpoints(directory: Path) -> list[int]:
     """Return the sample counts of the checkpoints in a run directory, in ascending order."""
-    return _committed(directory / "checkpoints")
+    return _saved_sample_counts(directory / "checkpoints")
 
 
 def latest_checkpoint(directory: Path, *, simulated: bool = False) -> tuple[Checkpoint, list[str]]:
@@ -273,7 +277,7 @@ def latest_checkpoint(directory: Path, *, simulated: bool = False) -> tuple[Chec
         CheckpointError: If there is none, or it is from the other kind of run.
     """
     errors: list[str] = []
-    for samples in reversed(_committed(directory / "checkpoints")):
+    for samples in reversed(_saved_sample_counts(directory / "checkpoints")):
         try:
             loaded = load_checkpoint(directory / "checkpoints" / str(samples))
         except CheckpointError as error:
@@ -302,15 +306,16 @@ def _node_file(rank: int) -> str:
     return f"node-{rank}.safetensors"
 
 
-def _committed(folder: Path) -> list[int]:
+def _saved_sample_counts(folder: Path) -> list[int]:
     """Return the sample counts of the committed checkpoints, in ascending order."""
     if not folder.is_dir():
         return []
-    put_back(folder)
+    put_back(folder)  # Recover any checkpoint whose replacement was interrupted.
     return sorted(int(path.name) for path in folder.iterdir() if path.name.isdecimal())
 
 
-def _summary(checkpoint: Checkpoint, contents: Mapping[str, Content]) -> bytes:
+def _encode_summary(checkpoint: Checkpoint, contents: Mapping[str, Content]) -> bytes:
+    """Return the text of checkpoint.json, given the contents of the other files by name."""
     summary: dict[str, Any] = {
         "format": FORMAT,
         **{name: getattr(checkpoint, name) for name in _STORED_FIELDS},
@@ -340,8 +345,8 @@ def _read_summary(path: Path) -> dict[str, Any]:
     file = path / "checkpoint.json"
     try:
         summary = json.loads(file.read_bytes())
-        version, sums = summary["format"], summary["files"]
-        is_valid = all(isinstance(s["bytes"] + s["crc32"], int) for s in sums.values())
+        version, files = summary["format"], summary["files"]
+        is_valid = all(isinstance(f["bytes"] + f["crc32"], int) for f in files.values())
     except FileNotFoundError:
         raise CheckpointError(f"{path} is not a checkpoint: checkpoint.json is missing") from None
     except (OSError, *_PARSE_ERRORS) as error:
@@ -361,6 +366,7 @@ def _require_format(path: Path, version: object, expected: int) -> None:
 
 
 def _require_history(file: Path, extent: Extent) -> None:
+    """Raise CheckpointError unless the file begins with the bytes that `extent` describes."""
     left, checksum = extent.bytes, 0
     try:
         with file.open("rb") as stream:

@@ -13,9 +13,9 @@ from ...util.errors import Diverged as Diverged
 from ..runs import Metrics
 from .gradient_backends import PendingGradient
 
-LOST = 1e4
+DIVERGED_LOSS_RATIO = 1e4
 """A run has diverged if its final loss exceeds this multiple of max(1, initial loss)."""
-RISEN = 5.0
+NOTED_LOSS_RATIO = 5.0
 """A final loss above this multiple of the initial loss gets a note."""
 LOOKED_AT = 1 << 16
 """Gradients with up to this many elements are checked in full at every step."""
@@ -51,12 +51,12 @@ def _slice_to_check(vector: Values | None, step: int) -> Sequence[Tensor]:
     if isinstance(vector, SparseVector):
         return [vector.values]
     size = vector.shape[0]
-    count = max(LOOKED_AT, -(-size // TURNS))  # Elements per slice, rounded up.
-    slices = max(1, -(-size // count))
-    start = (step % slices) * count
+    slice_size = max(LOOKED_AT, -(-size // TURNS))  # Both divisions round up.
+    slice_count = max(1, -(-size // slice_size))
+    start = (step % slice_count) * slice_size
     if isinstance(vector, Tensor):
-        return [vector[start : start + count]]
-    return vector.parts(start, start + count)
+        return [vector[start : start + slice_size]]
+    return vector.parts(start, start + slice_size)
 
 
 def divergence(metrics: Sequence[Metrics]) -> str | None:
@@ -68,7 +68,7 @@ def divergence(metrics: Sequence[Metrics]) -> str | None:
     if not metrics:
         return None
     first, last = metrics[0], metrics[-1]
-    if math.isfinite(last.loss) and not last.loss > LOST * max(1.0, first.loss):
+    if math.isfinite(last.loss) and not last.loss > DIVERGED_LOSS_RATIO * max(1.0, first.loss):
         return None
     return (
         f"diverged: after {last.samples:,} samples the loss is {last.loss:.4g}, compared with "
@@ -81,6 +81,7 @@ def risen_loss(metrics: Sequence[Metrics]) -> list[str]:
     if not metrics or divergence(metrics) is not None:
         return []
     first, last = metrics[0], metrics[-1]
-    if 0 < RISEN * first.loss < last.loss and not last.train_loss <= first.train_loss:
+    is_overfitting = last.train_loss <= first.train_loss  # False if either is NaN.
+    if 0 < NOTED_LOSS_RATIO * first.loss < last.loss and not is_overfitting:
         return [f"the loss rose from {first.loss:.4g} to {last.loss:.4g}; lower the learning rate"]
     return []

@@ -1,4 +1,4 @@
-"""Evaluate flat parameter vectors on a run's data."""
+"""Compute a run's metrics, such as its loss and accuracy, from a flat vector of parameters."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from .determinism import fork_generators
 from .gradient_backends import EvaluationBuffer, seed_generators
 from .validation import require_evaluable
 
-TRAIN_SAMPLE = 1024
+MAX_TRAIN_SAMPLES = 1024
 """The default limit on the samples used for the training loss."""
 CHECKED_EVALUATIONS = 2
 """The number of evaluations that are checked for dependence on the batch size.
 
 One is not enough: the initial model may give every sample the same loss, which hides wrong weights.
 """
-_NORM_BLOCK = 1 << 18
+_NORM_BLOCK_ELEMENTS = 1 << 18
 
 
 class Evaluation:
@@ -55,18 +55,20 @@ class Evaluation:
             raise ValueError(
                 f"{type(problem).__name__}: the {experiment.evaluate_on} split is empty"
             )
-        with self._seeded(), _eval_mode(module):
+        with self._seeded_without_grad(), _eval_mode(module):
             require_evaluable(problem, module, data)
             self._batch_size = evaluation_batch_size(problem, module, self._split)
         self._buffer = EvaluationBuffer(module)
         self._notes = notes
         self._checks_left = CHECKED_EVALUATIONS
+        # The training loss is computed on a fixed sample of `count` training examples.
         count = experiment.evaluate_train
         if count is None:
             count = len(self._split)
             if self._split is not data.train:
-                count = max(min(count, TRAIN_SAMPLE), problem.batch_size)
+                count = max(min(count, MAX_TRAIN_SAMPLES), problem.batch_size)
         self._train_sample = data.train.sample(count) if count else None
+        # A problem may give its optimal parameters, as a tensor or a method without arguments.
         optimum = getattr(problem, "optimum", None)
         if callable(optimum) and not inspect.signature(optimum).parameters:
             optimum = optimum()
@@ -76,7 +78,7 @@ class Evaluation:
 
     def held_out(self, vector: Tensor) -> dict[str, float]:
         """Return the problem's metrics on the evaluated split."""
-        with self._model(vector) as module, _eval_mode(module):
+        with self._model_with(vector) as module, _eval_mode(module):
             return evaluate_model(self._problem, module, self._split, self._batch_size)
 
     def columns(self, vector: Tensor) -> dict[str, float]:
@@ -84,11 +86,11 @@ class Evaluation:
         problem, sample = self._problem, self._train_sample
         # Passing a list of notes turns on the check for dependence on the batch size.
         new_notes = list[str]() if self._checks_left else None
-        with self._model(vector) as module, _eval_mode(module):
+        with self._model_with(vector) as module, _eval_mode(module):
             held_out = evaluate_model(
                 problem, module, self._split, self._batch_size, notes=new_notes
             )
-            train = held_out if sample is self._split else {}
+            train = held_out if sample is self._split else {}  # Do not evaluate it twice.
             if sample is not None and not train:
                 size = self._batch_size if isinstance(sample, Split) else problem.batch_size
                 train = mean_metrics(problem, module, sample, size, notes=new_notes)
@@ -109,12 +111,12 @@ class Evaluation:
 
     def buffers(self, vector: Tensor) -> dict[str, Tensor]:
         """Return the state_dict entries other than the trainable parameters."""
-        with self._model(vector) as module:
+        with self._model_with(vector) as module:
             state, trained = module.state_dict(), self._buffer.layout.names
             return {name: state[name].clone() for name in state if name not in trained}
 
     @contextmanager
-    def _seeded(self) -> Generator[None]:
+    def _seeded_without_grad(self) -> Generator[None]:
         """Disable autograd and seed the global generators, restoring them afterwards."""
         device = self._initial.device
         with (
@@ -126,11 +128,11 @@ class Evaluation:
             yield
 
     @contextmanager
-    def _model(self, vector: Tensor) -> Generator[nn.Module]:
+    def _model_with(self, vector: Tensor) -> Generator[nn.Module]:
         """Yield the model in training mode with these parameters and re-estimated batch norm."""
         module = self._buffer.module
         self._buffer.load(vector)
-        with self._seeded():
+        with self._seeded_without_grad():
             if layers := updated_layers(module):
                 with averaging(layers):
                     for inputs, _ in self._statistics_batches():
@@ -151,7 +153,7 @@ class Evaluation:
 
 @contextmanager
 def _eval_mode(module: nn.Module) -> Generator[None]:
-    """Switch modes at every evaluation: a layer's `train` may merge or cache its weights."""
+    """Enter eval mode for one evaluation only, as a layer may cache its weights on entering it."""
     module.eval()
     try:
         yield
@@ -162,6 +164,7 @@ def _eval_mode(module: nn.Module) -> Generator[None]:
 def _distance(one: Tensor, other: Tensor) -> float:
     """Return the Euclidean distance, computed in blocks to avoid a model-sized temporary."""
     dtype = torch.promote_types(one.dtype, torch.float32)
-    block = _NORM_BLOCK if other.is_cpu else 64 * _NORM_BLOCK  # Each block waits for the device.
+    # Use larger blocks on an accelerator, where each `item()` waits for the device.
+    block = _NORM_BLOCK_ELEMENTS if other.is_cpu else 64 * _NORM_BLOCK_ELEMENTS
     blocks = zip(one.split(block), other.split(block), strict=True)
     return math.hypot(*(torch.dist(a.to(b.device, dtype), b.to(dtype)).item() for a, b in blocks))

@@ -47,7 +47,7 @@ from .optimizers import make_optimizer, takes_names
 from .thread_checks import MAX_POOL_MODEL_BYTES, benefits_from_threads
 from .validation import require_device, require_effective, require_fitting, require_own_parameters
 
-UNEQUAL_SHARDS = 4
+UNEQUAL_RATIO = 4
 """The ratio of shard sizes from which a run notes that shards are not weighted by size."""
 
 
@@ -84,13 +84,14 @@ class ExperimentSetup:
         initial = torch.cat([p.detach().reshape(-1) for _, p in trained])
         self.model_dtype = initial.dtype
         self.initial = initial.to(experiment.method.vector_dtype(initial.dtype))
+        """The initial parameters (d,), in the method's dtype, which may be wider."""
         with reproducible(experiment.device):
             self.behavior = require_fitting(self.problem, self.module, self.data)
         if not legacy:
             require_effective(self.problem, self.module, self.behavior)
         self._legacy = legacy
         self.marks = not legacy and (self.behavior.branches or bool(self.behavior.unused))
-        """Whether some parameters may get no gradient, which is marked so that steps skip them."""
+        """Whether to mark missing gradients, so that steps skip them; see `tensors.missing`."""
         if self.models.are_copies:
             require_own_parameters(self.problem, self.behavior)
         cluster = experiment.cluster
@@ -103,13 +104,14 @@ class ExperimentSetup:
             Shard(i, rank, span)
             for i, (rank, span) in enumerate(zip(self.servers, spans, strict=True))
         )
+        """Each server's slice of the parameters. The workers' data shards are in `batches`."""
         self.batch_size = experiment.batch_size
         """The samples counted per gradient."""
-        self.batches, partition_notes = self._batches(experiment.partition, cluster.workers)
+        self.batches, partition_notes = self._worker_batches(experiment.partition, cluster.workers)
         experiment.check_budget()
         self.epoch_size = experiment.epoch_size_for(len(train))
         self.schedule = experiment.schedule.in_samples(self.epoch_size, experiment.sample_budget)
-        self.notes = [*partition_notes, *self.models.notes, *self._unused_but_decayed()]
+        self.notes = [*partition_notes, *self.models.notes, *self._weight_decay_notes()]
         """One-line messages for the user about this experiment."""
         self._chunk_size = self._full_batch_chunk_size() if experiment.full_batch else None
         self.loading = time.monotonic() - began
@@ -123,7 +125,7 @@ class ExperimentSetup:
     @property
     def hosts(self) -> list[int]:
         """The host of each node. A colocated server shares a worker's host."""
-        return _hosts(self.experiment)
+        return _host_of_each_node(self.experiment)
 
     def host_count(self) -> int:
         return max(self.hosts) + 1
@@ -145,8 +147,9 @@ class ExperimentSetup:
     ) -> Node:
         """Create a node with the initial parameters `start` (d,), stored in `storage` if given.
 
-        With `shared`, the node uses the shared parameters as they currently are. With `replica`, a
-        vector (d,) that all workers share, it updates only its own slice.
+        With `shared` (Hogwild!), the node uses those parameters and ignores `start`. With
+        `replica`, the workers of a machine keep their parameters in that one vector (d,), and each
+        updates only its own slice.
 
         Raises:
             ValueError: if the method needs shared parameters and `shared` is None.
@@ -205,9 +208,9 @@ class ExperimentSetup:
         train, seed = self.data.train, self.experiment.seed
         if train.sequential:
             return StreamBatches(len(train), self.batch_size, workers=1, rank=0)
-        return Batches(self._shards(IID(), 1)[0], self.batch_size, seed, rank=0)
+        return Batches(self._partition_data(IID(), 1)[0], self.batch_size, seed, rank=0)
 
-    def _batches(
+    def _worker_batches(
         self, partition: Partition, workers: int
     ) -> tuple[LazyList[Batches] | list[StreamBatches], list[str]]:
         """Return each worker's minibatches, and notes on the shards."""
@@ -219,13 +222,14 @@ class ExperimentSetup:
                     "IterableDataset lacks; use a map-style Dataset or partition IID"
                 )
             return [StreamBatches(len(train), size, workers, rank) for rank in range(workers)], []
+        # A shard with fewer than `min_size` samples is topped up from the largest shards.
         keeps_small = self.experiment.method.keeps_small_shards or isinstance(partition, ByGroup)
         min_size = 1 if full_batch or keeps_small else size
         if type(partition) is IID and workers <= len(train):
-            parts, sizes = even_parts(self._shards(partition, 1)[0], workers)
+            parts, sizes = even_parts(self._partition_data(partition, 1)[0], workers)
             topped_up = []  # No shard has samples to spare.
         else:
-            parts, topped_up = top_up(self._shards(partition, workers), min_size)
+            parts, topped_up = top_up(self._partition_data(partition, workers), min_size)
             sizes = [part.numel() for part in parts]
         notes = [_top_up_note(topped_up, min_size)] if topped_up else []
         is_custom = not type(partition).__module__.startswith("offbeat.")
@@ -240,7 +244,7 @@ class ExperimentSetup:
                 "group on one worker, use --partition ByGroup"
             )
         smallest, largest = min(sizes), max(sizes)
-        if largest >= UNEQUAL_SHARDS * smallest and not self.experiment.method.weights_by_samples:
+        if largest >= UNEQUAL_RATIO * smallest and not self.experiment.method.weights_by_samples:
             notes.append(
                 f"partition: shards of {smallest:,} to {largest:,} samples count equally, so "
                 "training minimizes the mean of the workers' losses, not the loss over all samples"
@@ -256,7 +260,8 @@ class ExperimentSetup:
             batches(next(rank for rank, count in enumerate(sizes) if count < min_size))
         return LazyList(workers, batches), notes
 
-    def _shards(self, partition: Partition, workers: int) -> list[Tensor]:
+    def _partition_data(self, partition: Partition, workers: int) -> list[Tensor]:
+        """Return the indices of each worker's training samples."""
         train, seed = self.data.train, self.experiment.seed
         with GlobalRandomState(seed).active():
             # IID needs only the number of samples, so lazy data stays unread.
@@ -271,7 +276,7 @@ class ExperimentSetup:
     def _optimizer_takes_names(self) -> bool:
         return takes_names(self.experiment.optimizer)
 
-    def _unused_but_decayed(self) -> list[str]:
+    def _weight_decay_notes(self) -> list[str]:
         """Return a note if weight decay reaches a parameter that a plain loop would skip."""
         method = self.experiment.method
         compresses = method.family == "all-reduce" and method.needs_whole_vector
@@ -308,6 +313,7 @@ class ExperimentSetup:
         if name == "vmap" and untraceable:
             raise ValueError(f"evaluator vmap cannot be used: {untraceable}; use serial or auto")
         if name == "auto":
+            # Choose by the model's layers, and then adjust for its data, behavior and size.
             name = choose_evaluator(self.module, len(self.workers), draws=draws)
             if name == "serial" or not is_one_tensor or (name == "vmap" and untraceable):
                 name = "pool" if self._pool_replaces_serial else "serial"
@@ -318,7 +324,7 @@ class ExperimentSetup:
 
     @property
     def _is_too_large_for_pool(self) -> bool:
-        """Whether size rules out the pool. With `threads` > 1, serial would round differently."""
+        """Whether to use serial instead. Never with `threads` > 1, where it rounds differently."""
         return self.initial.nbytes > MAX_POOL_MODEL_BYTES and self.experiment.threads == 1
 
     @cached_property
@@ -399,7 +405,8 @@ class ExperimentSetup:
     ) -> tuple[Metrics, Tensor]:
         """Return a row of metrics for the live nodes, and the model (d,) that was evaluated.
 
-        `unbuilt` is the number of workers not yet created, which hold the initial parameters.
+        `seconds`, `samples`, `steps` and `sent` (in bytes) are the run's totals so far. `unbuilt`
+        is the number of workers not yet created, which hold the initial parameters.
 
         Raises:
             ModelLost: if the nodes that hold the model are gone.
@@ -429,7 +436,7 @@ class ExperimentSetup:
         return models[:1] if method.shares_parameters else models
 
 
-def _hosts(experiment: Experiment) -> list[int]:
+def _host_of_each_node(experiment: Experiment) -> list[int]:
     workers, method = experiment.cluster.workers, experiment.method
     first = 0 if method.colocate else workers
     return [*range(workers), *range(first, first + method.server_count)]
@@ -438,10 +445,10 @@ def _hosts(experiment: Experiment) -> list[int]:
 def process_count(experiment: Experiment) -> int:
     """Return how many processes a run needs, after the checks that use no accelerator memory."""
     if torch.device(experiment.device).type == "cpu":
-        ExperimentSetup(experiment)
+        ExperimentSetup(experiment)  # Raises if the experiment is invalid.
     else:
         experiment.problem.data()
-    return max(_hosts(experiment)) + 1
+    return max(_host_of_each_node(experiment)) + 1
 
 
 def consensus_distance(parameters: Sequence[Tensor]) -> float:
@@ -462,7 +469,8 @@ def _consensus_with_copies(parameters: Sequence[Tensor], start: Tensor, copies: 
     """Return `consensus_distance` with `copies` copies of `start` added, without creating them."""
     total, squares = torch.zeros_like(start), start.new_zeros(())
     for vector in parameters:
-        total += (change := vector - start)
+        change = vector - start  # Zero for each copy, so the copies add only to the count.
+        total += change
         squares += change.dot(change)
     count = len(parameters) + copies
     return (squares / count - (total / count).square().sum()).clamp(min=0).sqrt().item()

@@ -1,4 +1,4 @@
-"""Gradient backend for full-batch training."""
+"""Gradient backend for `full_batch`, under which each gradient covers a worker's whole shard."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def chunk_size(
 ) -> tuple[int, str | None]:
     """Return the samples per forward pass, and a note if the gradient depends on that number.
 
-    If it does, as with batch norm, a whole shard is computed in one pass where memory allows. The
-    module must not be used for training afterwards.
+    If it does, as with batch norm, a whole shard is computed in one pass where memory allows, and
+    there is no note. Do not train `module` afterwards, because its dropout may be turned off.
     """
     with fork_generators(next(module.parameters()).device), GlobalRandomState(0).active():
         size = max(problem.batch_size, evaluation_batch_size(problem, module, train))
@@ -51,7 +51,10 @@ def chunk_size(
 
 
 class FullBatchEvaluator(Evaluator):
-    """Accumulates each gradient over chunks of `chunk_size` samples, to bound memory."""
+    """Accumulates each gradient over chunks of `chunk_size` samples, to bound memory.
+
+    See `ExperimentSetup` for `legacy` and `marks`.
+    """
 
     def __init__(
         self,

@@ -50,7 +50,7 @@ class EvaluatorError(RunError):
 
 
 class PendingGradient:
-    """A gradient to compute, or "job". Its result depends only on inputs fixed on request."""
+    """A gradient to compute, or "job". Its snapshot, samples and seed determine the result."""
 
     __slots__ = ("batch", "known_finite", "loss", "samples", "seed", "snapshot", "vector")
 
@@ -62,6 +62,7 @@ class PendingGradient:
         self.batch: Batch | None = None
         """The samples, if they had to be loaded or augmented."""
         self.vector: Values | None = None
+        """The gradient, once it has been computed."""
         self.loss = float("nan")
         self.known_finite = False
         """Whether the backend has already found the gradient to be finite."""
@@ -74,7 +75,10 @@ class PendingGradient:
 
 
 def read_losses(jobs: Sequence[PendingGradient], losses: Tensor, checks: Tensor) -> None:
-    """Read losses (k,) and gradient sums or norms (k,) from an accelerator in one transfer."""
+    """Set each job's `loss` and `known_finite`, with a single transfer from the accelerator.
+
+    `checks` (k,) holds each gradient's sum or norm. If that is finite, so is the gradient.
+    """
     rows = torch.stack([losses.detach(), checks.isfinite().to(losses)], dim=1).tolist()
     for job, (loss, finite) in zip(jobs, rows, strict=False):
         job.loss, job.known_finite = loss, bool(finite)
@@ -118,8 +122,8 @@ class EvaluationBuffer:
         if snapshot is self._bound:
             return
         again = again or snapshot is self._last_copied
-        fits = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
-        if (again or snapshot.nbytes > COPIED) and fits and snapshot.is_contiguous():
+        can_bind = snapshot.dtype == self.flat.dtype and snapshot.data_ptr() % ALIGNMENT == 0
+        if (again or snapshot.nbytes > COPIED) and can_bind and snapshot.is_contiguous():
             self._bind(snapshot)
         else:
             self.load(snapshot)
@@ -170,8 +174,8 @@ class SerialEvaluator(Evaluator):
     """Computes gradients one at a time, like a plain training loop.
 
     Args:
-        new: allocates a flat gradient like the given tensor. If set, large gradients stay as
-            read-only tensors per parameter until the flat vector is needed.
+        new: an allocator such as `torch.empty_like`. If it is given, a large gradient stays one
+            read-only tensor per parameter, and is flattened into new memory only when needed.
         marks: whether to mark the gradients of unused parameters as missing.
     """
 
@@ -188,7 +192,7 @@ class SerialEvaluator(Evaluator):
         self.buffer = EvaluationBuffer(module)
         self._loss = loss
         self._train = train
-        self._new = new
+        self._allocate = new
 
     def answer(self, job: PendingGradient) -> None:
         # Seed the global generators, so that dropout and any other sampling is reproducible.
@@ -200,7 +204,7 @@ class SerialEvaluator(Evaluator):
         inputs, targets = job.batch or self._train.batch(job.indices)
         loss = self._loss(call_model(self.buffer.module, inputs), targets)
         tensors = self._gradients(loss, self.buffer.parameters)
-        layout, new = self.buffer.layout, self._new
+        layout, new = self.buffer.layout, self._allocate
         if job.snapshot.dtype != self.buffer.flat.dtype:
             tensors, new = [gradient.to(job.snapshot.dtype) for gradient in tensors], None
         if any(map(_is_sparse, tensors)):
@@ -235,10 +239,10 @@ class PoolEvaluator(Evaluator):
         *,
         marks: bool = False,
     ) -> None:
-        self._make = lambda: SerialEvaluator(make_module(), loss, train, marks=marks)
+        self._make_evaluator = lambda: SerialEvaluator(make_module(), loss, train, marks=marks)
         self._threads = threads
         self._idle_evaluators: SimpleQueue[SerialEvaluator] = SimpleQueue()
-        self._idle_evaluators.put(first := self._make())
+        self._idle_evaluators.put(first := self._make_evaluator())
         self._uses_kernels = first.buffer.flat.is_cpu and not is_compiled(first.buffer.module)
         """Whether each thread samples from a private generator; see `thread_kernels`."""
         self._pool = ThreadPoolExecutor(
@@ -252,7 +256,7 @@ class PoolEvaluator(Evaluator):
 
     def ask(self, job: PendingGradient) -> None:
         if not self._started:
-            self._start(job)
+            self._run_first_job(job)
         elif self._serial is None:
             self._pending[job] = self._pool.submit(self._evaluate, job)
 
@@ -265,22 +269,23 @@ class PoolEvaluator(Evaluator):
         if self._serial is None:
             future = self._pending.pop(job)
             if future.exception() is None:
-                # A method or optimizer that samples continues from here, as in a serial run.
+                # Leave the global generator as a serial run would, in case the method samples.
                 torch.set_rng_state(future.result())
                 return
         # After a fallback or a failure, compute the job serially. A model's error is raised here.
-        self._pool.submit((self._serial or self._fall_back()).answer, job).result()
+        serial = self._serial or self._fall_back()
+        self._pool.submit(serial.answer, job).result()
 
     def close(self) -> None:
         self._pool.shutdown(cancel_futures=True)
 
-    def _start(self, job: PendingGradient) -> None:
+    def _run_first_job(self, job: PendingGradient) -> None:
         """Compute the first job alone, to see whether it uses a global generator."""
         self._started = True
         self._uses_kernels = self._uses_kernels and kernels_available()
         with GlobalRandomState(0).active():
             before = global_random_state()
-            evaluate = self._evaluate_watched if self._uses_kernels else self._evaluate
+            evaluate = self._evaluate_isolated if self._uses_kernels else self._evaluate
             future = self._pending[job] = self._pool.submit(evaluate, job)
             is_isolated = future.exception() is None and global_random_state() == before
         if not is_isolated:
@@ -288,13 +293,14 @@ class PoolEvaluator(Evaluator):
             return
         for _ in range(self._threads - 1):
             # Build the modules on this thread, because initialization uses global state.
-            self._idle_evaluators.put(self._make())
+            self._idle_evaluators.put(self._make_evaluator())
 
     def _fall_back(self) -> SerialEvaluator:
+        """Cancel or wait for all submitted jobs, and switch to computing one at a time."""
         wait([f for f in (*self._pending.values(), *self._dropped) if not f.cancel()])
         self._pending.clear()
         self._idle_evaluators = SimpleQueue()
-        self._serial = self._make()
+        self._serial = self._make_evaluator()
         return self._serial
 
     def _evaluate(self, job: PendingGradient) -> Tensor:
@@ -311,7 +317,7 @@ class PoolEvaluator(Evaluator):
             self._idle_evaluators.put(evaluator)
         return generator.get_state()
 
-    def _evaluate_watched(self, job: PendingGradient) -> Tensor:
+    def _evaluate_isolated(self, job: PendingGradient) -> Tensor:
         with global_generator_forbidden():
             return self._evaluate(job)
 

@@ -34,6 +34,7 @@ class BatchLoader:
         self._device = device
         train = data.train
         self.processes = min(train.num_workers, 1) if train.sequential else train.num_workers
+        """The number of reader processes. If it is 0, do not call `prefetch`."""
         self._pool: ProcessPoolExecutor | None = None
         self._pending: dict[tuple[int, bytes], Future[bytes]] = {}
 
@@ -59,7 +60,7 @@ class BatchLoader:
             batch = _read(self._data.train, indices, seed)
         if self._data.augment is None:
             return batch
-        with GlobalRandomState(seed, 0, 2).active():
+        with GlobalRandomState(seed, 0, 2).active():  # Another random stream than `_read` uses.
             seed_generators(torch.initial_seed(), torch.device(self._device))
             augmented: object = self._data.augment(*batch)
         if not isinstance(augmented, tuple | list) or len(augmented) != 2:  # pyright: ignore[reportUnnecessaryIsInstance]

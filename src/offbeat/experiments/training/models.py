@@ -25,7 +25,8 @@ class Models:
     reuse parts, such as a backbone that is loaded once, or always return the same model. Their
     originals are left unchanged: each instance is a copy that shares only the frozen parameters.
 
-    As in a plain loop, the model's own `train()` decides which layers are in training mode.
+    As in a plain loop, the model's own `train()` decides which layers are in training mode. `fuse`
+    applies `fuse_conv` to each instance. See `ExperimentSetup` for `legacy`.
 
     Raises:
         ValueError: if the model's parameters cannot be trained separately on each node.
@@ -49,16 +50,16 @@ class Models:
         # Build the model twice, to find out whether the problem reuses any layers or tensors.
         pair = [self._from_problem(), self._from_problem()]
         self.are_copies = bool(_mutable_object_ids(pair[0]) & _mutable_object_ids(pair[1]))
-        self._ready = [] if self.are_copies else pair
-        first, second = ({id(p) for _, p in trained_parameters(module)} for module in pair)
-        if first and first == second:
+        self._prebuilt = [] if self.are_copies else pair
+        first_ids, second_ids = ({id(p) for _, p in trained_parameters(module)} for module in pair)
+        if first_ids and first_ids == second_ids:
             self.notes.append(
                 "model: the factory returns the same parameters on every call, so all seeds share "
                 "one initialization; to vary it, create the model inside the factory"
             )
 
     def make(self) -> nn.Module:
-        original = self._ready.pop() if self._ready else self._from_problem()
+        original = self._prebuilt.pop() if self._prebuilt else self._from_problem()
         try:
             require_trainable(original)
             module = (_copy_of(original) if self.are_copies else original).to(self._device)
@@ -78,8 +79,8 @@ class Models:
         switched = [name for name, layer in in_eval.items() if layer.training]
         advice = "to keep a layer in eval mode, override the model's train()"
         if switched:
-            what = switched[0] or "the model"
-            note = f"model: {what} was created in eval mode, and train() was called; {advice}"
+            subject = switched[0] or "the model"
+            note = f"model: {subject} was created in eval mode, and train() was called; {advice}"
             if note not in self.notes:
                 self.notes.append(note)
         # If only some layers were in eval mode (the root is named ""), they were frozen on purpose.

@@ -22,7 +22,7 @@ def takes_names(factory: Callable[..., Any]) -> bool:
     return next(iter(inspect.signature(factory).parameters), None) == "named_parameters"
 
 
-@marked(OWN_OPTIMIZERS)
+@marked(OWN_OPTIMIZERS)  # Keeps `launch` from treating the result as the script's optimizer.
 def make_optimizer(
     experiment: Experiment,
     layout: Layout,

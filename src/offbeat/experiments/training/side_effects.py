@@ -33,19 +33,19 @@ class _VersionedData(TorchFunctionMode):
 class ValueReads(TorchFunctionMode):
     """Finds out whether Python sees a tensor's values, as it must in order to branch on them."""
 
-    READS = frozenset(
+    READING_FUNCTIONS = frozenset(
         ("__bool__", "__int__", "__index__", "__contains__", "item", "tolist", "numpy", "equal")
     ) | {"nonzero", "argwhere", "unique", "masked_select"}
-    found = False
+    has_read_values = False
 
     def __torch_function__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         name = getattr(func, "__name__", "")
-        # A selection's length depends on the values of its mask.
-        masks = name == "__getitem__" and getattr(args[1], "dtype", None) == torch.bool
-        selects = masks or (name == "where" and len(args) == 1 and not kwargs)
-        self.found |= selects or name in self.READS
+        # `x[mask]` and `where(mask)` reveal values through the length of their result.
+        is_masked_indexing = name == "__getitem__" and getattr(args[1], "dtype", None) == torch.bool
+        selects = is_masked_indexing or (name == "where" and len(args) == 1 and not kwargs)
+        self.has_read_values |= selects or name in self.READING_FUNCTIONS
         return func(*args, **(kwargs or {}))
 
 
@@ -77,7 +77,7 @@ def python_numbers(module: nn.Module) -> dict[str, str]:
     }
 
 
-def differentiated(loss: Tensor) -> list[Tensor]:
+def gradient_leaves(loss: Tensor) -> list[Tensor]:
     """Return the tensors whose gradients a backward pass would accumulate."""
     seen, stack, leaves = set[Any](), [loss.grad_fn], list[Tensor]()
     while stack:

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch.library import Library, fallthrough_kernel
 
-_KEY = "DeferredInit"
+_DISPATCH_KEY = "DeferredInit"
 """A key for out-of-tree use, for which PyTorch registers no kernels."""
 _C: Any = torch._C
 _thread = threading.local()
@@ -40,7 +40,7 @@ def thread_kernels(generator: torch.Generator) -> Generator[None]:
     Sampling raises RuntimeError where the result could differ from that of a serial run.
     """
     _thread.generator = generator
-    with _C._IncludeDispatchKeyGuard(_C._parse_dispatch_key(_KEY)):
+    with _C._IncludeDispatchKeyGuard(_C._parse_dispatch_key(_DISPATCH_KEY)):
         yield
 
 
@@ -48,14 +48,14 @@ def thread_kernels(generator: torch.Generator) -> Generator[None]:
 def _libraries() -> tuple[Library, ...]:
     """Register the kernels. They stay registered as long as the returned objects exist."""
     try:
-        keys = _C.DispatchKeySet(_C._parse_dispatch_key(_KEY))
-        others, aten = Library("_", "IMPL"), Library("aten", "IMPL")
-        others.fallback(fallthrough_kernel, _KEY)
+        keys = _C.DispatchKeySet(_C._parse_dispatch_key(_DISPATCH_KEY))
+        fallbacks, aten = Library("_", "IMPL"), Library("aten", "IMPL")
+        fallbacks.fallback(fallthrough_kernel, _DISPATCH_KEY)
         for operator, position in _sampling_operators():
-            aten.impl(operator, partial(_sample, keys, operator, position), _KEY)
+            aten.impl(operator, partial(_sample, keys, operator, position), _DISPATCH_KEY)
     except (AttributeError, RuntimeError, TypeError):  # Unsupported PyTorch, or key in use.
         return ()
-    return others, aten
+    return fallbacks, aten
 
 
 def _sampling_operators() -> Generator[tuple[Any, int]]:
@@ -72,10 +72,11 @@ def _sampling_operators() -> Generator[tuple[Any, int]]:
 
 
 def _sample(keys: Any, operator: Any, position: int, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a sampling operator with this thread's generator, which is its argument `position`."""
     # The dispatcher omits trailing arguments that have their default values.
     if kwargs.pop("generator", None) is not None or len(args) > position:
         raise RuntimeError("the model has its own generator, whose state depends on job order")
-    if _C._current_graph_task_id() != -1:
+    if _C._current_graph_task_id() != -1:  # A backward pass is running.
         raise RuntimeError("sampling during backward may rely on rewinding the global generator")
     with _C._ExcludeDispatchKeyGuard(keys):
         return operator(*args, **kwargs, generator=_thread.generator)

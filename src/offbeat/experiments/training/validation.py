@@ -20,7 +20,7 @@ from ...util.random_state import global_random_state
 from ...util.torch_private import ACCUMULATION_HOOKS, has_gradient_hooks
 from .determinism import fork_generators
 from .loading import BatchLoader
-from .side_effects import ValueReads, differentiated, python_numbers, written_parameters
+from .side_effects import ValueReads, gradient_leaves, python_numbers, written_parameters
 
 
 def require_device(device: str) -> None:
@@ -82,52 +82,43 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     loader = BatchLoader(data, str(_device(module)))
-    inputs, _ = loader.read(_minibatch(problem, data.train), seed=0)
+    inputs, _ = loader.read(_minibatch_indices(problem, data.train), seed=0)
     second_inputs, targets = loader.read(
-        _minibatch(problem, data.train, problem.batch_size), seed=0
+        _minibatch_indices(problem, data.train, problem.batch_size), seed=0
     )
     with _preserving_generators(module), GlobalRandomState(0).active():
-        states_before, constants_before = _generator_states(module), _constants(module)
-        other_generators = global_random_state()[1:]
+        states_before, constants_before = _generator_states(module), _copy_constants(module)
+        numpy_and_python_states = global_random_state()[1:]
         with written_parameters(module) as written:
-            _outputs(problem, module, inputs)
+            _checked_forward(problem, module, inputs)
         draws = not all(map(torch.equal, states_before, _generator_states(module)))
         # The first pass may create buffers, such as a mask. They must not change afterwards.
-        constants_after_first, numbers = _constants(module), python_numbers(module)
+        constants_after_first, numbers = _copy_constants(module), python_numbers(module)
         _require_unchanged(name, constants_before, constants_after_first)
         with written_parameters(module) as written_later, ValueReads() as reads:
-            outputs = _outputs(problem, module, second_inputs)
-        _require_unchanged(name, constants_after_first, _constants(module))
+            outputs = _checked_forward(problem, module, second_inputs)
+        _require_unchanged(name, constants_after_first, _copy_constants(module))
         changed = sorted(python_numbers(module).items() - numbers.items())
         # Collect the side effects that a program traced with `vmap` would omit.
         untraceable = [f"the forward pass changes {attribute}" for attribute, _ in changed]
-        if global_random_state()[1:] != other_generators:
+        if global_random_state()[1:] != numpy_and_python_states:
             untraceable.append("the forward pass draws from Python's or NumPy's generator")
         with torch.no_grad():
             for part in (data.train, data.validation, data.test):
                 _require_classes(problem, module, outputs, part)
-        try:
-            with reads:
-                loss = problem.loss(outputs, targets)
-        except Exception as error:
-            raise ValueError(
-                f"{name}: the loss cannot compare the model's output{_shape_text(outputs)} with "
-                f"targets{_shape_text(targets)}: {_error_text(error)}"
-            ) from error
-    if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
-        raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
-    if loss.dim() != 0:
-        raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be a scalar")
-    trained, branches = trained_parameters(module), reads.found or bool(untraceable)
+        loss = _checked_loss(problem, outputs, targets, reads)
+    trained = trained_parameters(module)
+    # The model can branch on tensor values, on attributes that change, or on random numbers.
+    branches = reads.has_read_values or bool(untraceable)
     untraceable += [
         f"{n or 'the model'} has a gradient hook"
         for n, part in (*trained, *module.named_modules())
         if has_gradient_hooks(part)
     ]
     used_shapes = {
-        id(p): tuple(p.shape) for p in differentiated(loss) if isinstance(p, nn.Parameter)
+        id(p): tuple(p.shape) for p in gradient_leaves(loss) if isinstance(p, nn.Parameter)
     }
-    own_ids = {*map(id, module.parameters())}
+    model_parameter_ids = {*map(id, module.parameters())}
     return Behavior(
         draws=draws,
         changed=[attribute for attribute, _ in changed],
@@ -135,12 +126,12 @@ def require_fitting(problem: Problem, module: nn.Module, data: Data) -> Behavior
         written=written + written_later,
         unused=[n for n, p in trained if id(p) not in used_shapes],
         branches=branches,
-        foreign=[shape for key, shape in used_shapes.items() if key not in own_ids],
+        foreign=[shape for key, shape in used_shapes.items() if key not in model_parameter_ids],
     )
 
 
 def require_effective(problem: Problem, module: nn.Module, behavior: Behavior) -> None:
-    """Raise ValueError if a model updates its own parameters, which would not affect training."""
+    """Raise ValueError if a model writes to its parameters or has a hook that would never run."""
     for name, parameter in trained_parameters(module):
         if name in behavior.written:
             raise ValueError(
@@ -163,7 +154,7 @@ def require_evaluable(problem: Problem, module: nn.Module, data: Data) -> None:
     """
     inputs, _ = next(data.test.batches(problem.batch_size))
     with _preserving_generators(module), torch.no_grad():
-        _outputs(problem, module, inputs)
+        _checked_forward(problem, module, inputs)
 
 
 def require_own_parameters(problem: Problem, behavior: Behavior) -> None:
@@ -182,7 +173,7 @@ def require_own_parameters(problem: Problem, behavior: Behavior) -> None:
         )
 
 
-def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
+def _checked_forward(problem: Problem, module: nn.Module, inputs: Any) -> Any:
     mode = "" if module.training else " in eval mode"
     try:
         return call_model(module, inputs)
@@ -193,13 +184,31 @@ def _outputs(problem: Problem, module: nn.Module, inputs: Any) -> Any:
         ) from error
 
 
+def _checked_loss(problem: Problem, outputs: Any, targets: Any, reads: ValueReads) -> Tensor:
+    """Compute the loss while `reads` watches. Raise ValueError unless it is a scalar tensor."""
+    name = type(problem).__name__
+    try:
+        with reads:
+            loss = problem.loss(outputs, targets)
+    except Exception as error:
+        raise ValueError(
+            f"{name}: the loss cannot compare the model's output{_shape_text(outputs)} with "
+            f"targets{_shape_text(targets)}: {_error_text(error)}"
+        ) from error
+    if not isinstance(loss, Tensor):  # pyright: ignore[reportUnnecessaryIsInstance]
+        raise ValueError(f"{name}: the loss is a {type(loss).__name__}; it must be a tensor")
+    if loss.dim() != 0:
+        raise ValueError(f"{name}: the loss has shape {tuple(loss.shape)}; it must be a scalar")
+    return loss
+
+
 def _error_text(error: Exception) -> str:
     """Return the message and the location of an error in the user's code."""
     return (str(error) or type(error).__name__) + user_code_location(error)
 
 
-def _minibatch(problem: Problem, part: Samples, start: int = 0) -> Tensor:
-    """Return the indices (b,) of a minibatch from `start`. A loss may need the full batch size."""
+def _minibatch_indices(problem: Problem, part: Samples, start: int = 0) -> Tensor:
+    """Return indices (b,) from `start`. They wrap around, as a loss may need a whole batch."""
     if part.sequential and start + problem.batch_size > len(part):
         start = 0
     return (start + torch.arange(min(problem.batch_size, len(part)))) % len(part)
@@ -234,40 +243,40 @@ def _require_classes(problem: Problem, module: nn.Module, outputs: object, part:
     beyond = class_beyond(outputs, labels)
     if beyond is None:
         return
-    sample, wrong = beyond
-    inputs, targets = part.batch(_minibatch(problem, part, start=sample))
+    sample, wrong_class = beyond
+    inputs, targets = part.batch(_minibatch_indices(problem, part, start=sample))
     # Use the CPU: on a GPU, an index out of range would end the process.
     logits, targets = call_model(module, inputs).cpu(), targets.cpu()
     try:
         problem.loss(logits, targets)
     except Exception as error:
         raise ValueError(
-            f"{type(problem).__name__}: targets contain class {wrong} but the model has "
+            f"{type(problem).__name__}: targets contain class {wrong_class} but the model has "
             f"{outputs.shape[1]} outputs, for classes 0 to {outputs.shape[1] - 1}"
         ) from error
 
 
-SAMPLED = 1 << 16
+COMPARED_VALUES = 1 << 16
 """The number of values compared in a large tensor, since a frozen network may fill the memory."""
 
 
-def _constants(module: nn.Module) -> dict[str, Tensor]:
+def _copy_constants(module: nn.Module) -> dict[str, Tensor]:
     """Return copies of the buffers and frozen parameters by name, except those of batch norm.
 
     Large tensors are subsampled evenly, since a running average would change every value.
     """
     return {
-        f"{prefix}.{name}".lstrip("."): _sampled(tensor.detach()).clone()
+        f"{prefix}.{name}".lstrip("."): _subsample(tensor.detach()).clone()
         for prefix, layer in module.named_modules()
         if not is_batch_norm(layer)
-        for name, tensor in [*layer.named_buffers(recurse=False), *_frozen(layer)]
+        for name, tensor in [*layer.named_buffers(recurse=False), *_frozen_parameters(layer)]
     }
 
 
-def _sampled(tensor: Tensor) -> Tensor:
-    if tensor.layout is not torch.strided or tensor.numel() <= SAMPLED:
+def _subsample(tensor: Tensor) -> Tensor:
+    if tensor.layout is not torch.strided or tensor.numel() <= COMPARED_VALUES:
         return tensor
-    return tensor.flatten()[:: tensor.numel() // SAMPLED]
+    return tensor.flatten()[:: tensor.numel() // COMPARED_VALUES]
 
 
 def _are_equal(one: Tensor, other: Tensor) -> bool:
@@ -279,7 +288,7 @@ def _are_equal(one: Tensor, other: Tensor) -> bool:
     return True
 
 
-def _frozen(layer: nn.Module) -> list[tuple[str, Tensor]]:
+def _frozen_parameters(layer: nn.Module) -> list[tuple[str, Tensor]]:
     named = layer.named_parameters(recurse=False)
     return [(name, parameter) for name, parameter in named if not parameter.requires_grad]
 

@@ -23,10 +23,10 @@ from ...tensors.parameters import Layout, trained_parameters
 from ...tensors.vectors import copy_into
 from .gradient_backends import Evaluator, EvaluatorError, Loss, PendingGradient, read_losses
 
-ROUNDING = 1e-4
-"""The relative error that rounding may cause in a batched gradient."""
-MISMATCH = 0.02
-"""A relative difference that neither reduced precision nor a flipped ReLU explains."""
+REUSE_TOLERANCE = 1e-4
+"""The relative error against autograd that a shared program may have. It allows for rounding."""
+TRACE_TOLERANCE = 0.02
+"""The same for a new program. It also allows for reduced precision and flipped ReLU signs."""
 Programs = dict[tuple[Any, ...], Callable[..., Any]]
 """Traced programs, keyed by the shapes and dtypes of their arguments."""
 
@@ -83,7 +83,7 @@ class VmapEvaluator(Evaluator):
 
         self._loss_of = loss_of
         self._batched = vmap(grad_and_value(loss_of))
-        self._shared: Programs = {} if programs is None else programs
+        self._shared_programs: Programs = {} if programs is None else programs
         self._programs: Programs = {}
         """The programs that are in use for this model."""
         self._asked: list[PendingGradient] = []
@@ -91,7 +91,7 @@ class VmapEvaluator(Evaluator):
         self._rows: Sequence[Tensor] = ()
         """Views of the matrix. Row i is the snapshot of `_asked[i]`."""
         self._views: dict[int, dict[str, Tensor]] = {}
-        """The first k rows, by k and parameter name."""
+        """For each batch size k, views of the first k rows by parameter name."""
         self._dropped: set[PendingGradient] = set()
         self._error: EvaluatorError | None = None
 
@@ -120,12 +120,12 @@ class VmapEvaluator(Evaluator):
         if count == self.SIZES[-1]:
             self._evaluate_asked()
             return
-        matrix = like.new_empty(self._padded(count + 1), self.layout.size)
+        matrix = like.new_empty(self._padded_size(count + 1), self.layout.size)
         if count:
             matrix[:count] = self._matrix
         self._matrix, self._rows, self._views = matrix, matrix.unbind(), {}
 
-    def _padded(self, count: int) -> int:
+    def _padded_size(self, count: int) -> int:
         return next(size for size in self.SIZES if size >= count)
 
     def _evaluate_asked(self) -> None:
@@ -138,25 +138,25 @@ class VmapEvaluator(Evaluator):
         self._dropped.clear()
         try:
             for rows in by_size.values():
-                parameters = self._parameters(rows, are_all=len(rows) == len(asked))
+                parameters = self._batched_parameters(rows, is_every_row=len(rows) == len(asked))
                 self._evaluate_batch([asked[row] for row in rows], parameters)
         except EvaluatorError as error:
             self._error = error
             for job, snapshot in zip(asked, self._rows, strict=False):
                 job.snapshot = snapshot.clone()
 
-    def _parameters(self, rows: list[int], *, are_all: bool) -> dict[str, Tensor]:
+    def _batched_parameters(self, rows: list[int], *, is_every_row: bool) -> dict[str, Tensor]:
         """Return the snapshots in `rows` by parameter name, padded with copies of the last."""
-        count, k = len(rows), self._padded(len(rows))
-        if not are_all or self._matrix.dtype != self._dtype:
-            return self._named(self._matrix[rows + rows[-1:] * (k - count)].to(self._dtype))
+        count, k = len(rows), self._padded_size(len(rows))
+        if not is_every_row or self._matrix.dtype != self._dtype:
+            return self._by_name(self._matrix[rows + rows[-1:] * (k - count)].to(self._dtype))
         if count < k:
             self._matrix[count:k] = self._rows[count - 1]
         if k not in self._views:
-            self._views[k] = self._named(self._matrix[:k])
+            self._views[k] = self._by_name(self._matrix[:k])
         return self._views[k]
 
-    def _named(self, snapshots: Tensor) -> dict[str, Tensor]:
+    def _by_name(self, snapshots: Tensor) -> dict[str, Tensor]:
         layout = self.layout
         return {
             name: snapshots[:, span].view(len(snapshots), *shape)
@@ -176,13 +176,13 @@ class VmapEvaluator(Evaluator):
         return train.batch(indices)
 
     def _evaluate_batch(self, jobs: list[PendingGradient], parameters: dict[str, Tensor]) -> None:
-        inputs, targets = self._batch(jobs + jobs[-1:] * (self._padded(len(jobs)) - len(jobs)))
+        inputs, targets = self._batch(jobs + jobs[-1:] * (self._padded_size(len(jobs)) - len(jobs)))
         key = (inputs.shape, inputs.dtype, targets.shape, targets.dtype, self._dtype)
         key += (self._matrix.device,)  # The trace holds the module's buffers.
         program = self._programs.get(key)
         if program is None:
-            program = self._programs[key] = self._program(key, parameters, inputs, targets)
-        flat, losses = self._flat(program(parameters, inputs, targets))
+            program = self._programs[key] = self._reuse_or_trace(key, parameters, inputs, targets)
+        flat, losses = self._flatten_output(program(parameters, inputs, targets))
         flat = flat.to(self._matrix.dtype)
         if self._unused is not None:
             flat.add_(0.0)  # Turn any -0.0 into 0.0, because -0.0 is the mark `MISSING`.
@@ -191,27 +191,27 @@ class VmapEvaluator(Evaluator):
         for job, vector in zip(jobs, flat[: len(jobs)].unbind(), strict=True):
             job.vector = vector
         if flat.is_cpu:
-            finite = math.isfinite(flat.sum().item())  # If not, each is checked when it is due.
+            finite = math.isfinite(flat.sum().item())  # If not, `require_finite` checks each.
             for job, loss in zip(jobs, losses.tolist(), strict=False):
                 job.loss, job.known_finite = loss, finite
         else:
             read_losses(jobs, losses, flat.sum(dim=1))
 
-    def _flat(self, output: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
+    def _flatten_output(self, output: tuple[dict[str, Tensor], Tensor]) -> tuple[Tensor, Tensor]:
         """Return the flat gradients (k, d) and the losses (k,) from a program's output."""
         by_name, losses = output
         rows = [by_name[name].reshape(len(losses), -1) for name in self.layout.names]
         return torch.cat(rows, dim=1), losses
 
-    def _program(
+    def _reuse_or_trace(
         self, key: tuple[Any, ...], parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
     ) -> Callable[..., Any]:
         """Return a traced program for these shapes: a shared one if it is correct, or a new one."""
         key += (self.layout.names, self.layout.shapes)
         try:
-            shared = self._shared.get(key)
-            differs = self._comparison(parameters, inputs, targets)
-            if shared is not None and not differs(shared, ROUNDING):
+            shared = self._shared_programs.get(key)
+            differs = self._make_autograd_check(parameters, inputs, targets)
+            if shared is not None and not differs(shared, REUSE_TOLERANCE):
                 return shared
             drop_running_statistics(self._module)
             with warnings.catch_warnings():
@@ -220,18 +220,18 @@ class VmapEvaluator(Evaluator):
                 program = make_fx(self._batched)(
                     parameters, inputs.clone(), targets.clone()
                 ).forward
-            tolerance = max(MISMATCH, 16 * torch.finfo(self._dtype).eps)
-            if not self._programs and differs(program, tolerance):
+            tolerance = max(TRACE_TOLERANCE, 16 * torch.finfo(self._dtype).eps)
+            if not self._programs and differs(program, tolerance):  # Check only the first one.
                 raise ValueError("they differ from those computed one at a time")
         except Exception as error:
             raise EvaluatorError(
                 "this model's gradients cannot be batched with vmap "
                 f"({shorten(str(error), 200)}); use --evaluator serial"
             ) from error
-        self._shared[key] = program
+        self._shared_programs[key] = program
         return program
 
-    def _comparison(
+    def _make_autograd_check(
         self, parameters: dict[str, Tensor], inputs: Tensor, targets: Tensor
     ) -> Callable[[Callable[..., Any], float], bool]:
         """Return a test of whether a program's last gradient differs from ordinary autograd's."""
@@ -240,8 +240,9 @@ class VmapEvaluator(Evaluator):
         expected = self.layout.flatten(gradients(loss, [*last.values()])).float()
 
         def differs(program: Callable[..., Any], tolerance: float) -> bool:
-            actual, _ = self._flat(program(parameters, inputs.clone(), targets.clone()))
+            actual, _ = self._flatten_output(program(parameters, inputs.clone(), targets.clone()))
             error = (actual[-1] - expected).norm().nan_to_num(math.inf, math.inf)
-            return bool(error > tolerance * expected.norm() + 1e-7)  # False after divergence.
+            # If the run has diverged, `expected` is not finite and this is False.
+            return bool(error > tolerance * expected.norm() + 1e-7)
 
         return differs
