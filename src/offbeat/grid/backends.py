@@ -1,4 +1,7 @@
-"""Run batches of simulations on a local process pool, and hold the settings of the Ray backend."""
+"""Run batches of simulations on a local process pool, and hold the settings of the Ray backend.
+
+A `Batch` is a group of cells that share one simulation. A backend provides a `Submit` function.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ def default_jobs(device: str) -> int:
     return max(1, torch.cuda.device_count()) if device == "cuda" else 1
 
 
-def _one_gpu_each(batches: Sequence[Batch]) -> list[dict[str, str]]:
+def _environment_per_gpu(batches: Sequence[Batch]) -> list[dict[str, str]]:
     """Return one environment per GPU if every accelerator run uses plain "cuda", or else none."""
     devices = {experiment.device for batch in batches for experiment in batch.experiments}
     if devices - {"cpu"} != {"cuda"}:
@@ -107,9 +110,11 @@ def local_pool(jobs: int) -> Generator[Submit]:
             if pool_map is None:
                 if len(batches) == 1:
                     return run_here(batches)
-                imports = {n for b in batches for e in b.experiments for n in e.problem.imports}
+                problems = (e.problem for batch in batches for e in batch.experiments)
+                imports = {module for problem in problems for module in problem.imports}
                 imports |= {type(batch.tasks[0]).__module__ for batch in batches}
-                pool_map = stack.enter_context(parallel_map(jobs, imports, _one_gpu_each(batches)))
+                environments = _environment_per_gpu(batches)
+                pool_map = stack.enter_context(parallel_map(jobs, imports, environments))
             return zip(batches, pool_map(Batch.run, batches), strict=True)
 
         yield submit

@@ -26,9 +26,10 @@ from ..util.labels import optimizer_class
 from .storage import read_result, write_result
 from .tasks import Outcome, Task, TrialTask
 
-STOPPED = "stopped early"
+STOPPED_PREFIX = "stopped early"
 """The start of a skipped trial's error message."""
 SCREENING = "screening"
+"""The name of the folder that holds the results of screening runs."""
 BUDGET_FRACTION = 0.25
 PROGRESS_FRACTION = 0.5
 
@@ -39,7 +40,7 @@ Losses = tuple[float, float]
 
 def is_stopped(error: str | None) -> bool:
     """Return whether this is the error message of a trial that early stopping skipped."""
-    return error is not None and error.startswith(STOPPED)
+    return error is not None and error.startswith(STOPPED_PREFIX)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -81,11 +82,13 @@ class _Candidate:
     @property
     def can_lead(self) -> bool:
         """Whether screening reduced the loss, and every full run kept half of that reduction."""
-        limit = self.losses[0] - PROGRESS_FRACTION * self.progress
+        initial_loss, _ = self.losses
+        limit = initial_loss - PROGRESS_FRACTION * self.progress
         return self.progress > 0 and all(loss <= limit for loss in self.final_losses)
 
     @property
     def progress(self) -> float:
+        """The reduction of the loss during screening."""
         return self.losses[0] - self.losses[1]
 
     @property
@@ -97,10 +100,11 @@ class _Candidate:
         leader = self.leader
         if leader is None or self.progress >= PROGRESS_FRACTION * leader.progress:
             return None
-        if math.isnan(self.losses[0]):  # It could not start; the full run reports why.
+        initial_loss, screened_loss = self.losses
+        if math.isnan(initial_loss):  # Screening could not start; the full run reports why.
             return None
         return (
-            f"{STOPPED}: the loss went from {self.losses[0]:.4g} to {self.losses[1]:.4g} in "
+            f"{STOPPED_PREFIX}: the loss went from {initial_loss:.4g} to {screened_loss:.4g} in "
             f"{BUDGET_FRACTION:.0%} of the budget; the best trial reached {leader.losses[1]:.4g}"
         )
 
@@ -115,12 +119,12 @@ class EarlyStopping:
     def run(
         self, tasks: Sequence[TrialTask[Any]], run: Callable[[Sequence[Task[Any]]], Results]
     ) -> Results:
-        """Yield every task with the result of `run`, or with its `stopped` result."""
+        """Yield each task with its result from `run`, or from `task.stopped` if it is skipped."""
         yield from run([task for task in tasks if task.experiment is None])
-        waiting = self._candidates(tasks)
+        waiting = self._add_candidates(tasks)
         # A candidate is screened once it has a competitor, which may be in a later round.
         screenings: dict[Task[Any], _Candidate] = {
-            self._screening(candidate.tasks[0]): candidate
+            self._make_screening(candidate.tasks[0]): candidate
             for rivals in self._rivals.values()
             for candidate in rivals
             if len(rivals) > 1 and math.isnan(candidate.losses[0])
@@ -137,9 +141,9 @@ class EarlyStopping:
                 yield task, result
         for candidate in waiting:
             for task in candidate.tasks:
-                yield task, task.stopped(candidate.reason_to_stop() or STOPPED)
+                yield task, task.stopped(candidate.reason_to_stop() or STOPPED_PREFIX)
 
-    def _candidates(self, tasks: Sequence[TrialTask[Any]]) -> list[_Candidate]:
+    def _add_candidates(self, tasks: Sequence[TrialTask[Any]]) -> list[_Candidate]:
         """Group the tasks into candidates, and add each candidate to the list of its rivals."""
         candidates: dict[Hashable, _Candidate] = {}
         for task in tasks:
@@ -147,6 +151,7 @@ class EarlyStopping:
                 continue
             config = to_config(task.experiment) | {"seed": None}
             optimizer = repr(config.pop("optimizer"))
+            # Candidates are rivals if they have the same `contest`.
             contest = task.search, repr(config), optimizer_class(task.experiment.optimizer)
             if (contest, optimizer) not in candidates:
                 candidates[contest, optimizer] = _Candidate([], self._rivals[contest])
@@ -154,13 +159,13 @@ class EarlyStopping:
             candidates[contest, optimizer].tasks.append(task)
         return list(candidates.values())
 
-    def _screening(self, task: Task[Any]) -> _Screening:
+    def _make_screening(self, task: Task[Any]) -> _Screening:
         experiment = task.experiment
         assert experiment is not None
         samples = BUDGET_FRACTION * (experiment.sample_budget or math.inf)
         seconds = BUDGET_FRACTION * (experiment.budget.seconds or math.inf)
         interval = math.ceil(samples) if seconds == math.inf else None
-        folder = self._directory and self._directory / SCREENING / _digest(task, experiment)
+        folder = self._directory and self._directory / SCREENING / _folder_name(task, experiment)
         return _Screening(
             name=task.name,
             folder=folder,
@@ -170,9 +175,9 @@ class EarlyStopping:
         )
 
 
-def _digest(task: Task[Any], experiment: Experiment) -> str:
+def _folder_name(task: Task[Any], experiment: Experiment) -> str:
     """Return the folder name of a screening run, which changes with its settings or files."""
     config = to_config(experiment)
     sources = [file.read_bytes() for file in files_of(config)]
-    described = task.folder and task.folder.name, without_folders(config), sources
-    return hashlib.sha256(repr(described).encode()).hexdigest()[:16]
+    identity = task.folder and task.folder.name, without_folders(config), sources
+    return hashlib.sha256(repr(identity).encode()).hexdigest()[:16]

@@ -40,7 +40,8 @@ class Execution:
                 f"backend is {self.backend!r}; use 'local', 'ray' or offbeat.grid.Ray(...)"
             )
         if self.jobs > 1:
-            # The child of an unguarded script must exit before it touches the output directory.
+            # Without a `__main__` guard, each pool process reruns the user's script. Stop it here,
+            # before it touches the output directory.
             exit_if_importing_main()
 
 
@@ -58,8 +59,9 @@ class Executor:
         self.computed = 0
         """The number of tasks that were run rather than loaded."""
         self._progress = progress
-        self._stopping = EarlyStopping(directory)
-        self._parents = set[Path]()
+        self._early_stopping = EarlyStopping(directory)
+        self._cell_parents = set[Path]()
+        """The folders that hold cells. Half-saved cells are deleted on first use and on exit."""
         self._data_checksums: dict[str, int] = {}
         self._stack = ExitStack()
 
@@ -70,7 +72,7 @@ class Executor:
         try:
             self._stack.__exit__(*error)
         finally:
-            for parent in self._parents:
+            for parent in self._cell_parents:
                 drop_partial(parent)
 
     def run(self, tasks: Sequence[Task[Result]]) -> Iterator[tuple[Task[Result], Result]]:
@@ -83,7 +85,7 @@ class Executor:
         """Like `run`, but with early stopping if it is enabled."""
         if not self.execution.early_stopping:
             return self.run(tasks)
-        return self._with_progress(self._stopping.run(tasks, self._run))
+        return self._with_progress(self._early_stopping.run(tasks, self._run))
 
     def _with_progress(self, results: Iterator[tuple[Task[Any], Any]]) -> Iterator[Any]:
         for task, result in results:
@@ -91,8 +93,8 @@ class Executor:
             self._progress(task.name)
 
     def _run(self, tasks: Sequence[Task[Any]]) -> Iterator[tuple[Task[Any], Any]]:
-        for parent in {task.folder.parent for task in tasks if task.folder} - self._parents:
-            self._parents.add(parent)
+        for parent in {task.folder.parent for task in tasks if task.folder} - self._cell_parents:
+            self._cell_parents.add(parent)
             drop_partial(parent)
         # Tasks with the same folder are the same cell, which runs once.
         by_folder: dict[object, list[Task[Any]]] = {}

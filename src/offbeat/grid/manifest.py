@@ -37,9 +37,10 @@ Settings = Mapping[str, Any]
 
 @contextmanager
 def claimed(path: Path, manifest: Settings, experiments: Iterable[Experiment]) -> Generator[None]:
-    """Write a manifest or check that the saved one matches, and lock it.
+    """Write a manifest to `path` or check that the saved one matches, and lock it for the block.
 
-    The library versions and the inputs of the `experiments` are added to it.
+    The library versions and the inputs of the `experiments` are added to it. Messages use the
+    file's stem, such as "sweep", for the kind of run.
 
     Raises:
         ValueError: if the directory contains something else or is in use.
@@ -92,52 +93,53 @@ def with_saved_data_version(experiment: Experiment, path: Path) -> Experiment:
 
 def changed_settings(folder: Path, config: Settings) -> str | None:
     """Describe how a saved run's experiment differs from `config`, if it does."""
-    saved, requested = read_flat(folder / "experiment.yaml"), _flat(config)
+    saved, requested = read_flat(folder / "experiment.yaml"), _flatten_as_saved(config)
     # A run saves the gradient backend that "auto" selected.
     names = [name for name in differing_beyond_addresses(saved, requested) if name != "evaluator"]
-    return _difference(saved, requested, names) if names else None
+    return _describe_difference(saved, requested, names) if names else None
 
 
 def _require_same(path: Path, manifest: Settings, inputs: Inputs) -> bool:
-    """Check a saved manifest, and return whether it lists its inputs."""
-    directory, kind, release = path.parent, path.stem, "versions.offbeat"
-    saved, requested = read_flat(path), _flat(manifest)
+    """Raise ValueError if the saved manifest differs. Return whether it lists its inputs."""
+    directory, kind, version_key = path.parent, path.stem, "versions.offbeat"
+    saved, requested = read_flat(path), _flatten_as_saved(manifest)
     has_inputs = any(within(name, "inputs") for name in saved)
     # Up to version 0.2.0, only the source files that the settings name had a checksum.
     prefix = "inputs." if has_inputs else "files."
-    before = {name.removeprefix(prefix): saved[name] for name in saved if name.startswith(prefix)}
+    old_inputs = {key.removeprefix(prefix): saved[key] for key in saved if key.startswith(prefix)}
+    find_differences = differing_beyond_addresses if has_inputs else differing
     changed_names = [
         name
-        for name in (differing_beyond_addresses if has_inputs else differing)(saved, requested)
-        if name != release and not (within(name, "files") or within(name, "inputs"))
+        for name in find_differences(saved, requested)
+        if name != version_key and not (within(name, "files") or within(name, "inputs"))
     ]
     if has_inputs:
-        change = changed_inputs(before, inputs)
+        change = changed_inputs(old_inputs, inputs)
     else:  # Fill each side from the other, to compare only the files that both have.
-        change = changed_inputs(inputs | before, before | inputs)
+        change = changed_inputs(inputs | old_inputs, old_inputs | inputs)
     conflict = None
     if changed_names:
-        conflict = f"a different {kind}: {_difference(saved, requested, changed_names)}"
+        conflict = f"a different {kind}: {_describe_difference(saved, requested, changed_names)}"
     elif change:
         conflict = f"a {kind} from before {change}"
     if conflict:
         raise ValueError(f"{directory} contains {conflict}; choose another directory")
     if not has_inputs:
-        say_unverified(directory, inputs.keys() - before.keys())
-    if saved.get(release) != requested[release]:
+        say_unverified(directory, inputs.keys() - old_inputs.keys())
+    if saved.get(version_key) != requested[version_key]:
         say(
-            f"{directory} was started with offbeat {shown(saved, release)}; finished cells are "
-            f"kept, and any others run with {requested[release]}"
+            f"{directory} was started with offbeat {shown(saved, version_key)}; finished cells are "
+            f"kept, and any others run with {requested[version_key]}"
         )
     return has_inputs
 
 
-def _flat(config: Settings) -> Settings:
+def _flatten_as_saved(config: Settings) -> Settings:
     """Return the settings as `read_flat` would after saving them, so that they can be compared."""
     return settings(_canonical(yaml12.load(yaml12.dump(config))))
 
 
-def _difference(saved: Settings, requested: Settings, names: Sequence[str]) -> str:
+def _describe_difference(saved: Settings, requested: Settings, names: Sequence[str]) -> str:
     name = names[0]
     more = f" (and {len(names) - 1} more settings differ)" if len(names) > 1 else ""
     before = f"{name.removeprefix('experiment.')} was {shown(saved, name)}"
