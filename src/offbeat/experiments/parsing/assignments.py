@@ -27,9 +27,12 @@ CLASSES = ("method", "problem", "optimizer", "schedule", "partition")
 def expanded(name: str, value: Any) -> Any:
     """Resolve method aliases and `my_file.py:Name` in a value, and turn a call into a mapping.
 
+    A call is text such as `TopK(k=3)`. It becomes `{class_path: TopK, init_args: {k: 3}}`.
+
     Raises:
         ValueError: If a call or a file cannot be read.
     """
+    # Match `method`, and wrapped methods such as `method.inner`.
     if re.fullmatch(r"method(\.init_args|\.inner)*(\.class_path)?", name):
         value = with_class_names(value)
     if isinstance(value, np.generic | PurePath):
@@ -63,7 +66,7 @@ def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = N
     If `name` is given, it is the first component of every assignment's name. Settings may precede
     their class, as in `--optimizer.lr 0.1 --optimizer Adam`.
     """
-    # For each name that has not been reached yet, its first value.
+    # Map each name that the loop has not reached yet to the first value assigned to it.
     upcoming = dict(reversed(given))
     for key, value in given:
         upcoming.pop(key, None)
@@ -71,6 +74,7 @@ def applied(given: Sequence[Assignment], hint: Any, name: str = "", old: Any = N
         class_choices: list[Assignment] = []
         for owner in sorted(other for other in upcoming if key.startswith(f"{other}.")):
             chosen = upcoming.pop(owner)
+            # The value is `Adam`, `{class_path: Adam}`, or unparsed text in braces (skipped here).
             chosen = chosen.get("class_path") if isinstance(chosen, dict) else chosen
             if isinstance(chosen, str) and not chosen.lstrip().startswith("{"):
                 class_choices.append((owner, chosen))

@@ -31,6 +31,7 @@ from ...util.userfile import is_named
 from .argparse_private import actions_of, type_hint
 
 REQUIRED = inspect.Parameter.empty
+"""The `default` of a setting that has none."""
 
 _REGISTRIES: dict[type, Any] = {Method: METHODS, Problem: PROBLEMS, Topology: TOPOLOGIES}
 _WHERE_LISTED: dict[type, str] = {
@@ -65,35 +66,39 @@ def selectable_base(hint: Any) -> type | None:
     """
     if typing.get_origin(hint) is Callable:
         return Optimizer if typing.get_args(hint)[-1:] == (Optimizer,) else None
-    is_own = isinstance(hint, type) and hint.__module__.startswith("offbeat.")
-    return hint if is_own and ABC in hint.__mro__ else None
+    is_offbeat_class = isinstance(hint, type) and hint.__module__.startswith("offbeat.")
+    return hint if is_offbeat_class and ABC in hint.__mro__ else None
 
 
 def find_class(name: str, base: type, setting: str) -> tuple[str, Any]:
-    """Return the import path of a name, and the subclass, factory function or instance there."""
+    """Return the import path of a name, and the subclass, factory function or instance there.
+
+    A bare name (`LocalSGD`) is looked up among the subclasses of `base`, and a dotted name
+    (`my_package.make_problem`) is imported. `setting` names the setting in errors.
+    """
     if "." not in name:
-        found = {kind for kind in _subclasses(base) if kind.__name__ == name}
-        paths = sorted(map(_shortest_path, found))
+        matches = {kind for kind in _subclasses(base) if kind.__name__ == name}
+        paths = sorted(map(_shortest_path, matches))
         if len(paths) > 1:
             raise SettingError(f"{setting}: {name} is ambiguous; specify {' or '.join(paths)}")
         if not paths:
-            raise SettingError(_unknown_class(name, base, setting))
-        return paths[0], found.pop()
+            raise SettingError(_unknown_class_message(name, base, setting))
+        return paths[0], matches.pop()
     try:
-        found = pkgutil.resolve_name(name)
+        imported = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError):
-        raise SettingError(_unknown_class(name, base, setting)) from None
-    # A function that creates an optimizer needs no return annotation.
-    is_accepted = inspect.isfunction(found) if base is Optimizer else isinstance(found, base)
+        raise SettingError(_unknown_class_message(name, base, setting)) from None
+    # Accept an instance, or a function that creates an optimizer, without checking annotations.
+    is_accepted = inspect.isfunction(imported) if base is Optimizer else isinstance(imported, base)
     if is_accepted:
-        return name, found
-    result = found if isinstance(found, type) else _type_hints(found).get("return", object)
-    if isinstance(result, type) and result is not Any and not issubclass(result, base):
+        return name, imported
+    built = imported if isinstance(imported, type) else _type_hints(imported).get("return", object)
+    if isinstance(built, type) and built is not Any and not issubclass(built, base):
         raise SettingError(
             f"{setting}: {name} is not a subclass of {base.__name__}; specify a subclass, or a "
             f"function with the return annotation `-> {base.__name__}`"
         )
-    return name, found
+    return name, imported
 
 
 @functools.cache
@@ -107,8 +112,8 @@ def parameters_of(factory: Any, skip: int = 0) -> dict[str, Parameter]:
     }
     # A signature hides the value of a `default_factory`, so create it for fields that hold a class.
     for field in dataclasses.fields(factory) if dataclasses.is_dataclass(factory) else ():
-        selects = field.name in parameters and selectable_base(parameters[field.name].hint)
-        if selects and callable(field.default_factory):
+        selects_class = field.name in parameters and selectable_base(parameters[field.name].hint)
+        if selects_class and callable(field.default_factory):
             parameters[field.name] = parameters[field.name]._replace(
                 default=field.default_factory()
             )
@@ -117,11 +122,11 @@ def parameters_of(factory: Any, skip: int = 0) -> dict[str, Parameter]:
         parser = ArgumentParser()
         is_class = isinstance(factory, type)
         add: Any = parser.add_class_arguments if is_class else parser.add_function_arguments
-        added = add(factory, fail_untyped=False, skip={skip} if skip else None)
+        added_names = add(factory, fail_untyped=False, skip={skip} if skip else None)
         for action in actions_of(parser):
             name = action.dest.partition(".")[0]
             parameter = parameters.get(name, Parameter(Any, None))
-            if action.dest in added and parameter.hint is Any:
+            if action.dest in added_names and parameter.hint is Any:
                 hint = type_hint(action, Any) if name == action.dest else Any
                 parameters[name] = parameter._replace(hint=hint)
     return parameters
@@ -155,29 +160,29 @@ def _subclasses(base: type) -> Iterator[type]:
 
 
 def optimizers_as_methods(given: Sequence[str]) -> str | None:
-    """If some method names are really optimizers, return an error with the command to use."""
+    """If some methods given to `compare` are optimizers, return an error with the fix."""
     # Sort ours last, so that our spelling wins over another library's, such as timm's `Lars`.
     kinds = sorted(_subclasses(Optimizer), key=lambda kind: kind.__module__.startswith("offbeat."))
     optimizers = {kind.__name__.lower(): kind.__name__ for kind in kinds}
     methods = {kind.__name__.lower() for kind in _subclasses(Method)}
     calls: dict[str, str] = {}  # For `lars(lr=1)`, this maps "LARS(lr=1)" to "lars".
-    others: list[str] = []
+    method_texts: list[str] = []
     for text in given:
         name, bracket, settings = text.partition("(")
         if name.lower() in optimizers:
             calls[optimizers[name.lower()] + bracket + settings] = name.lower()
         else:
-            others.append(text)
-    wrong = [call for call, name in calls.items() if name not in methods]  # SGD is both.
-    if not wrong:
+            method_texts.append(text)
+    not_methods = [call for call, name in calls.items() if name not in methods]  # SGD is both.
+    if not not_methods:
         return None
     varying = ["--varying", f"optimizer={','.join(calls)}"]
-    option = varying if len(calls) > 1 else ["--optimizer", wrong[0]]
-    command = shlex.join([*(others or ["AllReduceSGD"]), *option])
-    return f"{wrong[0]} is an optimizer, not a method; use `offbeat compare {command}`"
+    option = varying if len(calls) > 1 else ["--optimizer", not_methods[0]]
+    command = shlex.join([*(method_texts or ["AllReduceSGD"]), *option])
+    return f"{not_methods[0]} is an optimizer, not a method; use `offbeat compare {command}`"
 
 
-def _unknown_class(name: str, base: type, setting: str) -> str:
+def _unknown_class_message(name: str, base: type, setting: str) -> str:
     """Return the error message for a name that is not a subclass of `base`, with a suggestion."""
     if name.endswith(".py"):
         return f"{setting}: specify a class or function in {name}, as in {name}:MyClass"
@@ -186,13 +191,14 @@ def _unknown_class(name: str, base: type, setting: str) -> str:
     if base is Method and name.lower() == "muloco":
         return "for MuLoCo, use --method DiLoCo --optimizer offbeat.optim.muon_adamw"
     if base is Method and (hint := optimizers_as_methods([name])):
+        # Keep "NAME is an optimizer, not a method", and replace the advice after the semicolon.
         optimizer = hint.partition(" ")[0]
         return f"{hint.partition(';')[0]}; use --method AllReduceSGD --optimizer {optimizer}"
     # Suggest only built-in classes, because the others depend on which libraries are imported.
     built_in = (k for k in _subclasses(base) if k.__module__.startswith(("offbeat.", "torch.")))
     known = list(_REGISTRIES.get(base) or dict.fromkeys(k.__name__ for k in built_in))
-    listed = _WHERE_LISTED.get(base, f"choose from {', '.join(known)}")
-    hint = nearest(name.rpartition(".")[2], known, f"; {listed}")
+    advice = _WHERE_LISTED.get(base, f"choose from {', '.join(known)}")
+    hint = nearest(name.rpartition(".")[2], known, f"; {advice}")
     if base is Topology and name.lower() in ("clique", "fullyconnected"):
         hint = "; did you mean Complete?"
     kind = re.sub("(?<=.)(?=[A-Z])", " ", base.__name__).lower()

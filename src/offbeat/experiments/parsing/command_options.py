@@ -76,19 +76,20 @@ def read_arguments(
         ValueError: If a file cannot be read, or an option is unknown or lacks its value.
     """
     command_line = Arguments(options=read_options(parser, words))
-    files, paths, from_files = list[Config](), list[str | None](), dict[argparse.Action, Any]()
+    files, paths = list[Config](), list[str | None]()
+    from_files = dict[argparse.Action, Any]()  # The command's own options that the files set.
     for text in (text for name, text in command_line.options if name == "config"):
         source, settings = read_config_option(text)
-        taken = take_options(parser, settings, source, ignored)
-        from_files |= taken
+        command_options = take_options(parser, settings, source, ignored)
+        from_files |= command_options
         files.append(settings)
         # Keep the path for `--nodes` to forward, but not that of a pipe, which can be read only
         # once, or of a file that also sets the command's own options.
-        paths.append(text if os.path.isfile(text) and not taken else None)
+        paths.append(text if os.path.isfile(text) and not command_options else None)
     # An option on the command line replaces that of a file, even if it is repeatable.
-    unset = (action for action in from_files if not command_line.sets(action.dest))
+    kept = (action for action in from_files if not command_line.sets(action.dest))
     options = [
-        (action.dest, value) for action in unset for value in _values(action, from_files[action])
+        (action.dest, value) for action in kept for value in _values(action, from_files[action])
     ]
     return Arguments(files, [*options, *command_line.options], paths).without("config")
 
@@ -111,6 +112,7 @@ def take_options(
         value = settings.pop(key)
         if key in actions:
             taken[actions[key]] = value
+        # Ignore an option of `offbeat run` that has its default, and reject any other key.
         elif key not in COMMAND_DEFAULTS or value not in (None, COMMAND_DEFAULTS[key]):
             hint = similar_options(parser, key, prefix="")
             hint = "; remove it, or use `offbeat run`" if key in COMMAND_DEFAULTS else hint

@@ -28,6 +28,7 @@ _ALWAYS_SAVED = {
     *("method", "problem", "cluster", "optimizer", "budget", "schedule", "partition", "seed"),
     *("evaluate_every", "evaluate_on", "evaluator", "threads", "device", "inject"),
 }
+"""The keys that every saved run's experiment.yaml has."""
 
 
 def read_settings(path: Path) -> Config:
@@ -73,11 +74,12 @@ def merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> Config:
     for key, value in above.items():
         old = result.get(key)
         if isinstance(old, str) and isinstance(value, dict):
+            # Expand the short forms, such as `cluster: one-straggler` and `method: AsyncSGD`.
             old = {"preset" if key == "cluster" else "class_path": old}
         selects_preset = key == "cluster" and isinstance(value, dict) and "preset" in value
         if isinstance(old, dict) and isinstance(value, dict) and not selects_preset:
             if class_name(old) is not None and class_name(value) is None:
-                value = _normalized({"class_path": old["class_path"], **value}, key)
+                value = _gather_init_args({"class_path": old["class_path"], **value}, key)
             is_same_class = class_name(old) == class_name(value)
             result[key] = merged(old, value) if is_same_class else value
         else:
@@ -119,12 +121,12 @@ def _parse(text: str, name: str) -> Config:
         raise ValueError(f"{name} must be a mapping, with lines such as `seed: 1`")
     take_format("config", content, name)
     try:
-        return _nested({str(key): value for key, value in content.items()})
+        return _nest_keys({str(key): value for key, value in content.items()})
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from error
 
 
-def _nested(content: Config) -> Config:
+def _nest_keys(content: Config) -> Config:
     """Nest keys such as `budget.samples`, and reject two spellings of one setting."""
     result: Config = {}
     seen = set[str]()
@@ -136,7 +138,8 @@ def _nested(content: Config) -> Config:
             continue
         for part in reversed(parts):  # `cluster.slow.3: 2` becomes `cluster: {slow: {3: 2}}`.
             value = {int(part) if part.isdecimal() else part: value}
-        entry = {head: _normalized(value, head)}
+        entry = {head: _gather_init_args(value, head)}
+        # Compare names in one spelling, so that `workers` and `cluster: {workers: 2}` collide.
         for name in [key] if parts else flattened(entry):
             name = "cluster.workers" if name == "workers" else name.replace(".init_args", "")
             if name in seen:
@@ -146,14 +149,14 @@ def _nested(content: Config) -> Config:
     return result
 
 
-def _normalized(value: Any, name: str) -> Any:
-    """Move settings that are next to `class_path` into `init_args`."""
+def _gather_init_args(value: Any, name: str) -> Any:
+    """Turn each `{class_path: C, k: 3}` in `value` into `{class_path: C, init_args: {k: 3}}`."""
     if isinstance(value, list):
-        return [_normalized(item, name) for item in value]
+        return [_gather_init_args(item, name) for item in value]
     if not isinstance(value, dict):
         return value
     result = {
-        key: _normalized(item, name if key == "init_args" else f"{name}.{key}")
+        key: _gather_init_args(item, name if key == "init_args" else f"{name}.{key}")
         for key, item in value.items()
     }
     if "class_path" not in result:

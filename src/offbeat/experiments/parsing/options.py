@@ -26,6 +26,7 @@ from .validation import validated
 _OPTION_WORD = re.compile(r"--?[^\W\d][^\s=]*(=|$)")
 """Matches `--name` and `--name=value`, but not a negative number."""
 _APPEND_ACTION = type(argparse.ArgumentParser().add_argument("--any", action="append"))
+"""The class of repeatable options, for which argparse has no public name."""
 
 
 def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignment]:
@@ -55,7 +56,7 @@ def read_options(parser: ArgumentParser, words: Sequence[str]) -> list[Assignmen
         elif action.nargs is None:
             raise SettingError(f"missing required argument: {action.dest}")
     if positional:
-        raise SettingError(_unknown_option(parser, positional[0]))
+        raise SettingError(_unknown_option_message(parser, positional[0]))
     for name, text in options:
         if name.endswith(".help"):
             _print_class_help(parser, name, text, dict(options))
@@ -66,8 +67,8 @@ def _read_option(parser: ArgumentParser, word: str, remaining: deque[str]) -> As
     """Return the name and value of one option, taking its words from `remaining`."""
     option, equals, text = word.partition("=")
     action = options_of(parser).get(option)
-    if action is None and not _has_parent(parser, option):
-        raise SettingError(_unknown_option(parser, option))
+    if action is None and not _is_nested_option(parser, option):
+        raise SettingError(_unknown_option_message(parser, option))
     name = action.dest if action else option[2:]
     if name == "config":
         path = text if equals or not remaining else remaining.popleft()
@@ -92,7 +93,7 @@ def _read_option(parser: ArgumentParser, word: str, remaining: deque[str]) -> As
     raise SettingError(f"{option}: expected one argument")
 
 
-def _has_parent(parser: ArgumentParser, option: str) -> bool:
+def _is_nested_option(parser: ArgumentParser, option: str) -> bool:
     """Return whether an option is nested, like `--method.servers`. It is validated later."""
     return any(
         option.startswith(f"{parent}.") and type_hint(action) is not None
@@ -101,15 +102,15 @@ def _has_parent(parser: ArgumentParser, option: str) -> bool:
 
 
 def _print_class_help(parser: ArgumentParser, name: str, text: str, given: Config) -> None:
-    """Handle an option such as `--method.help LocalSGD`, and exit."""
+    """Handle an option such as `--method.help LocalSGD`, and exit. `given` has all options."""
     setting = name.removesuffix(".help")
     chosen = expanded(setting, text)
     hint = _hint_of(options_of(parser).get(f"--{setting}"))
     if chosen and selectable_base(hint):
         chosen = validated(chosen, hint, setting)["class_path"]
     # For `--method.inner.help`, jsonargparse also needs the value of `--method`.
-    owners = [f"--{k}={expanded(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")]
-    parser.parse_args([*owners, f"--{name}={chosen}" if chosen else f"--{name}"])
+    parents = [f"--{k}={expanded(k, v)}" for k, v in given.items() if setting.startswith(f"{k}.")]
+    parser.parse_args([*parents, f"--{name}={chosen}" if chosen else f"--{name}"])
 
 
 def parse_values(
@@ -125,13 +126,13 @@ def parse_values(
     """
     actions = {action.dest: action for action in actions_of(parser)}
     values = dict(settings or {})
-    # These are set afterwards, because jsonargparse would read their lists as one value.
+    # Set repeatable options after parsing, because jsonargparse reads their lists as one value.
     repeatable = {k: a.default for k, a in actions.items() if isinstance(a, _APPEND_ACTION)}
     for name, text in options:
         if name in repeatable:
             repeatable[name] = [*(repeatable[name] or ()), text]
         elif name not in actions:
-            raise SettingError(_unknown_option(parser, f"--{name}"))
+            raise SettingError(_unknown_option_message(parser, f"--{name}"))
         elif name != "print_config":
             action = actions[name]
             values[name] = validated(text, _hint_of(action), name, default=action.default)
@@ -170,7 +171,7 @@ def similar_options(parser: ArgumentParser, given: str, prefix: str = "--") -> s
     return nearest(given, known, f"; `{parser.prog} --help` lists all options")
 
 
-def _unknown_option(parser: ArgumentParser, option: str) -> str:
+def _unknown_option_message(parser: ArgumentParser, option: str) -> str:
     if option in METHODS and "--method" in options_of(parser):
         return f"{option} is not an option; did you mean --method {option}?"
     if not option.startswith("-"):

@@ -47,7 +47,7 @@ class _Dotted(dict[str, Any]):
 
 @dataclasses.dataclass
 class Missing:
-    """A placeholder for a required setting, until a later value replaces it."""
+    """A placeholder for the required setting `owner.name`, until a later value replaces it."""
 
     owner: str
     name: str
@@ -62,6 +62,8 @@ def nested(name: str, value: Any) -> Config:
 def validated(value: Any, hint: Any, name: str, old: Any = None, default: Any = REQUIRED) -> Any:
     """Return `value` as a setting of type `hint`, merged over `old`, which is an earlier result.
 
+    `name` is the setting's dotted name, or "" for the whole experiment. `default` is its default.
+
     Raises:
         SettingError: If the value is invalid.
     """
@@ -70,24 +72,24 @@ def validated(value: Any, hint: Any, name: str, old: Any = None, default: Any = 
     if (default is None or hint is NoneType) and value in _NULL:
         return None
     if origin in (Union, UnionType):
-        return _union(value, hint, name, old)
+        return _as_union(value, hint, name, old)
     if origin in (Literal, NoneType, *_SCALARS):
-        return _scalar(value, hint, name)
+        return _as_scalar(value, hint, name)
     if origin in _LISTS:
-        return _list(value, hint, name, old or [])
+        return _as_list(value, hint, name, old or [])
     if origin in _MAPPINGS:
-        return _mapping(_load(value, name), hint, name, old or {})
+        return _as_mapping(_parse_text(value, name), hint, name, old or {})
     if base := selectable_base(hint):
-        return _class_choice(_load(value, name), base, name, old, default)
-    if dataclasses.is_dataclass(hint) and isinstance(value := _load(value, name), dict):
+        return _as_class_choice(_parse_text(value, name), base, name, old, default)
+    if dataclasses.is_dataclass(hint) and isinstance(value := _parse_text(value, name), dict):
         # Accept both `Fault(rank=1)` and `{rank: 1}`.
         if class_name(value) == getattr(hint, "__name__", ""):
             value = value.get("init_args", {})
         if "class_path" not in value and "class_path" not in (old or {}):
-            return _arguments(value, hint, name, old or {}, default)
+            return _as_arguments(value, hint, name, old or {}, default)
     # Other types are left to jsonargparse. A dotted name still changes only its part of `old`.
-    if isinstance(value, _Dotted):
-        return merged({"": _load(old, name)}, {"": value})[""]
+    if isinstance(value, _Dotted):  # Wrap both under a dummy key, since `merged` takes mappings.
+        return merged({"": _parse_text(old, name)}, {"": value})[""]
     return copy.deepcopy(value)
 
 
@@ -102,14 +104,14 @@ def require_complete(value: Any) -> None:
             require_complete(item)
 
 
-def _scalar(value: Any, hint: Any, name: str) -> Any:
+def _as_scalar(value: Any, hint: Any, name: str) -> Any:
     """Return the value, or its text parsed as YAML, if that has the type or is in the `Literal`."""
     if hint is str and type(value) in (int, float):
         return str(value)
     for form in (value, _read_scalar(value)) if isinstance(value, str) else (value,):
         if form in get_args(hint) or type(form) is hint or (hint is float and type(form) is int):
             return form
-    raise _mismatch(value, hint, name)
+    raise _type_error(value, hint, name)
 
 
 def _read_scalar(text: str) -> Any:
@@ -122,8 +124,8 @@ def _read_scalar(text: str) -> Any:
     return text
 
 
-def _union(value: Any, hint: Any, name: str, old: Any) -> Any:
-    members = _members(hint)
+def _as_union(value: Any, hint: Any, name: str, old: Any) -> Any:
+    members = _union_members(hint)
     if NoneType in members and value in _NULL:
         return None
     if str in members and isinstance(value, str):
@@ -135,41 +137,42 @@ def _union(value: Any, hint: Any, name: str, old: Any) -> Any:
     for member in sorted(members, key=lambda m: (m is str, get_origin(m) in _LISTS)):
         with suppress(SettingError):
             return validated(value, member, name, old)
-    raise _mismatch(value, hint, name)
+    raise _type_error(value, hint, name)
 
 
-def _list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
+def _as_list(value: Any, hint: Any, name: str, old: list[Any]) -> list[Any]:
     """Read `[a, b]`, `a,b` or a single number. A dotted name refers to the last item."""
     hints = get_args(hint) or (Any,)
     if isinstance(value, _Dotted) and old:
         return [*old[:-1], validated(value, hints[0], name, old[-1])]
     items = [value] if type(value) in (int, float) else value
     if isinstance(value, str) and value not in _NULL:
-        items = _load(value if value.lstrip().startswith(("[", "{")) else f"[{value}]", name)
+        items = _parse_text(value if value.lstrip().startswith(("[", "{")) else f"[{value}]", name)
     if not isinstance(items, list | tuple):
-        raise _mismatch(value, hint, name)
-    if get_origin(hint) is not tuple or ... in hints:
+        raise _type_error(value, hint, name)
+    if get_origin(hint) is not tuple or ... in hints:  # All items have the same type.
         hints = hints[:1] * len(items)
     if len(items) != len(hints):
         raise SettingError(f"{name} must have {len(hints)} values, not {value!r}")
     return [validated(item, item_hint, name) for item, item_hint in zip(items, hints, strict=True)]
 
 
-def _mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
+def _as_mapping(value: Any, hint: Any, name: str, old: Config) -> Config:
     if not isinstance(value, dict):
-        raise _mismatch(value, hint, name)
-    keys, items = get_args(hint) or (Any, Any)
+        raise _type_error(value, hint, name)
+    key_hint, item_hint = get_args(hint) or (Any, Any)
     result: dict[Any, Any] = dict(old) if isinstance(value, _Dotted) else {}
     for key, item in value.items():
-        key = _scalar(key, int, f"each key of {name}") if keys is int else key
-        result[key] = validated(item, items, f"{name}.{key}", old.get(key))
+        key = _as_scalar(key, int, f"each key of {name}") if key_hint is int else key
+        result[key] = validated(item, item_hint, f"{name}.{key}", old.get(key))
     return result
 
 
-def _class_choice(value: Any, base: type, name: str, old: Any, default: Any) -> Any:
+def _as_class_choice(value: Any, base: type, name: str, old: Any, default: Any) -> Any:
     """Validate the name of a class, its settings, or both.
 
-    A new class keeps those earlier settings that are valid for it.
+    `value` looks like `Adam`, `{lr: 1}` or `{class_path: Adam, init_args: {lr: 1}}`, the form that
+    it is converted to. Settings without a class apply to the class of `old`, or else of `default`.
     """
     if value in _NULL:
         raise SettingError(f"{name} is null; specify a class, or omit it to use the default")
@@ -191,36 +194,46 @@ def _class_choice(value: Any, base: type, name: str, old: Any, default: Any) -> 
     if class_name(result) == class_name(old):
         result = old | result
     else:
-        # The class has changed. Carry over each setting that it accepts, unless it is a function
-        # that returns an optimizer.
-        earlier, arguments = arguments, {}
-        for key in () if skip and inspect.isfunction(factory) else parameters_of(factory, skip):
-            if key in earlier and not isinstance(earlier[key], Missing):
-                with suppress(SettingError):
-                    arguments = _arguments({key: earlier[key]}, factory, name, arguments, skip=skip)
+        arguments = _carry_over(arguments, factory, name, skip)
     for key, item in _entries(given):
         # `lr: 1` means `init_args: {lr: 1}`. `type(value)` keeps a `_Dotted` mapping dotted.
-        item = _load(item, name) if key in _ARGUMENT_GROUPS else type(value)({key: item})
+        item = _parse_text(item, name) if key in _ARGUMENT_GROUPS else type(value)({key: item})
         if not isinstance(item, dict | None):
-            raise _mismatch(item, dict, f"{name}.{key}")
+            raise _type_error(item, dict, f"{name}.{key}")
         if key == "dict_kwargs":
             result[key] = result.get(key, {}) | (item or {})
         else:
-            arguments = _arguments(item or {}, factory, name, arguments, default, skip)
+            arguments = _as_arguments(item or {}, factory, name, arguments, default, skip)
     # The last call only marks the required settings that are still missing.
-    return result | {"init_args": _arguments({}, factory, name, arguments, default, skip)}
+    return result | {"init_args": _as_arguments({}, factory, name, arguments, default, skip)}
 
 
-def _arguments(
+def _carry_over(earlier: Config, factory: Any, name: str, skip: int) -> Config:
+    """Return the settings of the previous class that the newly selected `factory` accepts."""
+    arguments: Config = {}
+    if skip and inspect.isfunction(factory):  # A function that returns an optimizer gets none.
+        return arguments
+    for key in parameters_of(factory, skip):
+        if key in earlier and not isinstance(earlier[key], Missing):
+            with suppress(SettingError):
+                arguments = _as_arguments({key: earlier[key]}, factory, name, arguments, skip=skip)
+    return arguments
+
+
+def _as_arguments(
     given: Config, factory: Any, name: str, old: Config, default: Any = None, skip: int = 0
 ) -> Config:
-    """Validate the keyword arguments of a class or function. `default` supplies required ones."""
+    """Validate the keyword arguments of a class or function, and merge them over `old`.
+
+    A required argument becomes `Missing`, unless the object `default` has it as an attribute.
+    `skip` is 1 for an optimizer, whose first argument is not a setting, and otherwise 0.
+    """
     parameters, result = parameters_of(factory, skip), dict(old)
     # The settings of an optimizer function bypass jsonargparse, and are parsed as plain YAML.
     is_untyped = skip and inspect.isfunction(factory)
     for key, value in _entries(given):
         if key.endswith("+"):  # `--name+=item` appends to a list.
-            key, value = key[:-1], _load(value, name)
+            key, value = key[:-1], _parse_text(value, name)
             earlier = result[key] if isinstance(result.get(key), list) else []
             value = [*earlier, *(value if isinstance(value, list) else [value])]
         path = f"{name}.{key}".lstrip(".")
@@ -228,7 +241,7 @@ def _arguments(
             raise _unknown_setting(factory, list(parameters), path)
         hint, parameter_default = parameters.get(key, Parameter(Any))
         if is_untyped:
-            result[key] = _load(value, path, scalars=isinstance(given, _Dotted))
+            result[key] = _parse_text(value, path, scalars=isinstance(given, _Dotted))
         elif value in _NULL and name not in ("", "cluster", "budget") and not selectable_base(hint):
             result[key] = None  # A class may accept it, whatever its annotations say.
         else:
@@ -245,8 +258,8 @@ def _entries(mapping: Config) -> Iterator[tuple[str, Any]]:
         yield from nested(str(key), value).items()
 
 
-def _load(value: Any, name: str, *, scalars: bool = False) -> Any:
-    """Parse text in braces or brackets, with the rules of config files."""
+def _parse_text(value: Any, name: str, *, scalars: bool = False) -> Any:
+    """Parse text in braces or brackets, or any text if `scalars`, as YAML. Keep other values."""
     if isinstance(value, str) and (scalars or value.lstrip().startswith(("{", "["))):
         try:
             return yaml12.load(value)
@@ -257,13 +270,13 @@ def _load(value: Any, name: str, *, scalars: bool = False) -> Any:
     return value
 
 
-def _members(hint: Any) -> list[Any]:
+def _union_members(hint: Any) -> list[Any]:
     """Return the types in a union, except `Tensor`, which a setting cannot hold."""
     is_union = get_origin(hint) in (Union, UnionType)
     return [member for member in get_args(hint) if member is not Tensor] if is_union else [hint]
 
 
-def _mismatch(value: Any, hint: Any, name: str) -> SettingError:
+def _type_error(value: Any, hint: Any, name: str) -> SettingError:
     """Return the error for a value of the wrong type, with the expected type in words."""
     words = _SCALARS | {NoneType: "null"} | dict.fromkeys(_MAPPINGS, "a mapping")
     words |= dict.fromkeys(_LISTS, "a list, such as a,b")
@@ -271,7 +284,7 @@ def _mismatch(value: Any, hint: Any, name: str) -> SettingError:
         f"one of {', '.join(map(repr, get_args(member)))}"
         if get_origin(member) is Literal
         else words.get(get_origin(member) or member, getattr(member, "__name__", str(member)))
-        for member in _members(hint)
+        for member in _union_members(hint)
     ]
     return SettingError(f"{name} must be {' or '.join(expected)}, not {str(value)!r}")
 
